@@ -100,7 +100,8 @@ class AddressRules(Frozen, kw_only=False):
         """Return why `address` is forbidden, such as "a loopback address", or None if requests to it are allowed."""
         plain = _unwrapped(address)
         for what, ranges in _NAMED_ONLY:
-            if (inside := _found(plain, ranges)) is not None:
+            inside = _found(plain, ranges)
+            if inside is not None:
                 return None if self._is_allowed(plain, inside) else what
         if self._is_allowed(plain):
             return None

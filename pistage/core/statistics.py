@@ -55,8 +55,11 @@ def change(newest_first: Sequence[Timing]) -> float | None:
     """
     durations = _durations(newest_first, {State.SUCCEEDED})
     half = len(durations) // 2
-    before = median(durations[-half:]) if half >= _HALF_MIN else 0
-    return median(durations[:half]) / before - 1 if before else None
+    if half < _HALF_MIN:
+        return None
+    older = median(durations[-half:])
+    newer = median(durations[:half])
+    return newer / older - 1 if older else None
 
 
 def median_s(durations_ms: Sequence[int]) -> float | None:

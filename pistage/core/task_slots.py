@@ -21,7 +21,7 @@ class TaskSlots:
     def __init__(self) -> None:
         self.groups: dict[str, dict[tuple[str, int], TaskSlot]] = {}
         self._group_of: dict[tuple[str, int], str] = {}
-        self._limits: dict[str, Counter[int]] = {}
+        self._limits: dict[str, Counter[int]] = {}  # for each group, how many of its holders declare each limit
 
     def limit_of(self, group: str, limit: int) -> int:
         """Return the limit for a task that declares `limit`: the lowest of its own and those of the holders."""
@@ -38,8 +38,10 @@ class TaskSlots:
 
     def release(self, task: tuple[str, int]) -> str | None:
         """Free a task's slot and return its group, or None if it held none."""
-        if (group := self._group_of.pop(task, None)) is not None:
-            self._limits[group] -= Counter([self.groups[group].pop(task).limit])
+        group = self._group_of.pop(task, None)
+        if group is not None:
+            slot = self.groups[group].pop(task)
+            self._limits[group] -= Counter([slot.limit])  # this also removes a limit whose count reaches 0
             if not self.groups[group]:
                 del self.groups[group], self._limits[group]
         return group

@@ -12,12 +12,14 @@ from pistage.core.plans.plan import Resources
 from pistage.core.values.sizes import size_text
 from pistage.value import Frozen
 
-_LITTLE, _NEARLY_ALL = 0.25, 0.9  # fractions of the reservation
+# These two are fractions of the reservation.
+_LITTLE = 0.25
+_NEARLY_ALL = 0.9
 #: A smaller saving is not worth a change to the pipeline file.
 _SPARE_BYTES_MIN: Final = 256 * limits.MIB
 _SPARE_CPUS_MIN: Final = 1.0
 #: The CPU usage of shorter steps is not meaningful, because most of their time is startup.
-_TELLING_MS: Final = 10_000
+_ELAPSED_MIN_MS: Final = 10_000
 
 
 class StepUsage(Frozen):
@@ -45,7 +47,7 @@ class StepLoad(Frozen):
     @classmethod
     def of(cls, usage: StepUsage, elapsed_ms: int) -> StepLoad:
         """Compute a step's peak memory and average number of busy CPUs from its measured usage and its duration."""
-        cpus = usage.cpu_ms / elapsed_ms if elapsed_ms >= _TELLING_MS else 0.0
+        cpus = usage.cpu_ms / elapsed_ms if elapsed_ms >= _ELAPSED_MIN_MS else 0.0
         return cls(memory_bytes=usage.memory_bytes, cpus=cpus)
 
     def or_more(self, other: StepLoad) -> StepLoad:

@@ -2,6 +2,10 @@
 
 Reports rarely have the path. pytest writes `tests.test_api.TestLogin`, Maven `com.shop.ApiTest`, Go an import path,
 and Jest a path that may be absolute. All of these are compared as sequences of words.
+
+A unit is one of the files or directories that a job runs. For example, the unit `tests/test_api.py` has the words
+("tests", "test_api"). The class name `tests.test_api.TestLogin` contains these words in a row, so it belongs to that
+unit. So does `test_api.TestLogin`, which starts with the unit's last words.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ from typing import Final
 
 _SEPARATORS: Final = re.compile(r"[/\\.$]|::")
 _WORDS_MAX: Final = 32  # bounds the search, which is quadratic in the number of words
+_CHARS_MAX: Final = 4_096
 _REMEMBERED_MAX: Final = 1_000
 
 _Words = tuple[str, ...]
@@ -22,9 +27,12 @@ class FileIndex:
     """Finds the unit of a share that a class name, a suite name or a path refers to."""
 
     def __init__(self, units: Sequence[str], *, is_by_directory: bool, workdirs: Collection[str] = ()) -> None:
+        # The indexes of the units by their words, both with and without the file extension.
         self._whole: dict[_Words, set[int]] = {}
-        self._endings: dict[_Words, set[int]] = {}  # for names that are relative to a subdirectory
-        self._found: dict[str, int | None] = {}
+        # The same with leading directories removed, for names that are relative to a subdirectory.
+        self._endings: dict[_Words, set[int]] = {}
+        self._found: dict[str, int | None] = {}  # a cache for `find`
+        # The unit that is the top directory or a working directory, if any. It gets the names that fit no other unit.
         self._root = next((at for at, unit in enumerate(units) if unit == "." or unit in workdirs), None)
         for at, unit in enumerate(units):
             stem = _words(unit if is_by_directory else posixpath.splitext(unit)[0])
@@ -62,4 +70,6 @@ class FileIndex:
 
 
 def _words(name: str) -> _Words:
-    return tuple(filter(None, _SEPARATORS.split(name[-4_096:])))[-_WORDS_MAX:]
+    """Split a path or a class name into words. Of a very long name, only the end is used."""
+    words = tuple(filter(None, _SEPARATORS.split(name[-_CHARS_MAX:])))
+    return words[-_WORDS_MAX:]

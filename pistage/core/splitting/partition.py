@@ -17,6 +17,7 @@ from pistage.core.reuse.files import selecting_patterns
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError
 
+#: Line breaks, and the surrogates that stand for bytes of a file name that are not UTF-8.
 _NOT_IN_A_LINE: Final = re.compile("[\n\r\ud800-\udfff]")
 
 
@@ -61,9 +62,10 @@ def divide(units: Sequence[str], times_ms: Mapping[str, int], jobs: int) -> list
     """
     known = [times_ms.get(timing_key(one)) for one in units]
     measured = [one for one in known if one is not None]
-    usual = median_low(measured) if measured else 0
-    weights = [1 + (usual if one is None else one) for one in known]
-    loads = [(0, number) for number in range(1, jobs + 1)]
+    median_ms = median_low(measured) if measured else 0
+    # Adding 1 spreads the units that take no time, which would otherwise all go to the same job.
+    weights = [1 + (median_ms if one is None else one) for one in known]
+    loads = [(0, number) for number in range(1, jobs + 1)]  # a min-heap of each job's total weight and its number
     numbers = [0] * len(units)
     for at in sorted(range(len(units)), key=lambda at: -weights[at]):
         load, number = loads[0]

@@ -26,17 +26,26 @@ class ShareTimings:
         return self.share.jobs > 1
 
     def files_without_results(self, *, is_strict: bool) -> list[str]:
-        """Return the files that no test belongs to. Unless `is_strict`, a test of no known file may belong to any."""
+        """Return the files that no test belongs to.
+
+        If a test could not be attributed to a file, it might belong to any of them. The result is then empty, unless
+        `is_strict` is set.
+        """
         missing = [file for at, file in enumerate(self.share.files) if at not in self._time_s]
-        return missing if is_strict or None not in self._time_s else []
+        return missing if is_strict or self._is_fully_attributed else []
 
     def conclude(self, *, has_passed: bool) -> ShareReport:
         """Return the report for the masters. If the job passed and every test has a file, other files take no time."""
         if self.tests.is_incomplete:
             return ShareReport()
-        default_ms = 0 if has_passed and None not in self._time_s else UNMEASURED
+        default_ms = 0 if has_passed and self._is_fully_attributed else UNMEASURED
         measured_ms = {at: round(1000 * time_s) for at, time_s in self._time_s.items()}
         return ShareReport(times_ms=tuple(measured_ms.get(at, default_ms) for at in range(len(self.share.files))))
+
+    @property
+    def _is_fully_attributed(self) -> bool:
+        """Return whether every reported test belongs to a known file."""
+        return None not in self._time_s
 
     def _add_suite(self, suite: Mapping[str, str], tests: Sequence[ReportedTest]) -> None:
         times_s: dict[int | None, float] = {}

@@ -116,8 +116,8 @@ def _path(text: str) -> tuple[str | int, ...]:
 
 
 def _unexpected(text: str, position: int, expected: str) -> str:
-    came = shortened(text[position:], 20)
-    return f"has {came!r} where {expected} is expected" if came else f"ends where {expected} is expected"
+    actual = shortened(text[position:], 20)
+    return f"has {actual!r} where {expected} is expected" if actual else f"ends where {expected} is expected"
 
 
 def _literal(text: str) -> Scalar:

@@ -1,6 +1,9 @@
 """Extracts the fields that a webhook uses from a large JSON payload, without decoding the other fields.
 
 Decoding all of a 25 MB payload in Python would take ten times that much memory, and block the event loop for a second.
+
+For example, pruning `{"a": [1, 2, 3], "b": 4}` to the path `a[1]` gives `{"a":[null,2]}`. Unneeded items before a
+needed one become null, so that indexes stay valid.
 """
 
 from __future__ import annotations
@@ -12,17 +15,19 @@ from typing import Final
 
 from pistage.core.triggers.expressions import Path
 
+# The patterns use possessive quantifiers (`*+`, `++`) and atomic groups (`(?>…)`), so that they never backtrack.
 _GAP: Final = re.compile(rb"[ \t\n\r]*+")
-_TEXT: Final = rb'"(?>(?:[^"\\]++|\\.)*)"'
+_TEXT: Final = rb'"(?>(?:[^"\\]++|\\.)*)"'  # a JSON string
 _STRING: Final = re.compile(_TEXT, re.DOTALL)
 _KEY: Final = re.compile(rb"(%b)[ \t\n\r]*+:[ \t\n\r]*+" % _TEXT, re.DOTALL)
-_WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")
-_PLAIN: Final = rb'[^"\[\]{}]++|' + _TEXT
+_WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")  # a number, true, false or null
+_PLAIN: Final = rb'[^"\[\]{}]++|' + _TEXT  # text without brackets, or a whole string
 #: Matches everything up to the next bracket, skipping strings and any objects or arrays that contain no nested ones.
 _BETWEEN: Final = re.compile(rb"(?>(?:%b|[\[{](?>(?:%b)*)[\]}])*)" % (_PLAIN, _PLAIN), re.DOTALL)
 _DEPTH_MAX: Final = 1_000  # the limit of Python's own JSON parser
 _ALL: Final = -1  # marks the end of a path: the whole value is needed
 
+#: The needed paths, merged. The paths `a[1]` and `b` give {"a": {1: {_ALL: {}}}, "b": {_ALL: {}}}.
 Tree = dict[str | int, "Tree"]
 
 
@@ -96,11 +101,12 @@ class _Pruner:
         last = max((part for part in tree if isinstance(part, int)), default=-1)
         self._at += 1
         while self.next() != b"]":
-            if len(kept) > last:
-                self._skip_to_end()
+            index = len(kept)
+            if index > last:
+                self._skip_to_end()  # this also consumes the closing bracket
                 break
-            if len(kept) in tree:
-                kept.append(self.value(tree[len(kept)]))
+            if index in tree:
+                kept.append(self.value(tree[index]))
             else:
                 self._skip_value()
                 kept.append(b"null")

@@ -36,6 +36,8 @@ _ORIGIN: Final = (
     ("pull_request", "base", "repo", "id"),
     ("pull_request", "head", "label"),
 )
+#: In a push that deletes a ref, `after` is a commit id of zeros. `_NO_COMMIT` is a quick test on the whole payload,
+#: and `_DELETION` matches the payload once it is pruned to `after`.
 _NO_COMMIT: Final = b'"' + b"0" * 40
 _DELETION: Final = re.compile(rb'\{\s*"after"\s*:\s*"0{40,64}"\s*\}')
 _WINDOW_MIN_MS: Final = 60_000
@@ -56,15 +58,17 @@ def parse_webhook(
     lint_report = LintReport()
     report = lint_report.for_document()
     try:
-        strangers = {} if isinstance(untrusted, bool) else untrusted
-        _check_size(report, inputs, parameters, {"when": when, "untrusted": strangers}, events)
+        untrusted_conditions = {} if isinstance(untrusted, bool) else untrusted
+        _check_size(report, inputs, parameters, {"when": when, "untrusted": untrusted_conditions}, events)
         for name, text in inputs.items():
             _check_expression(report, ("inputs", name), text)
             if name in parameters:
                 message = f"the input '{shortened(name)}' is both in 'inputs' and in 'with'"
                 report.error(_at("inputs", name), "same-name", message, "remove it from one of them")
         wanted = {path: _condition_values(report, "when", path, value) for path, value in when.items()}
-        of_strangers = {path: _condition_values(report, "untrusted", path, value) for path, value in strangers.items()}
+        untrusted_values = {
+            path: _condition_values(report, "untrusted", path, value) for path, value in untrusted_conditions.items()
+        }
         patterns = [_pattern(report, pattern) for pattern in changes[: limits.WEBHOOK_EVENTS_MAX + 1]]
         if len(patterns) > limits.WEBHOOK_EVENTS_MAX:
             report.error(_at("changes"), "too-many", f"'changes' can have at most {limits.WEBHOOK_EVENTS_MAX} patterns")
@@ -82,7 +86,7 @@ def parse_webhook(
         when=wanted,
         events=tuple(events),
         window_ms=window_ms,
-        untrusted=of_strangers or untrusted is True,
+        untrusted=untrusted_values or (untrusted is True),  # the conditions, or a boolean if there are none
         changes=tuple(filter(None, patterns)),
     )
 
@@ -90,8 +94,8 @@ def parse_webhook(
 def reason_to_skip(webhook: Webhook, payload: Mapping[str, Any], event: str | None) -> str | None:
     """Return why a webhook's filters reject an incoming request, or None if the request should start a run."""
     if webhook.events and event not in webhook.events:
-        came = "no event" if event is None else f"the event {shortened(event, 40)!r}"
-        return f"{came} is none of {', '.join(webhook.events)}"
+        received = "no event" if event is None else f"the event {shortened(event, 40)!r}"
+        return f"{received} is none of {', '.join(webhook.events)}"
     for path, wanted in webhook.when.items():
         if not _has_one_of(payload, path, wanted):
             value = find(parse_expression(path), payload).value
@@ -112,8 +116,8 @@ def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None
         return webhook.untrusted
     for text, wanted in webhook.untrusted.items():
         expression = parse_expression(text)
-        about = expression.path[0]
-        if event in _PUSHES and about in _REQUESTS.values() and about not in payload:
+        top_key = expression.path[0]
+        if event in _PUSHES and top_key in _REQUESTS.values() and top_key not in payload:
             continue
         if not _is_other_than(find(expression, payload).value, wanted):
             return True
@@ -130,8 +134,11 @@ def pull_request_in(payload: Mapping[str, Any], event: str | None) -> int | None
 
 def skips_as_deletion(webhook: Webhook, payload: bytes) -> bool:
     """Return whether to skip a push because it deletes a branch or tag, and the webhook does not handle deletions."""
-    asked = [*webhook.when, *(text for text in webhook.inputs.values() if "deleted" in text)]
-    if _NO_COMMIT not in payload or any(parse_expression(text).path in {("deleted",), ("after",)} for text in asked):
+    if _NO_COMMIT not in payload:
+        return False
+    # A webhook handles deletions if its `when` tests `deleted` or `after`, or if an input reads `deleted`.
+    expressions = [*webhook.when, *(text for text in webhook.inputs.values() if "deleted" in text)]
+    if any(parse_expression(text).path in {("deleted",), ("after",)} for text in expressions):
         return False
     try:
         return _DELETION.fullmatch(prune(payload, [("after",)])) is not None
@@ -144,11 +151,13 @@ def relevant_payload(webhook: Webhook, payload: bytes) -> str:
 
     Raise an `invalid` error if the payload is not a JSON object, or repeats a key that is used.
     """
-    of_strangers = () if isinstance(webhook.untrusted, bool) else webhook.untrusted
-    texts = (*webhook.inputs.values(), *webhook.when, *of_strangers)
+    untrusted_paths = () if isinstance(webhook.untrusted, bool) else webhook.untrusted
+    texts = (*webhook.inputs.values(), *webhook.when, *untrusted_paths)
     paths = [parse_expression(text).path for text in texts]
-    paths += [(key, "id") for key in _REQUESTS.values() if webhook.untrusted]
-    paths += _ORIGIN if _FORK in paths else ()
+    if webhook.untrusted:  # for `pull_request_in`
+        paths += [(key, "id") for key in _REQUESTS.values()]
+    if _FORK in paths:  # for `_is_from_elsewhere`
+        paths += _ORIGIN
     try:
         return prune(payload, paths).decode()
     except RepeatedKeyError as error:
@@ -281,6 +290,7 @@ def _is_from_elsewhere(payload: Mapping[str, Any]) -> bool:
 
 
 def _kind_of(value: object) -> type:
+    """Return the JSON type of a scalar: bool, str, or float for any number."""
     return next((kind for kind in (bool, str) if isinstance(value, kind)), float)
 
 

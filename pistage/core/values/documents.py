@@ -10,6 +10,7 @@ from pistage.core.values.nodes import SourcePosition, UnreadableError
 from pistage.core.values.text import position_after
 from pistage.core.values.yaml.reader import YamlText, read_yaml
 
+#: The characters that YAML forbids: most control characters, surrogates, and two noncharacters.
 _CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f\x80-\x84\x86-\x9f\ud800-\udfff\ufffe\uffff]")
 
 _FENCE: Final = re.compile(r"\s*```[\w-]*[ \t]*\n((?:.*\n)?)```\s*", re.DOTALL)
@@ -36,6 +37,7 @@ def read_tree(text: str) -> YamlText:
     except UnreadableError as fault:
         if fault.code != "bad-json":
             raise
+        # The text may be YAML in flow style. If it is not, the JSON error is more useful than a YAML syntax error.
         try:
             return read_yaml(text)
         except UnreadableError as other:

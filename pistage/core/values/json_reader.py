@@ -22,7 +22,9 @@ from pistage.core.values.nodes import (
 from pistage.core.values.scalars import ScalarKind, kind_of
 from pistage.core.values.text import INVISIBLE, TYPOGRAPHIC_QUOTES, describe_character
 
+#: Any amount of whitespace, `// …` comments and `/* … */` comments. It never backtracks.
 _GAP: Final = re.compile(rf"(?>(?:[ \t\n\r{INVISIBLE}]++|//[^\n]*+|/\*(?>(?:[^*]|\*(?!/))*)\*/)*)")
+#: A `{` that is followed by a quoted key or by `}`. This tells JSON from YAML such as `{name: a}`.
 _START: Final = re.compile(_GAP.pattern + r"""\{(?>(?:[ \t\n\r]|//[^\n]*+)*)["}]""")
 _WORD: Final = re.compile(r"-?[A-Za-z0-9_.+-]+")
 _NUMBER: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?")
@@ -45,6 +47,7 @@ class _Reader:
         self._text = text
         self._at = 0
         self._bounds = DocumentBounds()
+        # `_place` has counted lines up to the offset `_seen`. That is in line `_line`, which starts at `_line_start`.
         self._line = 1
         self._line_start = 0
         self._seen = 0
@@ -52,7 +55,7 @@ class _Reader:
     def read(self) -> Node:
         node = self._value(Path(), 0)
         if self._next():
-            raise self._wrong("the end of the document", Path())
+            raise self._unexpected("the end of the document", Path())
         return node
 
     def _value(self, path: Path, depth: int) -> Node:
@@ -69,9 +72,10 @@ class _Reader:
         word = found[0] if found else ""
         kind = _WORDS.get(word) or (kind_of(word) if _NUMBER.fullmatch(word) else None)
         if kind is None:
-            fault = self._wrong("a value", path)
-            # Do not fall back to YAML, which would read a null.
-            fault.code = "no-value" if char in (",", "}", "]") else fault.code
+            fault = self._unexpected("a value", path)
+            if char in (",", "}", "]"):
+                # With the code "bad-json", the caller would fall back to YAML, which reads a missing value as null.
+                fault.code = "no-value"
             raise fault
         self._at += len(word)
         return ScalarNode(text=word, kind=kind, line=place.line, column=place.column, path=path)
@@ -83,14 +87,14 @@ class _Reader:
         self._at += 1
         while (char := self._next()) != "}":
             if char != '"':
-                raise self._wrong("a key in double quotes", path)
+                raise self._unexpected("a key in double quotes", path)
             at = self._place(path)
             self._bounds.node(at.line, at.column)
             text = self._string(path)
             key = ScalarNode(text=text, line=at.line, column=at.column, path=path / text)
             self._bounds.key(key, node.keys)
             if self._next() != ":":
-                raise self._wrong("':' after the key", key.path)
+                raise self._unexpected("':' after the key", key.path)
             self._at += 1
             node.entries[text] = self._value(key.path, depth + 1)
             self._separator("}", path)
@@ -112,7 +116,7 @@ class _Reader:
         if char == ",":
             self._at += 1
         elif char != closer:
-            raise self._wrong(f"',' or '{closer}'", path)
+            raise self._unexpected(f"',' or '{closer}'", path)
 
     def _string(self, path: Path) -> str:
         begun = self._at
@@ -120,7 +124,7 @@ class _Reader:
             text, self._at = scanstring(self._text, begun + 1, True)
         except JSONDecodeError as error:
             self._at = error.pos
-            raise self._wrong("a double-quoted string that ends on the same line", path) from None
+            raise self._unexpected("a double-quoted string that ends on the same line", path) from None
         if not text.isascii() or "\0" in text:
             self._bounds.characters(text, self._place(path, begun))
         return str(text)
@@ -138,27 +142,28 @@ class _Reader:
             self._seen = 0
             self._line = 1
             self._line_start = 0
-        if (newline := self._text.rfind("\n", self._seen, at)) >= 0:
+        newline = self._text.rfind("\n", self._seen, at)
+        if newline >= 0:
             self._line += self._text.count("\n", self._seen, at)
             self._line_start = newline + 1
         self._seen = at
         return SourcePosition(line=self._line, column=at - self._line_start + 1, path=path)
 
-    def _wrong(self, expected: str, path: Path) -> UnreadableError:
+    def _unexpected(self, expected: str, path: Path) -> UnreadableError:
         self._at = min(self._at, len(self._text))
         char = self._text[self._at : self._at + 1]  # quote only one character, since a password may follow
         code = "bad-json"
         hint = _HINT
         if char in TYPOGRAPHIC_QUOTES:
             code = "office-quotes"  # not "bad-json", because the YAML fallback would accept these quotes as text
-            came = f"{char} (U+{ord(char):04X}), a typographic quote"
+            actual = f"{char} (U+{ord(char):04X}), a typographic quote"
             hint = 'replace it with "'
         elif char == "\\":
-            came = "a '\\' that starts no valid escape"
+            actual = "a '\\' that starts no valid escape"
             hint = "write '\\\\' for each '\\', for example in a Windows path"
         elif char and not char.isprintable():
-            came = "the end of the line" if char == "\n" else describe_character(char)
+            actual = "the end of the line" if char == "\n" else describe_character(char)
         else:
-            came = f"'{char}'" if char else "the end"
+            actual = f"'{char}'" if char else "the end"
         place = self._place(path)
-        return UnreadableError(code, f"not valid JSON: expected {expected}, got {came}", hint, place)
+        return UnreadableError(code, f"not valid JSON: expected {expected}, got {actual}", hint, place)

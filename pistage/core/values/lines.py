@@ -13,7 +13,7 @@ def short_line(text: str, chars_max: int) -> str:
 
     Control characters become spaces.
     """
-    start = text.lstrip()[: 4 * chars_max]
+    start = text.lstrip()[: 4 * chars_max]  # bounds the work, with room for whitespace that is collapsed below
     printable = "".join(char if char.isprintable() or char in _JOINERS else " " for char in start)
     line = " ".join(printable.split())
     is_whole = len(line) <= chars_max and len(start) >= len(text.strip())

@@ -125,7 +125,7 @@ class PistageError(Exception):
 
 
 _SEPARATORS = r"[-_. ]"
-_DIGITS = r"\D"
+_NON_DIGIT = r"\D"
 _CHARS_MAX = 100
 
 
@@ -137,13 +137,14 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
     word.
     """
     written = re.sub(_SEPARATORS, "", word[:_CHARS_MAX]).lower()
-    digits = re.sub(_DIGITS, "", written)
+    digits = re.sub(_NON_DIGIT, "", written)
     spellings = {other: re.sub(_SEPARATORS, "", other[:_CHARS_MAX]).lower() for other in known if other != word}
     has_case = written != written.upper()  # scripts without case may have words of one character
-    for typos in range(3 if has_case else 1):
+    most_typos = 2 if has_case else 0
+    for typos in range(most_typos + 1):  # the closest entries first
         for other, spelling in spellings.items():
             is_close = typos <= _typos_max(written, spelling) and _is_within(written, spelling, typos)
-            if is_close and digits == re.sub(_DIGITS, "", spelling):
+            if is_close and digits == re.sub(_NON_DIGIT, "", spelling):
                 return other
     return None
 

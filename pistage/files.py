@@ -144,7 +144,8 @@ def tls_trusting(bundle: str | bytes, *, what: str = "the CA certificate", code:
     if not bundle:
         return ssl.create_default_context()
     with suppress(ssl.SSLError):
-        if "TRUSTED CERTIFICATE" in (found := certificates_in(bundle)):  # used in Red Hat's CA bundles
+        found = certificates_in(bundle)
+        if "TRUSTED CERTIFICATE" in found:  # Red Hat's CA bundles use this form, which `ssl` reads only from a file
             with platforms.private_file(found) as file:
                 return ssl.create_default_context(cafile=file)
         if found:

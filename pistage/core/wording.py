@@ -245,6 +245,7 @@ _SEPARATOR: Final = "; "
 #: Display names for the reserved identities of `core.access`, which would read as user names.
 _IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
 #: SQL condition: `paths` has skipped `task`, as released versions record it: in its reason, or in its retried plan.
+#: A reason with a code is JSON after its first character. Any other is plain text.
 UNCHANGED_IN_TEXT: Final = """IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.message') GLOB 'no changed file *', task.reason GLOB 'no changed file *')"""
 #: The start of the refusal of a task with `todo`.
@@ -270,8 +271,10 @@ def displayed(stored: str | None) -> str | None:
     position = 0
     while position < len(stored):
         pattern, rows = _compiled(stored[position] if stored[position] in _INITIALS else "")
-        if (found := pattern.match(stored, position)) is None:
+        found = pattern.match(stored, position)
+        if found is None:
             break
+        # `lastindex` is the outer group of the template that matched. Its placeholders are the groups after it.
         group = found.lastindex or 0
         template, names = rows[group]
         values = {name: found[group + offset] for offset, name in enumerate(names, 1)}
@@ -381,8 +384,10 @@ def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[
     for stored, shown in (row for row in WORDINGS if row[0][0] in {initial, "{"}):
         parsed = list(Formatter().parse(stored))
         names = [name for _, name, _, _ in parsed if name]
+        # The text before, between and after the placeholders. It is "" at the end if a placeholder comes last.
         literals = [*(re.escape(literal) for literal, _, _, _ in parsed), ""][: len(names) + 1]
-        literals[-1] += "" if "reason" in names else rf"(?=\Z|{_SEPARATOR})"
+        if "reason" not in names:  # the template must reach to the end of the string or of a clause
+            literals[-1] += rf"(?=\Z|{_SEPARATOR})"
         # Atomic groups prevent backtracking from one placeholder into the previous one.
         atoms = (
             f"(?>({_PLACEHOLDERS[name.rstrip(digits)]}){literal})"

@@ -48,7 +48,7 @@ def pooled_session(
         connector_owner=pool is None,
         headers=headers,
         cookie_jar=aiohttp.DummyCookieJar(),
-        middlewares=[through_proxy, _past_dead_connections],
+        middlewares=[through_proxy, _retry_on_dead_connections],
         trace_configs=[tracing],
     )
 
@@ -61,7 +61,7 @@ def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
     return made
 
 
-async def _past_dead_connections(
+async def _retry_on_dead_connections(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
     """Repeat a GET request until it has an answer or fails on a new connection.

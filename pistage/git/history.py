@@ -71,7 +71,9 @@ async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], 
     listed = await git("for-each-ref", "--format=%(refname) %(objectname)", *places)
     refs = dict(line.split(" ") for line in os.fsdecode(listed).split("\n") if line)
     tips = as_lines([commit, *refs.values()])
-    reached = (await git("rev-list", "--stdin", *(() if cut else ("--max-count=1",)), stdin=tips)).decode().split()
+    # The reachable commits matter only for a shallow source. Otherwise the command only checks that the tips exist.
+    limit = () if cut else ("--max-count=1",)
+    reached = (await git("rev-list", "--stdin", *limit, stdin=tips)).decode().split()
     boundary = tuple(sorted(cut.intersection(reached)))
     return History(commit=commit, refs=refs, boundary=boundary, is_short=bool(boundary))
 
@@ -86,14 +88,17 @@ async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]
     while True:
         listed = await git("rev-list", "--parents", f"--max-count={count}", commit, "--")
         parents = {row[0]: row[1:] for row in map(str.split, listed.decode().splitlines())}
+        # Walk back one generation at a time. `last` is the generation reached, and `inner` has all newer ones.
         inner: set[str] = set()
         last = {commit}
         for _ in range(depth - 1):
-            if not last or not last <= parents.keys():
+            if not last or not last.issubset(parents):
                 break
             inner |= last
             last = {parent for one in last for parent in parents[one]} - inner
-        if last <= parents.keys() or len(parents) < count:
+        is_history_exhausted = len(parents) < count
+        if last.issubset(parents) or is_history_exhausted:
+            # Parents are missing for the last generation, except for root commits, and where the source lacks them.
             boundary = {one for one in last if parents.get(one)} | (cut & (inner | last))
             commits = tuple(sorted(inner | last))
             return History(commit=commit, boundary=tuple(sorted(boundary)), is_short=bool(cut & inner), commits=commits)

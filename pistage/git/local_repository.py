@@ -22,7 +22,7 @@ from pistage.git.working_files import SUBMODULE, TreeListing
 from pistage.value import Frozen, replace
 
 _NAMED_MAX: Final = 5
-_NO_VALUE: Final = frozenset({"unspecified", "unset", "set"})  # what `git check-attr` prints instead
+_NO_VALUE: Final = frozenset({"unspecified", "unset", "set"})  # `git check-attr` prints these if there is no value
 
 
 class LocalSubmodules(Frozen):
@@ -75,7 +75,8 @@ class LocalRepository:
 
     async def submodules(self, listed: TreeListing, present: AbstractSet[str]) -> LocalSubmodules:
         """Find the submodules, apart from those outside a sparse checkout. `present` has the paths that exist."""
-        linked = {path for path, mode in listed.modes.items() if mode == SUBMODULE} - (listed.sparse - present)
+        outside_sparse_checkout = listed.sparse - present
+        linked = {path for path, mode in listed.modes.items() if mode == SUBMODULE} - outside_sparse_checkout
         fetched = {path for path in linked & present if await self._is_repository(self.top / path)}
         declared = []
         if linked and (self.top / ".gitmodules").is_file():
@@ -132,11 +133,11 @@ class LocalRepository:
     async def filters_of(self, paths: Iterable[str]) -> dict[str, str]:
         """Return the name of the filter for each of `paths` that has one in Git's attributes."""
         fields = os.fsdecode(await self.git("check-attr", "-z", "--stdin", "filter", stdin=_as_input(paths)))
-        values = fields.split("\0")[:-1]
+        values = fields.split("\0")[:-1]  # three for each file: its path, the attribute's name, and its value
         return {path: name for path, name in zip(values[::3], values[2::3], strict=True) if name not in _NO_VALUE}
 
     async def write_unfiltered(self, paths: Iterable[str], directory: Path, filters: Iterable[str]) -> None:
-        """Write staged files into `directory`, as a clone on Linux would that has none of these `filters`."""
+        """Write staged files into `directory`, as a clone on Linux would, but without these `filters`."""
         settings = self._settings | {"core.autocrlf": "false", "core.eol": "lf", "core.longPaths": "true"}
         for name in filters:
             settings |= {f"filter.{name}.smudge": "", f"filter.{name}.process": "", f"filter.{name}.required": "false"}
@@ -154,13 +155,13 @@ class LocalRepository:
             return False
         if (directory / ".git").is_file():
             return True
-        # Git takes the repository above a directory whose `.git` is empty or damaged.
+        # If `.git` is empty or damaged, Git uses the enclosing repository, and prints the directory's path within it.
         prefix = await LocalRepository(directory, self._timeout_s).git("rev-parse", "--show-prefix")
         return not prefix.strip()
 
     async def _path_of(self, name: str) -> Path:
-        said = await self.git("rev-parse", "--path-format=absolute", "--git-path", name)
-        return Path(os.fsdecode(said.removesuffix(b"\n")))
+        printed = await self.git("rev-parse", "--path-format=absolute", "--git-path", name)
+        return Path(os.fsdecode(printed.removesuffix(b"\n")))
 
 
 def describe_gaps(

@@ -25,7 +25,11 @@ class NamedRefs(Frozen):
 
     @staticmethod
     def of(listed: bytes) -> NamedRefs:
-        """Parse the output of `git ls-remote --symref` or `git show-ref --dereference`."""
+        """Parse the output of `git ls-remote --symref` or `git show-ref --dereference`.
+
+        Most lines are `ID NAME`. An annotated tag has a second line, `ID NAME^{}`, with the commit that it points to.
+        The line `ref: refs/heads/main HEAD` names the default branch.
+        """
         rows = [os.fsdecode(line).replace("\t", " ").split(" ") for line in listed.splitlines()]
         every = {row[-1]: row[0] for row in rows if is_commit_name(row[0])}
         tags = {name: one for name, one in every.items() if name.startswith(TAGS)}

@@ -74,12 +74,13 @@ def tree_objects(listing: Mapping[bytes, bytes], algorithm: str) -> dict[bytes, 
 
     Raise the errors of `directories_of`.
     """
+    # The entries of each directory's tree object, each as its sort key and its encoded form.
     members: dict[bytes, list[tuple[bytes, bytes]]] = {directory: [] for directory in directories_of(listing)}
     for path, row in listing.items():
         directory, _, name = path.rpartition(b"/")
         members[directory].append((name, _member(row[:6], name, id_in(row))))
     trees = {}
-    for directory in sorted(members, key=len, reverse=True):
+    for directory in sorted(members, key=len, reverse=True):  # a directory comes before its parent, which needs its id
         content = b"".join(member for _, member in sorted(members[directory]))
         tree = object_id(algorithm, b"tree", len(content), [content])
         trees[tree] = content

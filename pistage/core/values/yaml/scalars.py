@@ -11,10 +11,16 @@ from pistage.core.values.text import INVISIBLE, TYPOGRAPHIC_QUOTES, describe_cha
 from pistage.core.values.yaml.repairs import office_quotes
 from pistage.core.values.yaml.rows import BLANK, MARKER, QUOTE_IT, RowReader, match_end, skip_blanks
 
+# The atomic groups and possessive quantifiers in these patterns prevent backtracking on long lines.
+#: An unquoted scalar. It ends before a `:` that a blank or the line's end follows, and before a `#` after a blank.
 _PLAIN: Final = re.compile(r"(?>(?:[^:#]++|:(?=[^ \t])|(?<![ \t])#)*)")
+#: The text of a quoted string, up to its closing quote or the end of the line. `\"` and `''` do not close it.
 _DOUBLE: Final = re.compile(r"(?>(?:[^\"\\]++|\\(?:.|$))*)")
 _SINGLE: Final = re.compile(r"(?>(?:[^']++|'')*)")
+#: The header of a block scalar, such as `|`, `>-` or `|2+`. The digit is the indentation, and the sign tells whether
+#: final line breaks are kept (`+`) or dropped (`-`). They may come in either order.
 _HEADER: Final = re.compile(r"[|>](?:(?P<keep>[+-])?(?P<digit>[1-9])?|(?P<digit2>[1-9])(?P<keep2>[+-]))(?=[ \t#]|$)")
+#: An escape in double quotes: a code point of 2, 4 or 8 hexadecimal digits, or a single character.
 _ESCAPE: Final = re.compile(r"\\(?:x([0-9A-Fa-f]{2})|u([0-9A-Fa-f]{4})|U([0-9A-Fa-f]{8})|(.))", re.DOTALL)
 _ESCAPES: Final = {
     "0": "\0",
@@ -36,7 +42,7 @@ _ESCAPES: Final = {
     "L": "\u2028",
     "P": "\u2029",
 }
-_PAIR: Final = re.compile("[\ud800-\udbff][\udc00-\udfff]")
+_PAIR: Final = re.compile("[\ud800-\udbff][\udc00-\udfff]")  # a UTF-16 surrogate pair, as JSON escapes write it
 _AROUND: Final = f" \t{INVISIBLE}"
 _WITHIN: Final = {
     "'": "within single quotes write an apostrophe as '', or use double quotes",
@@ -51,7 +57,8 @@ _NAME: Final = re.compile(r"[\w-]+")
 class ScalarReader(RowReader):
     """The part of the YAML parser that reads scalars: unquoted values, quoted strings, and `|` and `>` blocks.
 
-    Each method parses from the current position, and moves that position past the scalar.
+    Each method parses from the current position, and moves that position past the scalar. The position is the index
+    `at` in the text `row`, which is line `n` counted from 0.
     """
 
     def plain(self, parent: int, path: Path) -> ScalarNode:
@@ -92,7 +99,7 @@ class ScalarReader(RowReader):
         The string continues on lines that are indented deeper than `parent`. Return the joined string and its separate
         lines. The second result is empty if the string has only one line.
         """
-        parts = [text]
+        parts = [text]  # lines alternate with their separators
         while self.indent > parent and not self.has_comment:
             row = self.row
             end = match_end(_PLAIN, row, skip_blanks(row, self.at)) if ":" in row or "#" in row else len(row)
@@ -100,17 +107,21 @@ class ScalarReader(RowReader):
                 if len(parts) > 1:
                     raise self.colon(path, end)
                 break  # an over-indented key, which the caller reports
-            parts += ("\n" * (self.n - self.before - 1) or " ", row[:end].strip(" \t"))
+            blank_lines = self.n - self.before - 1
+            separator = "\n" * blank_lines if blank_lines > 0 else " "
+            parts += (separator, row[:end].strip(" \t"))
             self.next_row()
-            if end < len(row):
+            if end < len(row):  # a comment ends the scalar
                 break
-        return "".join(parts), tuple(parts[::2]) if len(parts) > 1 else ()
+        lines = tuple(parts[::2]) if len(parts) > 1 else ()
+        return "".join(parts), lines
 
     def check_key(self, text: str, path: Path, at: int) -> None:
         """Reject an unquoted key that starts with a lookalike of a space, a dash or a quote."""
         if text.isascii():
             return
-        if (blank := text.removeprefix("-")[:1]) and blank in INVISIBLE:
+        blank = text.removeprefix("-")[:1]
+        if blank and blank in INVISIBLE:
             raise self.fault(f"expected a space, found {describe_character(blank)}", "use a plain space", path, at=at)
         if text[0] in TYPOGRAPHIC_QUOTES and text[-1] in TYPOGRAPHIC_QUOTES:
             message = f"this key is in typographic quotes ({text[0]})"
@@ -188,6 +199,7 @@ class ScalarReader(RowReader):
         digit = header["digit"] or header["digit2"]
         keep = header["keep"] or header["keep2"]
         indent = max(parent, 0) + int(digit) if digit else self._indent_below(first, parent)
+        # `end` becomes the first line after the block, and `text_end` the first of its trailing blank lines.
         end = text_end = first
         while end < len(self.rows):
             row = self.rows[end]
@@ -202,7 +214,10 @@ class ScalarReader(RowReader):
         if keep != "-" and lines and text_end < len(self.rows):
             text += "\n"
         if keep == "+":
-            text += "\n" * (end - text_end - (end == len(self.rows)))
+            trailing_breaks = end - text_end
+            if end == len(self.rows):  # the last line of the input has no line break
+                trailing_breaks -= 1
+            text += "\n" * trailing_breaks
         self.n = end - 1
         self.next_row()
         if self.indent > parent:
@@ -211,7 +226,10 @@ class ScalarReader(RowReader):
         return text
 
     def _indent_below(self, first: int, parent: int) -> int:
-        """Return the indentation of the first non-blank line of a block scalar."""
+        """Return the indentation of the first non-blank line of a block scalar, and at least `parent` + 1.
+
+        If all remaining lines are blank, return the length of the longest one, so that none of them counts as text.
+        """
         longest = parent + 1
         for row in self.rows[first:]:
             rest = row.lstrip(" ")
@@ -247,8 +265,12 @@ class ScalarReader(RowReader):
         if sign in _PROPERTIES and (sign == "!" or _NAME.fullmatch(word, 1)):
             code, what = _PROPERTIES[sign]
             word = word.replace("!!", "tag:yaml.org,2002:", 1) if word.startswith("!!") else word
-            hint = "remove the tag" if word.startswith("tag:") else "put the value in quotes, or remove the tag"
-            hint = hint if sign == "!" else "write the value literally"
+            if sign != "!":
+                hint = "write the value literally"
+            elif word.startswith("tag:"):
+                hint = "remove the tag"
+            else:
+                hint = "put the value in quotes, or remove the tag"
             where = "" if sign == "!" else " here"
             return UnreadableError(code, f"{what} ('{word}') are not supported{where}", hint, self.place(path))
         if sign == "-":
@@ -266,7 +288,11 @@ class ScalarReader(RowReader):
 
 
 def _folded(parts: list[str], *, has_escapes: bool) -> str:
-    """Fold the lines of a quoted scalar: a line break becomes a space, and each blank line becomes a newline."""
+    """Fold the lines of a quoted scalar: a line break becomes a space, and each blank line becomes a newline.
+
+    Blanks around a line break are dropped. With `has_escapes`, a backslash at the end of a line joins it to the next
+    without a space, and an escaped blank at its end is kept.
+    """
     pieces: list[str] = []
     breaks = 0
     is_escaped = False
@@ -276,8 +302,9 @@ def _folded(parts: list[str], *, has_escapes: bool) -> str:
         ends_escaped = False
         if not is_last:
             shorter = text.rstrip(" \t")
-            # The backslash escapes a space or the line break.
-            if has_escapes and (len(shorter) - len(shorter.rstrip("\\"))) % 2:
+            backslashes = len(shorter) - len(shorter.rstrip("\\"))
+            # With an odd number, the last backslash escapes the line break, or else the blank that follows it.
+            if has_escapes and backslashes % 2 == 1:
                 ends_escaped = shorter == text
                 shorter = text[:-1] if ends_escaped else text[: len(shorter) + 1]
             text = shorter
@@ -285,7 +312,8 @@ def _folded(parts: list[str], *, has_escapes: bool) -> str:
             breaks += 1
             continue
         if number:
-            pieces.append("\n" * breaks or ("" if is_escaped else " "))
+            separator = "" if is_escaped else " "
+            pieces.append("\n" * breaks if breaks else separator)
         pieces.append(text)
         breaks = 0
         is_escaped = ends_escaped
@@ -307,7 +335,8 @@ def _folded_block(lines: list[str]) -> str:
         is_apart = line[0] in " \t"
         if pieces and (is_apart or was_apart):
             breaks += 1
-        pieces += ("\n" * breaks or (" " if pieces else ""), line)
+        separator = " " if pieces else ""
+        pieces += ("\n" * breaks if breaks else separator, line)
         breaks = 0
         was_apart = is_apart
     return "".join(pieces)

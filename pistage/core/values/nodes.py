@@ -43,7 +43,8 @@ def _spelled(part: str | int) -> str:
 
 def shortened(text: str, chars_max: int = 60) -> str:
     """Collapse `text` to one line of at most `chars_max` characters, for use in a message."""
-    line = " ".join(text[: 4 * chars_max].split())
+    start = text[: 4 * chars_max]  # bounds the work for a long text, with a margin for whitespace that collapses
+    line = " ".join(start.split())
     return line if len(line) <= chars_max else line[: chars_max - 1] + "…"
 
 

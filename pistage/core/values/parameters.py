@@ -42,9 +42,9 @@ def loads(text: str | bytes, *, has_constants: bool = True) -> Any:
     With `has_constants`, NaN and the infinities are accepted, which Python writes although JSON does not allow them.
     """
     try:
-        said = decode_text(text) if isinstance(text, bytes) else text
+        decoded = decode_text(text) if isinstance(text, bytes) else text
         return json.loads(
-            said,
+            decoded,
             parse_int=Number,
             parse_float=Number,
             parse_constant=float if has_constants else _refuse_constant,
@@ -53,7 +53,7 @@ def loads(text: str | bytes, *, has_constants: bool = True) -> Any:
     except NoTextError as error:
         raise UnreadableError("bad-encoding", f"it {error.message}", error.hint, SourcePosition()) from None
     except (ValueError, RecursionError):
-        return value_of(read_json(said))  # this parser is more lenient, and reports the position of an error
+        return value_of(read_json(decoded))  # this parser is more lenient, and reports the position of an error
 
 
 def read_parameters(given: Mapping[str, Any] | str) -> dict[str, Any]:

@@ -8,7 +8,8 @@ from typing import Final
 from pistage.core.values.text import NoTextError, encoding_of
 
 #: A block must start a line or directly follow the previous block. Any other block is commented out and must not be
-#: trusted.
+#: trusted. The pattern's first line checks that, and skips indentation and byte-order marks. The second captures the
+#: label and the body, which may contain single hyphens, as in the header `Proc-Type: 4,ENCRYPTED`.
 _BLOCK: Final = re.compile(
     r"(?:(?<![^\r\n])|(?<=[A-Z]-----))(?:[^\S\r\n]|\ufeff)*"
     r"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-[^-]+)*)-----END \1-----"

@@ -8,8 +8,12 @@ from typing import Final
 
 # ECMA-48, as xterm implements it. A string sequence (a title, a link, the clipboard) also ends at a newline or at the
 # start of another sequence. Otherwise a program that dies in the middle of one would hide all later output.
+# Each of the next three patterns matches a sequence without its end. `_SEQUENCE` adds the ends.
+# A control sequence such as `ESC [ 1;31 m`: the introducer, parameter bytes (0 to ?), intermediate bytes (space to /).
 _CSI = r"(?:\x1b\[|\x9b)[0-?]*+[ -/]*+"
+# A string sequence such as `ESC ] 0;title BEL`: the introducer and the content.
 _STRING = r"(?:\x1b[\]PX^_]|[\x90\x98\x9d-\x9f])[^\x07\x18\x1a\x1b\x80-\x9f\n]*+"
+# Any other escape sequence, such as `ESC ( B`: the ESC and intermediate bytes.
 _SHORT = r"\x1b(?![\[\]PX^_])[ -/]*+"
 _SEQUENCE: Final = re.compile(  # a malformed sequence is removed up to where it breaks off
     rf"{_CSI}(?:[@-~]|(?!\Z))"  # colors and cursor movement
@@ -46,7 +50,8 @@ class PlainText:
             return text
         text = _SEQUENCE.sub("", self._begun + text)
         self._begun = ""
-        if (begun := _BEGUN.search(text, text.rfind("\n") + 1)) is not None:  # no sequence spans a newline
+        begun = _BEGUN.search(text, text.rfind("\n") + 1)  # no sequence spans a newline
+        if begun is not None:
             text = text[: begun.start()]
             self._begun = "" if is_last else _shortened(begun)
         text = _CONTROL.sub("", text)

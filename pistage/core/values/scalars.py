@@ -24,7 +24,9 @@ _WORDS: Final = {
     **dict.fromkeys(("true", "True", "TRUE", "false", "False", "FALSE"), ScalarKind.BOOLEAN),
 }
 _NUMBER_STARTS: Final = frozenset("+-.0123456789")
+#: `-12`, `0o755` or `0xff`, but no decimal with a leading zero.
 _INTEGER: Final = re.compile(r"[-+]?(?:0|[1-9][0-9]*)|0o[0-7]+|0x[0-9a-fA-F]+")
+#: `1.5`, `.5`, `1.`, `2e-3`, `-.inf` or `.nan`. It also matches decimal integers, so try `_INTEGER` first.
 _FLOAT: Final = re.compile(
     r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]+)?|[-+]?\.(?:inf|Inf|INF)|\.(?:nan|NaN|NAN)"
 )

@@ -30,8 +30,11 @@ _NAMES: Final = {
     "\u3000": "an ideographic space",
     "\ufeff": "a byte-order mark",
 }
+#: An encoding declaration such as `# -*- coding: latin-1 -*-`, on the first line, or after one blank or comment line.
 _DECLARED: Final = rb"(?:[ \t\f]*(?:#[^\n]*)?\n)?[ \t\f]*#[^\n]*?coding[:=][ \t]*(?P<name>[-\w.]+)"
-_MARKS: Final = (  # UTF-32 first, since its marks start like those of UTF-16
+#: Each byte-order mark with its encoding, or with "" for UTF-32, which is rejected. UTF-32 comes first, since its marks
+#: start like those of UTF-16.
+_MARKS: Final = (
     (codecs.BOM_UTF32_LE, ""),
     (codecs.BOM_UTF32_BE, ""),
     (codecs.BOM_UTF8, "utf-8"),
@@ -70,7 +73,7 @@ def decode_source(data: bytes) -> str:
     except NoTextError:
         declared = re.match(_DECLARED, data)
         try:
-            text = data.decode(declared["name"].decode() if declared else "")
+            text = data.decode(declared["name"].decode() if declared else "")  # the encoding "" raises LookupError
         except (LookupError, UnicodeError):
             text = ""
         if declared is None or not text:
@@ -90,7 +93,8 @@ def with_newlines(text: str) -> str:
 
 def position_after(before: str) -> tuple[int, int]:
     """Return the 1-based line and column of the character that follows the string `before`."""
-    return before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1
+    line_start = before.rfind("\n") + 1
+    return before.count("\n") + 1, len(before) - line_start + 1
 
 
 def strip_invisible(text: str) -> str:
@@ -148,8 +152,10 @@ def _unmarked(data: bytes) -> str:
     """Guess the encoding of data without a byte-order mark. In UTF-16, every other byte of ASCII is zero."""
     start = data[:4096]
     for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
-        zeros = start[first::2].count(0)
-        others = start[1 - first :: 2].count(0)
-        if 8 * others < zeros and zeros > 1 and 4 * zeros > len(start):  # 一 and 😀 have a zero in the other position
+        high_zeros = start[first::2].count(0)
+        low_zeros = start[1 - first :: 2].count(0)
+        is_mostly_ascii = high_zeros > 1 and 4 * high_zeros > len(start)  # over half of the two-byte units
+        has_few_low_zeros = 8 * low_zeros < high_zeros  # some are normal: 一 and 😀 have one
+        if is_mostly_ascii and has_few_low_zeros:
             return encoding
     return "utf-8"

@@ -24,6 +24,7 @@ from pistage.core.values.nodes import (
 )
 
 MERGE: Final = "<<"
+#: An anchor `&name` or an alias `*name`, followed by a blank, `,`, a closing bracket or the end of the line.
 NAME: Final = re.compile(r"[&*](?P<name>[\w.-]+)(?=[ \t,\]}]|$)")
 
 
@@ -76,9 +77,12 @@ class Anchors:
 
 def merge_in_order(entries: dict[str, Node], keys: dict[str, ScalarNode], bounds: DocumentBounds) -> None:
     """Apply a `<<` that was just added to `entries` over the earlier keys, if `bounds` asks for that."""
-    if not bounds.merges_in_order or (said := entries.get(MERGE)) is None:
+    if not bounds.merges_in_order:
         return
-    items = said.items if isinstance(said, ListNode) else (said,)
+    to_merge = entries.get(MERGE)
+    if to_merge is None:
+        return
+    items = to_merge.items if isinstance(to_merge, ListNode) else (to_merge,)
     sources = [one for one in items if isinstance(one, MapNode)]
     if len(sources) == len(items):  # otherwise `merge` reports it
         del entries[MERGE], keys[MERGE]
@@ -92,17 +96,17 @@ def merge(node: MapNode, bounds: DocumentBounds | None = None) -> None:
 
     Merged entries come first, so that the mapping's own entries, which take precedence, can refer to them.
     """
-    said = node.entries.pop(MERGE, None)
-    if said is None:
+    to_merge = node.entries.pop(MERGE, None)
+    if to_merge is None:
         return
     at = node.keys.pop(MERGE)
     own = dict(node.entries)
     keys = dict(node.keys)
     node.entries.clear()
     node.keys.clear()
-    for source in said.items if isinstance(said, ListNode) else (said,):
+    for source in to_merge.items if isinstance(to_merge, ListNode) else (to_merge,):
         if not isinstance(source, MapNode):
-            hint = "write the items of that list out" if isinstance(said, ListNode) else "write <<: *NAME"
+            hint = "write the items of that list out" if isinstance(to_merge, ListNode) else "write <<: *NAME"
             fault = UnreadableError("merge-key", "'<<' takes a mapping, or a list of them", hint, at)
             (bounds or DocumentBounds()).refuse(fault)
             break

@@ -13,21 +13,25 @@ from pistage.core.values.yaml.repairs import missing_blank, unquoted_template
 from pistage.core.values.yaml.rows import QUOTE_IT, match_end, skip_blanks
 from pistage.core.values.yaml.scalars import ScalarReader
 
+#: One line of a plain (unquoted) scalar. It ends at a comma, a bracket, a `:` that ends a key, or a `#` after a blank.
 _PLAIN: Final = re.compile(r"(?>(?:[^:#,\[\]{}]++|:(?=[^ \t,\[\]{}])|(?<![ \t])#)*)")
+#: A key without a space after its colon, as in `{a:1}`. A URL does not match.
 _NO_BLANK: Final = re.compile(r"[\w-]+:(?!//)(?=\S)")
+#: A tag before a list, as in `!reference [`.
 _TAG_OF_LIST: Final = re.compile(r"![\w!]+ *(?=\[)")
 _CLOSERS: Final = {"[": "]", "{": "}"}
-#: The characters after which a `:` or `?` is an indicator rather than part of a scalar.
-_BEHIND: Final = frozenset((" ", "\t", "", ",", "[", "]", "{", "}"))
+#: A `:`, `?` or `-` is an indicator, and not part of a scalar, if one of these follows it. "" is the end of the line.
+_AFTER_INDICATOR: Final = frozenset((" ", "\t", "", ",", "[", "]", "{", "}"))
 _NOT_PLAIN: Final = frozenset("&*!|>%@`#")
 # A line that starts with one of these does not continue a plain scalar.
-_NOT_ON: Final = frozenset(("", ",", "[", "]", "{", "}", "#"))
+_ENDS_SCALAR: Final = frozenset(("", ",", "[", "]", "{", "}", "#"))
 
 
 class FlowReader(ScalarReader):
     """The part of the YAML parser that reads flow collections: `[a, b]` and `{a: b}`.
 
-    Each method parses from the current position, and moves that position past the value.
+    Each method parses from the current position, and moves that position past the value. The position is character `at`
+    of line `n`, whose text is `row`. A value `is_closed` unless it is an unquoted scalar, which has no closing mark.
     """
 
     def flow(self, path: Path, depth: int) -> ListNode | MapNode:
@@ -36,7 +40,7 @@ class FlowReader(ScalarReader):
         self.bounds.node(place.line, place.column)
         self.bounds.depth(depth, place)
         is_map = self.row[self.at] == "{"
-        begun = self.n
+        start_line = self.n
         closer = _CLOSERS[self.row[self.at]]
         items: list[Node] = []
         entries: dict[str, Node] = {}
@@ -44,7 +48,7 @@ class FlowReader(ScalarReader):
         self.at += 1
         while (char := self._next_char()) != closer:
             if not char:
-                raise self._unclosed(closer, begun, path if is_map else path / len(items))
+                raise self._unclosed(closer, start_line, path if is_map else path / len(items))
             if is_map:
                 self._entry(path, depth + 1, entries, keys)
                 merge_in_order(entries, keys, self.bounds)
@@ -54,7 +58,7 @@ class FlowReader(ScalarReader):
             if char == ",":
                 self.at += 1
             elif char != closer:
-                raise self._unclosed(closer, begun, path if is_map else path / len(items))
+                raise self._unclosed(closer, start_line, path if is_map else path / len(items))
         self.at += 1
         if is_map:
             node = MapNode(line=place.line, column=place.column, path=path, entries=entries, keys=keys)
@@ -91,7 +95,7 @@ class FlowReader(ScalarReader):
     def _item(self, path: Path, depth: int) -> Node:
         """Parse an item of a flow list. An item `key: value` is a mapping without braces."""
         place = self.place(path)
-        if not self._takes("?"):
+        if not self._skip_indicator("?"):
             node, is_closed = self._node(path, depth)
             if not self._is_colon(is_closed):
                 return node
@@ -107,7 +111,8 @@ class FlowReader(ScalarReader):
         return MapNode(line=place.line, column=place.column, path=path, entries=entries, keys=keys)
 
     def _entry(self, path: Path, depth: int, entries: dict[str, Node], keys: dict[str, ScalarNode]) -> None:
-        self._takes("?")
+        """Parse `key: value`, or a key alone, whose value is null. Add it to `entries` and `keys`."""
+        self._skip_indicator("?")
         node, is_closed = self._node(path, depth)
         if not isinstance(node, ScalarNode):
             raise self.bounds.no_key(node)
@@ -115,7 +120,7 @@ class FlowReader(ScalarReader):
         if not is_closed:
             self.check_key(key.text, path, key.column - 1)
         self.bounds.key(key, keys)
-        below = key.path
+        value_path = key.path
         has_value = self._is_colon(is_closed)
         if has_value:
             self.at += 1
@@ -123,10 +128,10 @@ class FlowReader(ScalarReader):
             self.remarks.append(missing_blank(key, found[0]))
         if not has_value or self._next_char() in (",", "}", "]"):
             entries[key.text] = ScalarNode(
-                text="", kind=ScalarKind.NULL, line=self.n + 1, column=self.at + 1, path=below
+                text="", kind=ScalarKind.NULL, line=self.n + 1, column=self.at + 1, path=value_path
             )
         else:
-            entries[key.text] = self._node(below, depth)[0]
+            entries[key.text] = self._node(value_path, depth)[0]
 
     def _node(self, path: Path, depth: int) -> tuple[Node, bool]:
         """Parse one value inside `[...]` or `{...}`.
@@ -152,7 +157,7 @@ class FlowReader(ScalarReader):
             return ScalarNode(text=text, line=line, column=column, path=path), True
         if char in (",", "]", "}", ""):
             raise self.fault("a value is expected here", "write a value, or close the open bracket", path)
-        if char in _NOT_PLAIN or (char == "-" and row[at + 1 : at + 2] in _BEHIND):
+        if char in _NOT_PLAIN or (char == "-" and row[at + 1 : at + 2] in _AFTER_INDICATOR):
             raise self.refused(path)
         text = self._plain(path)
         return ScalarNode(text=text, kind=kind_of(text), line=line, column=column, path=path), False
@@ -170,27 +175,33 @@ class FlowReader(ScalarReader):
         return node
 
     def _plain(self, path: Path) -> str:
+        """Parse an unquoted scalar. A line break in it becomes a space, and each empty line a newline."""
         place = self.place(path)
         parts = list[str]()
         while True:
             row = self.row
-            begun = self.n
+            start_line = self.n
             end = match_end(_PLAIN, row, self.at)
             parts.append(row[self.at : end].rstrip(" \t"))
             self.at = end
             self.has_comment = False
-            if end < len(row) or self._next_char() in _NOT_ON or self._is_colon(False) or self.has_comment:
+            # The scalar ends within this line, or else `_next_char` moves on and sets `has_comment`. The next line
+            # continues the scalar unless it starts with punctuation or follows a comment.
+            if end < len(row) or self._next_char() in _ENDS_SCALAR or self._is_colon(False) or self.has_comment:
                 return self.seen("".join(parts), place)
-            parts.append("\n" * (self.n - begun - 1) or " ")
+            empty_lines = self.n - start_line - 1
+            parts.append("\n" * empty_lines if empty_lines > 0 else " ")
 
     def _next_char(self) -> str:
         """Skip whitespace, comments and line breaks. Return the next character, or "" at the end."""
         while True:
             at = skip_blanks(self.row, self.at)
-            if at < len(self.row) and (self.row[at] != "#" or (at and self.row[at - 1] not in " \t")):
-                self.at = at
-                return self.row[at]
-            self.has_comment = self.has_comment or at < len(self.row)
+            if at < len(self.row):
+                starts_comment = self.row[at] == "#" and (at == 0 or self.row[at - 1] in " \t")
+                if not starts_comment:
+                    self.at = at
+                    return self.row[at]
+                self.has_comment = True
             if self.n + 1 >= len(self.rows):
                 self.at = at
                 return ""
@@ -198,8 +209,9 @@ class FlowReader(ScalarReader):
             self.at = 0
             self.row = self.rows[self.n]
 
-    def _takes(self, sign: str) -> bool:
-        if self.row[self.at : self.at + 1] != sign or self.row[self.at + 1 : self.at + 2] not in _BEHIND:
+    def _skip_indicator(self, sign: str) -> bool:
+        """Skip the indicator `sign` if it is at the current position, and return whether it was."""
+        if self.row[self.at : self.at + 1] != sign or self.row[self.at + 1 : self.at + 2] not in _AFTER_INDICATOR:
             return False
         self.at += 1
         self._next_char()
@@ -207,7 +219,7 @@ class FlowReader(ScalarReader):
 
     def _is_colon(self, is_closed: bool) -> bool:
         """Return whether a `:` follows that turns the value just parsed into a key."""
-        return self._next_char() == ":" and (is_closed or self.row[self.at + 1 : self.at + 2] in _BEHIND)
+        return self._next_char() == ":" and (is_closed or self.row[self.at + 1 : self.at + 2] in _AFTER_INDICATOR)
 
     def template(self, path: Path, *, in_flow: bool) -> ScalarNode:
         """Parse a YAML value that starts with an unquoted `{{` as a string, and warn that it needs quotes.
@@ -225,11 +237,11 @@ class FlowReader(ScalarReader):
         self.at = repair.end
         return ScalarNode(text=text, line=place.line, column=place.column, path=path)
 
-    def _unclosed(self, closer: str, begun: int, path: Path) -> UnreadableError:
+    def _unclosed(self, closer: str, start_line: int, path: Path) -> UnreadableError:
         char = self.row[self.at : self.at + 1]
         if char == ":":
             return self.fault("a ',' is missing before this key", f"{QUOTE_IT} if the ':' belongs to it", path)
         if char and char not in "]}":
             return self.fault("a ',' is missing before this value", "write one between two values", path)
-        message = f"expected ',' or '{closer}' in the brackets opened on line {begun + 1}"
+        message = f"expected ',' or '{closer}' in the brackets opened on line {start_line + 1}"
         return self.fault(message, f"close it with '{closer}'", path)

@@ -16,14 +16,16 @@ from pistage.core.values.yaml.repairs import RepairRemark, deeper_keys, repaired
 from pistage.core.values.yaml.rows import BLANK, INDENT, skip_blanks
 from pistage.value import Frozen
 
-#: A single-line key, including its colon.
+#: A single-line key, including its colon. The key is in double quotes, in single quotes, or plain. A plain key does not
+#: start with an indicator, and ends at a colon before a blank. It may contain other colons, and `#` after a non-blank.
 _KEY: Final = re.compile(
     r"""(?:"(?>(?:[^"\\]|\\.)*)"|'(?>(?:[^']|'')*)'"""
     r"""|(?![-?:](?:[ \t]|$))[^ \t,\[\]{}#&*!|>'"%@`](?>(?:[^:#]++|:(?=[^ \t])|(?<![ \t])#)*))[ \t]*+:(?=[ \t]|$)"""
 )
-#: The part of a line that precedes its value.
+#: The part of a line that precedes its value: indentation, any `- `, and a key that an invisible character follows.
 _BEFORE: Final = re.compile(rf"^[ {INVISIBLE}]*(?:-[ {INVISIBLE}]+)*(?:[\w.-]+:[{INVISIBLE}]+)?", re.MULTILINE)
-_SEEN: Final = dict.fromkeys(map(ord, INVISIBLE), " ")
+#: A table for `str.translate` that replaces invisible characters with spaces.
+_TO_SPACES: Final = dict.fromkeys(map(ord, INVISIBLE), " ")
 _DIRECTIVE: Final = re.compile(r"%[A-Z]+[ \t]")
 _NOT_PLAIN: Final = frozenset("-?:,[]{}#&*!|>'\"%@`")
 
@@ -60,20 +62,27 @@ def read_yaml(text: str) -> YamlText:
     try:
         return _Reader(text).read()
     except UnreadableError:
-        seen = text if text.isascii() else _BEFORE.sub(lambda found: found[0].translate(_SEEN), text)
-        if seen == text:
+        with_spaces = text if text.isascii() else _BEFORE.sub(lambda found: found[0].translate(_TO_SPACES), text)
+        if with_spaces == text:
             raise
-    read = _Reader(seen).read()
-    at = next(at for at, char in enumerate(text) if seen[at] != char)
+    read = _Reader(with_spaces).read()
+    at = next(at for at, char in enumerate(text) if with_spaces[at] != char)
     line, column = position_after(text[:at])
     message = f"expected a space, found {describe_character(text[at])}; treated as a space"
     warning = RepairRemark(
         place=SourcePosition(line=line, column=column), code="unseen-blank", message=message, hint="use a plain space"
     )
-    return YamlText(read.root, (warning, *read.remarks), read.normalised or seen)
+    return YamlText(read.root, (warning, *read.remarks), read.normalised or with_spaces)
 
 
 class _Reader(FlowReader):
+    """The complete parser. `RowReader` describes its position: character `at` of line `n`, whose text is `row`.
+
+    Each method that parses a value leaves the position at the start of the next line with content. `indent` is then -1
+    at the end of the text or at a marker, `---` or `...`. `column` is the indentation of the block being parsed, and
+    `parent` that of the enclosing block, or -1 for the root. `is_named` means that the value already has an anchor.
+    """
+
     def read(self) -> YamlText:
         root = self._root()
         self._check_end(root)
@@ -108,13 +117,16 @@ class _Reader(FlowReader):
 
     def _check_end(self, root: Node | None) -> None:
         """Reject anything after the document except its end marker."""
-        if isinstance(root, ScalarNode) and (slip := self._almost_key(root.line - 1, Path())):
-            raise slip
-        if isinstance(root, ScalarNode) and _KEY.match(self.row, self.at) and self.indent == root.column - 1:
-            raise self.fault("expected ':' after a key", INDENT, Path(), n=root.line - 1, at=root.column - 1)
+        if isinstance(root, ScalarNode):  # this may be a mapping whose first key is malformed
+            malformed_key = self._almost_key(root.line - 1, Path())
+            if malformed_key:
+                raise malformed_key
+            if _KEY.match(self.row, self.at) and self.indent == root.column - 1:
+                raise self.fault("expected ':' after a key", INDENT, Path(), n=root.line - 1, at=root.column - 1)
         if self.indent >= 0:
             raise self._wrong_indentation(Path(), root.line if root is not None else 1)
         begun = self.place(Path())
+        # Only bare markers may remain, which have three characters.
         while self.n < len(self.rows):
             if skip_blanks(self.row, 3) < len(self.row) or self.indent >= 0:
                 raise self._second_document(begun)
@@ -189,7 +201,7 @@ class _Reader(FlowReader):
         if not _KEY.match(self.row, self.at):
             return
         self._entries(node, indent, depth)
-        if self.indent > column:
+        if self.indent > column:  # that was not the mistake, so go back for the caller to report the first such line
             self.n = first
             self.row = self.rows[first]
             self.at = indent
@@ -214,9 +226,10 @@ class _Reader(FlowReader):
             text = row[at : found.end() - 1].rstrip(" \t")
             self.at = found.end()
             self.check_key(text, node.path, at)
-        return self._known(text, node, self.place(node.path, at))
+        return self._add_key(text, node, self.place(node.path, at))
 
-    def _known(self, text: str, node: MapNode, place: SourcePosition) -> ScalarNode:
+    def _add_key(self, text: str, node: MapNode, place: SourcePosition) -> ScalarNode:
+        """Create the node of a key, check it against the limits, and add it to the `keys` of the mapping `node`."""
         key = ScalarNode(text=text, line=place.line, column=place.column, path=node.path / text)
         self.bounds.node(key.line, key.column)
         self.bounds.key(key, node.keys)
@@ -225,10 +238,10 @@ class _Reader(FlowReader):
     def _explicit_entry(self, node: MapNode, column: int, depth: int) -> None:
         """Parse an explicit key after `?`, and its value after a `:` on a separate line."""
         place = self.place(node.path)
-        said = self._after_indicator(column, node.path, depth)
-        if not isinstance(said, ScalarNode):
-            raise self.bounds.no_key(said)
-        key = self._known(said.text, node, place)
+        key_node = self._after_indicator(column, node.path, depth)
+        if not isinstance(key_node, ScalarNode):
+            raise self.bounds.no_key(key_node)
+        key = self._add_key(key_node.text, node, place)
         has_value = self.indent == column and self.row[column] == ":" and self.row[column + 1 : column + 2] in BLANK
         node.entries[key.text] = (
             self._after_indicator(column, key.path, depth) if has_value else self._null(self.at, key.path)
@@ -306,9 +319,11 @@ class _Reader(FlowReader):
                 self.next_row()
             else:
                 node = self.flow(path, depth)
-                if skip_blanks(self.row, self.at) == self.row.find(":", self.at) > 0:
+                next_at = skip_blanks(self.row, self.at)
+                if self.row.startswith(":", next_at):  # the collection is used as a key
                     raise self.bounds.no_key(node)
-                self.end_row(path, f"'{']' if char == '[' else '}'}'")
+                closer = "]" if char == "[" else "}"
+                self.end_row(path, f"'{closer}'")
             return node
         if char == "!":
             node = self.tagged(path, depth)
@@ -341,7 +356,8 @@ class _Reader(FlowReader):
         """Build the error for a line whose indentation matches no enclosing block."""
         if self.row[self.at] == "\t":
             return self.tabbed(path)
-        if (found := _KEY.match(self.row, self.at)) is not None:
+        found = _KEY.match(self.row, self.at)
+        if found is not None:
             return self._almost_key(self.before, path) or self.colon(path / "", found.end() - 1)
         return self.fault(f"this line does not match the block that starts on line {begun}", INDENT, path)
 
@@ -377,4 +393,5 @@ class _Reader(FlowReader):
         )
 
 
+#: A key whose colon lacks its space (`name:x`), or is `=` or a character that only looks like a colon.
 _ALMOST_KEY: Final = re.compile(r" *(?:- +)*(?P<key>[\w-]+) *(?P<sign>:(?=[^ \t])|[\uff1a\u2236\ufe55=])")

@@ -44,7 +44,7 @@ def deeper_keys(place: SourcePosition, key: str, rows: Sequence[str], *, first: 
 
     The edit moves them left, so that they become siblings of that key.
     """
-    last = max(number for number in range(first, end) if _counts(rows[number])) + 1
+    last = max(number for number in range(first, end) if _has_content(rows[number])) + 1
     span = f"line {first + 1} is" if last == first + 1 else f"lines {first + 1} to {last} are"
     return Repair(
         place=place,
@@ -114,16 +114,18 @@ def repaired(rows: Sequence[str], remarks: Sequence[RepairRemark]) -> str | None
         if repair.text is None:
             for number in range(repair.first, repair.end):
                 row = rows[number]
-                rows[number] = row[min(repair.shift, len(row) - len(row.lstrip(" "))) :]
+                indent = len(row) - len(row.lstrip(" "))
+                rows[number] = row[min(repair.shift, indent) :]
     return "\n".join(rows)
 
 
-def _counts(row: str) -> bool:
+def _has_content(row: str) -> bool:
     stripped = row.strip()
     return bool(stripped) and not stripped.startswith("#")
 
 
 def _value_end(row: str, start: int, in_flow: bool) -> int | None:
+    """Return where a value with templates ends in `row`, or None if one of its templates is unclosed."""
     at = start
     while at < len(row):
         found = _TEMPLATE.match(row, at)

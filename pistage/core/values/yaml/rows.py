@@ -24,8 +24,8 @@ class RowReader:
     """The base class of the YAML parser, which tracks the current position in the document's lines.
 
     The position is character `at` of line `n`, counted from 0. `indent` is the indentation of that line, or -1 at the
-    end of the document. `before` is the number of the previously parsed line. `has_comment` is true if there was a
-    comment between the previous line and the current line.
+    end of the document, which includes the markers `---` and `...`. `before` is the number of the previously parsed
+    line. `has_comment` is true if there was a comment between the previous line and the current line.
     """
 
     def __init__(self, text: str) -> None:
@@ -50,12 +50,14 @@ class RowReader:
             rest = row.lstrip(" ")
             if not rest:
                 continue
-            if rest[0] in _UNCLEAR and (rest[0] == "#" or rest[skip_blanks(rest, 0) :][:1] in ("", "#")):
-                self.has_comment = self.has_comment or "#" in rest
-                continue
+            if rest[0] in _UNCLEAR:
+                content = rest[skip_blanks(rest, 0) :]
+                if not content or content.startswith("#"):
+                    self.has_comment = self.has_comment or "#" in rest
+                    continue
             if rest[0] == "\ufeff":  # a byte-order mark left by concatenating files
                 rows[n] = row.replace("\ufeff", "", 1)
-                n -= 1
+                n -= 1  # read this line again
                 continue
             self.n = n
             self.row = row

@@ -1,6 +1,11 @@
 """Converts well-known GitHub actions (`uses:`) to task keys, tools, an image or a few commands.
 
 The actions themselves are never run.
+
+Each converter takes an `ActionStep`, and returns the script that replaces the action, if any. It must consume every
+input: `step.source`, `step.text`, `step.lines` and `step.ignore` all remove one from `step.given`, so a call whose
+result is unused only marks the input as handled. Versions are mappings from the number of a matrix job to its version.
+Placeholders such as `<args:>` are explained in `commands`.
 """
 
 from __future__ import annotations
@@ -79,7 +84,7 @@ _INSTALLED: Final = {
 #: A tool keeps two numbers of its version, and these keep one, because conda-forge skips some releases.
 _MAJOR_ONLY: Final = frozenset({"node", "java", "gradle", "goreleaser", "helm", "deno"})
 #: The versions that a set-up action leaves in place if it is given none.
-_OF_RUNNER: Final = {"node": "22", "python": "3.12", "java": "17"}
+_RUNNER_VERSIONS: Final = {"node": "22", "python": "3.12", "java": "17"}
 #: The scripts of these actions need nothing that the image lacks.
 SELF_CONTAINED: Final = frozenset({"actions/checkout", *ARTIFACT_ACTIONS, *CACHE_ACTIONS, *DOCKER_ACTIONS})
 
@@ -116,9 +121,9 @@ def _checkout(step: ActionStep) -> str:
     if step.job.contexts.has_own_script or not step.is_unconditional:
         step.say("the files are checked out before the first step, whatever the condition")
     depth = "0" if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given else step.text("fetch-depth")
-    asked: Draft = (
-        {"depth": int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth} if depth not in {"", "1"} else {}
-    )
+    asked: Draft = {}
+    if depth not in {"", "1"}:
+        asked["depth"] = int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth
     asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
     step.job.has_checkout = True
     step.job.task["checkout"] = step.job.task.get("checkout", {}) | asked
@@ -135,7 +140,10 @@ def _fetch(depth: str, ref: str) -> str:
 
 
 def _is_own(source: str, names: str) -> bool:
-    """Return whether an input is empty, or an expression that only chooses between `names`."""
+    """Return whether an input is empty, or an expression that only chooses between the values that `names` matches.
+
+    An example is `${{ github.event_name == 'push' && github.sha || github.head_ref }}`.
+    """
     choice = rf"(?:github\.event_name == '\w+' && )?{names}"
     return re.fullmatch(rf"\s*(?:\$\{{\{{\s*{choice}(?:\s*\|\|\s*{choice})*\s*\}}\}}\s*)?", source) is not None
 
@@ -149,7 +157,7 @@ def _clone(step: ActionStep) -> str:
     return f'git init -q "{path}"; cd "{path}"\ngit remote add origin "https://github.com/{repository}"\n{fetch}'
 
 
-def _take(step: ActionStep, name: str, chosen: Mapping[int, str], *, is_image: bool = False) -> None:
+def _record_version(step: ActionStep, name: str, chosen: Mapping[int, str], *, is_image: bool = False) -> None:
     """Record the version of a tool, or the official image of a language, for each matrix job of the step."""
     job = step.job
     if name not in job.set_up:
@@ -165,11 +173,12 @@ def _take(step: ActionStep, name: str, chosen: Mapping[int, str], *, is_image: b
 
 
 def _take_tool(step: ActionStep, name: str, versions: Mapping[int, str]) -> None:
+    """Add a tool with shortened versions, such as 3.12 for 3.12.1, unless that gives two matrix jobs the same one."""
     depth = 1 if name in _MAJOR_ONLY else 2
-    short, exact = ({job: series_of(name, one.strip(), most) for job, one in versions.items()} for most in (depth, 3))
-    _take(
-        step, name, short if len(set(short.values())) == len(set(exact.values())) else exact
-    )  # keeps matrix jobs apart
+    short = {job: series_of(name, one.strip(), depth) for job, one in versions.items()}
+    exact = {job: series_of(name, one.strip(), 3) for job, one in versions.items()}
+    stay_distinct = len(set(short.values())) == len(set(exact.values()))
+    _record_version(step, name, short if stay_distinct else exact)
 
 
 def _take_program(step: ActionStep, name: str, key: str = "version") -> None:
@@ -203,19 +212,23 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     if step.text("architecture") not in {"", "x64"}:
         raise NotConvertedError("another architecture needs an 'agent' that has it")
     pattern, script, how = _INSTALLED.get(language, ("", "", ""))
+    # For each matrix job, the version that a script must install, or "" if conda-forge or an image has it.
     installed = {job: one if re.fullmatch(pattern, one) else "" for job, one in versions.items()}
     if len(set(installed.values())) > 1:
         raise VariesError(installed)
     version = installed[step.scope.jobs[0]]
     if language in OFFICIAL_IMAGES:
-        _take(step, language, {job: official_image(language, one) for job, one in versions.items()}, is_image=True)
+        _record_version(
+            step, language, {job: official_image(language, one) for job, one in versions.items()}, is_image=True
+        )
     else:
-        usual = _OF_RUNNER.get(language, "")
+        default = _RUNNER_VERSIONS.get(language, "")
         if version:  # the script installs the requested version
-            _take_tool(step, language, dict.fromkeys(versions, usual))
+            _take_tool(step, language, dict.fromkeys(versions, default))
         else:
-            _take_tool(step, language, {job: one or usual for job, one in versions.items()})
+            _take_tool(step, language, {job: one or default for job, one in versions.items()})
     asked = step.text("cache")
+    # setup-go caches unless `cache` is false. For the other actions, `cache` names a package manager.
     cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
     if not version:
         return ""
@@ -236,7 +249,7 @@ def _go(step: ActionStep) -> str:
     # Go may download the release that a module asks for, unless version 6 of the action has fixed another.
     is_fixed = "go-version" in step.given and not re.match(r"v[1-5]\b", step.version)
     script = _set_up(step, "go")
-    is_fixed &= not set(step.job.tools["go"].values()) <= {"*", "1"}
+    is_fixed &= any(version not in {"*", "1"} for version in step.job.tools["go"].values())
     if not (is_fixed or script or "gotoolchain" in step.job.contexts.env):
         step.job.task.setdefault("env", {})["GOTOOLCHAIN"] = "auto"
     return script
@@ -272,7 +285,7 @@ def _ruby(step: ActionStep) -> str:
     if step.text("bundler-cache") != "true":
         return ""
     cache_downloads(step, "bundler")
-    script = directory and f'cd "{step.word(directory)}"\n'
+    script = f'cd "{step.word(directory)}"\n' if directory else ""
     # The action fails if the lock file is out of date.
     return script + '[ ! -f "${BUNDLE_GEMFILE:-Gemfile}.lock" ] || export BUNDLE_FROZEN=true\nbundle install\n'
 
@@ -327,11 +340,12 @@ def _beam(step: ActionStep) -> str:
     if not all(re.match(r"\d\d\b", one) for one in otp.values()):
         raise NotConvertedError("no official image is known for this version of OTP: set 'image'")
     images = {job: official_image("elixir", one.partition("-otp")[0]) for job, one in elixir.items()}
-    _take(step, "elixir", {job: f"{images[job]}-otp-{one[:2]}" for job, one in otp.items()}, is_image=True)
+    _record_version(step, "elixir", {job: f"{images[job]}-otp-{one[:2]}" for job, one in otp.items()}, is_image=True)
     return "mix local.hex --force\nmix local.rebar --force\n"
 
 
 def _rust(step: ActionStep, default: str = "") -> str:
+    """Set up Rust from conda-forge if that is enough. Otherwise use the official image, and return a rustup script."""
     toolchain = step.source("toolchain") or default or step.version
     term = step.scope.term(toolchain)
     names = term.texts.values() if isinstance(term, KnownTerm) else []  # rustup rejects any other unknown name
@@ -343,20 +357,22 @@ def _rust(step: ActionStep, default: str = "") -> str:
     if isinstance(term, KnownTerm) and not _needs_rustup(step, list(names), more):
         _take_tool(step, "rust", {job: rust_channel(step.job, one) for job, one in term.texts.items()})
         return ""
-    _take(step, "rust", dict.fromkeys(step.job.scope.jobs, RUST_IMAGE), is_image=True)
+    _record_version(step, "rust", dict.fromkeys(step.job.scope.jobs, RUST_IMAGE), is_image=True)
     install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
-    usual = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
-    usual = f'[ "{toolchain}" != stable ] || {usual}' if len(set(names)) > 1 else usual
-    return f"{install}{usual if 'stable' in names else ''}rustup default {toolchain}\n"
+    components = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
+    if len(set(names)) > 1:  # only the matrix jobs with the stable toolchain get them
+        components = f'[ "{toolchain}" != stable ] || {components}'
+    return f"{install}{components if 'stable' in names else ''}rustup default {toolchain}\n"
 
 
 def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool:
     """Return whether the job needs more than one stable toolchain with Clippy and rustfmt, which conda-forge has."""
     job = step.job
-    is_pinned = rust_channel(step.job, "none") != "none"
+    is_pinned = rust_channel(step.job, "none") != "none"  # the repository has a toolchain file
     if "rust" in job.set_up or job.is_read_later("toolchain") or not step.is_unconditional:
         return True
-    if not rust_channel(job, "*") or (is_pinned and len(set(toolchains)) > 1):
+    file_needs_rustup = not rust_channel(job, "*")
+    if file_needs_rustup or (is_pinned and len(set(toolchains)) > 1):
         return True
     is_stable = all(re.fullmatch(r"stable|1\.[\d.]+", one) for one in toolchains)
     has_more = re.sub(r" --component (?:clippy|rustfmt)", "", options)
@@ -379,8 +395,11 @@ def _rust_with_flags(step: ActionStep) -> str:
         step.job.scripts.append(override)  # only rustup can override the repository's toolchain file
     script = _rust(step, "stable")
     cache_downloads(step, "cargo" if has_cache else "")
-    export = flags and f'echo "RUSTFLAGS=${{RUSTFLAGS-{flags}}}" >>"$GITHUB_ENV"\n'
-    return (script and script + override) + export
+    if script:  # rustup is used
+        script += override
+    if flags:
+        script += f'echo "RUSTFLAGS=${{RUSTFLAGS-{flags}}}" >>"$GITHUB_ENV"\n'
+    return script
 
 
 def _install_crates(step: ActionStep) -> str:
@@ -427,6 +446,7 @@ def _bun(step: ActionStep) -> str:
 
 
 def _requirement(package: str, sign: str, version: str) -> str:
+    """Name a package and its version for pip (`sign` is `==`) or npm (`@`). `1.x` becomes `==1.*` or `@1`."""
     version = re.sub(r"\.x$", ".*" if sign == "==" else "", version)
     if not re.fullmatch(r"|latest|\d[\d.*]*", version):
         raise NotConvertedError(f"write the command that installs {package} {shortened(version)}")
@@ -437,13 +457,15 @@ def _golangci_lint(step: ActionStep) -> str:
     step.ignore("skip-cache skip-pkg-cache skip-build-cache install-mode github-token skip-save-cache")
     step.ignore("only-new-issues", "all issues are reported; for new ones only, pass --new-from-rev")
     step.ignore("verify", "the configuration is not checked against its schema")
-    if not re.fullmatch(r"latest|v[12]\.[\d.]+", version := step.text("version") or "latest"):
+    version = step.text("version") or "latest"
+    if not re.fullmatch(r"latest|v[12]\.[\d.]+", version):
         raise NotConvertedError("write the commands that install and run this version")
     step.need("go")
     if any(re.fullmatch(r"1\.(?:1?\d|20)", one) for one in step.job.tools["go"].values()):
         raise NotConvertedError("building it needs Go 1.21 or newer: run it in the image golangci/golangci-lint")
-    is_first = version.startswith("v1") or (version == "latest" and re.match(r"v[1-6]\b", step.version))
-    package = f"github.com/golangci/golangci-lint{'' if is_first else '/v2'}/cmd/golangci-lint@{version}"
+    # Up to version 6 of the action, `latest` is a release of golangci-lint v1.
+    is_v1 = version.startswith("v1") or (version == "latest" and re.match(r"v[1-6]\b", step.version))
+    package = f"github.com/golangci/golangci-lint{'' if is_v1 else '/v2'}/cmd/golangci-lint@{version}"
     run = '<working-directory?cd >\n"$(go env GOPATH)/bin/golangci-lint" run <args:>'
     return filled(step, f"GOTOOLCHAIN=auto go install {package}\n{run}")
 
@@ -466,7 +488,8 @@ def _trivy(step: ActionStep) -> str:
     names |= {"vuln-type": "pkg-types", "skip-dirs": "skip-dirs", "trivy-config": "config"}
     options = "".join(f"<{key}? --{option}=>" for key, option in names.items())
     if (kind := step.text("scan-type") or "image") == "image":
-        step.job.scripts.append("docker version")  # it looks for the image in the engine first
+        # Trivy looks for the image in a Docker engine first. A script that mentions Docker gives the job an engine.
+        step.job.scripts.append("docker version")
     return filled(step, f"trivy {kind}{options} {'<image-ref>' if kind == 'image' else '<scan-ref:.>'}")
 
 
@@ -492,7 +515,8 @@ def _gradle(step: ActionStep) -> str:
     step.ignore("cache-read-only cache-cleanup gradle-home-cache-cleanup cache-encryption-key add-job-summary")
     step.say("the checksum of the Gradle wrapper is not validated")
     cache_downloads(step, "" if step.text("cache-disabled") == "true" else "gradle")
-    if has_own := step.given.get("gradle-version", "wrapper") != "wrapper":
+    has_own = step.given.get("gradle-version", "wrapper") != "wrapper"
+    if has_own:
         _take_program(step, "gradle", "gradle-version")
     step.source("gradle-version")
     return filled(step, f"{'gradle' if has_own else './gradlew'} <arguments>") if "arguments" in step.given else ""

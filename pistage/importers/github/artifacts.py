@@ -2,6 +2,10 @@
 
 Pistage downloads before a task's first step, and uploads only files of the workspace, under fixed names. Where that
 would change the result, a step copies the files at the place of the action.
+
+An upload is a "copy" if a step copies its files to `_uploads/NAME/`, which the task then uploads. An upload is
+"inexact" if its name or its existence is not certain: it is in a matrix, has a condition or a computed name, or may
+fail. A later job can download an inexact upload only if it is a copy.
 """
 
 from __future__ import annotations
@@ -33,6 +37,7 @@ done
 
 
 def _upload(step: ActionStep) -> str:
+    """Add an artifact to the task. Return the script that copies its files, `true` to mark its place, or ""."""
     step.ignore("compression-level overwrite")
     job = step.job
     source = step.source("name") or "artifact"
@@ -57,14 +62,14 @@ def _upload(step: ActionStep) -> str:
         hidden = []
         step.say(f"'{name}' names a hidden file or folder, so all hidden files in its paths are uploaded")
     if is_copy:
-        script = script.replace("\0", f"{name}/{step.word(source)}")
+        script = script.replace("\0", f"{name}/{step.word(source)}")  # NUL stands for the target directory
         if is_required:
             script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n'
     elif not step.is_unconditional or not all(map(_is_upload, job.later)):
-        script = "true"
+        script = "true"  # an empty step, which ties the upload to this place and condition
         step.scope.step["name"] = f"Upload the artifact {name}"[:100]
     paths = [f"{_UPLOADS}/{name}/"] if is_copy or paths is None else paths
-    when = "" if script else step.state.removesuffix("success")
+    when = "" if script else step.state.removesuffix("success")  # `success` is the default, so it is left out
     options = {
         "paths": [one for one in paths if not one.startswith("!")],
         "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
@@ -137,18 +142,20 @@ def _copy_script(step: ActionStep, lines: list[str]) -> str:
     A NUL character stands for the target directory.
     """
     words = [re.sub(r"^(\\!|)(?:/workspace/|\./)", r"\1", _glob(step, one)).rstrip("/") or "." for one in lines]
-    globs = [one for one in words if not one.startswith("\\!")]
-    if len({one[0] if one[0] in "/~" else "" for one in globs}) != 1:
+    globs = [one for one in words if not one.startswith("\\!")]  # `_glob` has escaped the `!` of an exclusion
+    anchors = {one[0] if one[0] in "/~" else "" for one in globs}  # the root, the home directory or the workspace
+    if len(anchors) != 1:
         raise NotConvertedError("its paths must all be in the workspace, or all outside: write a step that copies them")
     fixed = [_before_wildcards(one) for one in globs]
     root = posixpath.commonpath(fixed).rstrip("/")
     target = f'to="$copy/${{file#{root}/}}"' if root or globs[0][0] == "/" else 'to="$copy/$file"'
-    if globs == fixed and len(globs) == 1:
+    if globs == fixed and len(globs) == 1:  # a single path: copy a directory's contents, or a file under its base name
         target = '[ -d "$file" ] && to=$copy || to="$copy/${file##*/}"'
     if "." in globs or (len(globs) > 1 and root in globs):
         raise NotConvertedError("one of its paths contains the others or the copy: write 'artifacts'")
     script = _COPY.format(uploads=_UPLOADS, directory="\0", globs=" ".join(globs), target=target)
-    for word in (one[2:] for one in words if one not in globs):
+    excluded = [one.removeprefix("\\!") for one in words if one not in globs]
+    for word in excluded:
         if root and not word.startswith((f"{root}/", "**")):
             raise NotConvertedError("an excluded path is not below the other paths: write 'artifacts'")
         script += f'rm -rf "$copy"/{word.removeprefix(f"{root}/")}\n'
@@ -162,6 +169,7 @@ def _before_wildcards(glob: str) -> str:
 
 
 def _download(step: ActionStep) -> str:
+    """Convert a download to the task's `files`. If that would change the result, return a script that copies them."""
     job = step.job
     name = step.source("name")
     path = step.source("path")
@@ -180,6 +188,7 @@ def _download(step: ActionStep) -> str:
     job.task["needs"] = list(dict.fromkeys([*job.task["needs"], *(one.job for one in found)]))
     files = job.task.setdefault("files", {})
     base = _pattern_of(step, path).removeprefix("/workspace/")
+    # The directory that each artifact would have in `files`.
     direct = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
     is_plain = "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script
     is_taken = len(direct) < len(found) or any(directory in files for directory in direct)
@@ -201,6 +210,7 @@ def _may_match(name: str, pattern: str) -> bool:
     """Return whether some artifact name fits both strings, in which `*` stands for any text."""
     if "*" not in name or not _WILDCARD.search(pattern):
         return fnmatchcase(name, pattern) or fnmatchcase(pattern, name)
+    # Both have wildcards. They may match if one's fixed start begins the other's, and likewise for their fixed ends.
     one = name.split("*")
     other = re.split(r"[*?\[\]]", pattern)
     starts = sorted((one[0], other[0]), key=len)
@@ -242,6 +252,7 @@ _OF_IDENTITY: Final = ("tag", "tag_name", "draft")  # a later upload to the same
 
 
 def _release(step: ActionStep) -> None:
+    """Convert an action that publishes a release to a `dep` on the action Publish Release."""
     step.ignore("token repo_token", "Publish Release requests its own token")
     step.ignore("fail_on_unmatched_files artifacterrorsfailbuild file_glob allowupdates replacesartifacts overwrite")
     step.say(
@@ -279,7 +290,7 @@ def _create_release(step: ActionStep) -> None:
 def _release_asset(step: ActionStep) -> None:
     """Convert an upload to the release that started the run, or to one that an earlier step of the job created."""
     url = r"\$\{\{\s*(?:github\.event\.release|steps\.([\w-]+)\.outputs)\.upload_url\s*\}\}"
-    found = re.fullmatch(url, step.source("upload_url").lower())
+    found = re.fullmatch(url, step.source("upload_url").lower())  # the group is the id of the step, if it names one
     if not found or (found[1] and found[1] not in step.job.releases):
         raise NotConvertedError("its release is not from this job: write dep: Publish Release, with the release's tag")
     step.ignore("github_token asset_content_type")

@@ -57,18 +57,18 @@ def cache_downloads(step: ActionStep, tool: str, files_input: str = "") -> None:
         if tool not in {"", "false"}:
             step.job.conversion.drop(step.at, f"the cache '{shortened(tool)}' of {step.name}: it only saves time")
         return
-    paths, usual = (one.split() for one in _CACHES[tool])
+    paths, default_files = (one.split() for one in _CACHES[tool])
     own = [step.job.name, *(f"{{{{ .matrix.{name} }}}}" for name in step.scope.rows.names[:3])]
     key = "-".join([tool, *(own if tool in _COMPILED else ())])
     if all(one["key"] != key for one in step.job.caches):
         paths = [_MOVED.get(one, one) for one in paths] if "rust" in step.job.toolchains else paths
-        step.job.caches.append({"paths": paths, "key": key, "files": files or usual})
+        step.job.caches.append({"paths": paths, "key": key, "files": files or default_files})
 
 
 def with_caches(job: JobDraft, step: Draft) -> list[Draft]:
     """Give the pending caches to the script `step`, or to new steps before it. A step has only one cache."""
     caches, job.caches = job.caches, []
-    for cache in (one for one in caches if "step" not in one):
+    for cache in (one for one in caches if "step" not in one):  # no `actions/cache/save` has claimed it yet
         cache["save"] = "task"  # in place, so that a later `actions/cache/save` can change it
     # The paths of a cache are relative to `workdir`, and a login step may be removed later.
     can_have_cache = step.get("when") is None and not step.get("workdir")
@@ -87,8 +87,9 @@ def _rust_cache(step: ActionStep) -> None:
 def _cache(step: ActionStep) -> str:
     """Convert a GitHub `actions/cache` step to a Pistage `cache`, or drop the step if that is unsafe.
 
-    Older contents are safe only in a cache of downloads, or if the step accepts them through `restore-keys`. If later
-    steps read `cache-hit`, the returned script sets it, or else they must find nothing that they do not expect.
+    Pistage may restore older contents than the key asks for. That `is_safe` in a cache of downloads, or if the step
+    accepts them, as through `restore-keys`. A cache is also converted if it `has_same_hits` as on GitHub, for the later
+    steps that read `cache-hit`. The returned script then sets that output.
     """
     step.ignore("save-always enablecrossosarchive upload-chunk-size")
     key = step.source("key")
@@ -100,11 +101,11 @@ def _cache(step: ActionStep) -> str:
     hashed = re.findall(r"hashFiles\(([^()]*)\)", key)
     files = [one for call in hashed for one in re.findall(r"'([^']+)'", call)]
     try:
-        made = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
+        cached_paths = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
         name = step.scope.template(re.sub(_VARYING, "", key)) or "cache"
     except NotConvertedError:
-        made = []
-    is_downloads = all(map(_DOWNLOADS.match, made))
+        cached_paths = []
+    is_downloads = all(map(_DOWNLOADS.match, cached_paths))
     readers = _readers_of_hit(step)
     accepts_older = bool(may_be_older) or not (files or readers)
     # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
@@ -112,25 +113,26 @@ def _cache(step: ActionStep) -> str:
     is_safe = is_downloads or (accepts_older and not may_be_from_this_run)
     # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
     is_read_by_bash = bool(readers) and all(_is_bash(step.job, one) for one in readers)
-    is_whole = is_read_by_bash and _is_saved(step, paths)
-    is_whole &= not is_of_run and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in hashed)
-    is_whole &= not any(map(_OF_TOOLCHAINS.match, made))
+    has_same_hits = is_read_by_bash and _is_saved(step, paths)
+    has_same_hits &= not is_of_run and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in hashed)
+    has_same_hits &= not any(map(_OF_TOOLCHAINS.match, cached_paths))
     if _compares_with_false(readers):
-        is_safe = is_whole = False  # a script cannot tell an older cache from none
-    has_supported_paths = bool(made) and not re.search(_UNSUPPORTED_PATHS, paths)
-    is_equivalent = is_safe or is_whole
+        is_safe = False  # GitHub says `false` for an older cache, which a script here cannot tell from none
+        has_same_hits = False
+    has_supported_paths = bool(cached_paths) and not re.search(_UNSUPPORTED_PATHS, paths)
+    is_equivalent = is_safe or has_same_hits
     if not (has_supported_paths and is_equivalent and step.is_unconditional):
         message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
         step.job.conversion.drop(step.at, message)
         return ""
-    moved = [] if "rust" in step.job.tools else _moved_paths(made)
-    cache: Draft = {"paths": [*made, *moved], "key": name}
+    moved = [] if "rust" in step.job.tools else _moved_paths(cached_paths)
+    cache: Draft = {"paths": [*cached_paths, *moved], "key": name}
     if files:
         cache["files"] = files
     step.job.caches.append(cache)
     if step.name == "actions/cache/restore":
         step.job.restored[paths] = cache
-    if not is_whole or is_downloads:  # the images may keep their downloads elsewhere
+    if not has_same_hits or is_downloads:  # the images may keep their downloads elsewhere
         return ""
     # Unlike GitHub, Pistage also saves changes after a hit, which another job must not get.
     cache |= {"key": f"{step.job.name}-{name}", "fallback": bool(may_be_older)}
@@ -154,7 +156,9 @@ def _save(step: ActionStep) -> str:
     if step.is_tested_by_script and not _ON_MISS.fullmatch(condition.strip()):
         raise NotConvertedError("only a script can test its condition: give the cache 'step', and that step a 'when'")
     cache.pop("save", None)
-    cache["step"] = step.scope.step["name"] = f"Save cache {list(step.job.restored).index(paths) + 1}"
+    name = f"Save cache {list(step.job.restored).index(paths) + 1}"
+    cache["step"] = name
+    step.scope.step["name"] = name
     return "true"
 
 

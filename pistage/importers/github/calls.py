@@ -34,6 +34,7 @@ from pistage.value import Mutable, field, replace
 
 #: The prefix with which a called workflow names the jobs of its caller. No job's name has a dot.
 OUTER: Final = "caller."
+#: Matches at the start of an input name that needs a leading `_`: it starts with a digit, or is a built-in name.
 _RESERVED: Final = r"^(?=\d|(?:git|matrix|needs|schedule|vars)$)"
 #: `.needs.TASK.outputs.NAME`. The task and the name may each be written as `['…']` instead.
 _OUTPUT: Final = re.compile(r"\.needs(?:\.(\w+)|\['([\w-]+)'\])\.outputs(?:\.(\w+)|\['([\w/-]+)'\])")
@@ -112,10 +113,12 @@ def outputs_of(name: str, call: WorkflowCall, scope: ExpressionScope) -> dict[st
     for key, node in call.outputs.entries.items():
         with suppress(NotConvertedError):
             value = scope.planned(scope.joined(scope.terms(as_text(as_mapping(node).get("value"))))).expression
-            # The caller sees neither the parameters of the called file nor the states of its tasks.
-            if re.search(r"(?<![\w\])])\.(?!git\.)", re.sub(r"'[^']*'", "", _OUTPUT.sub("", value))):
+            # The caller sees neither the parameters of the called file nor the states of its tasks. So skip a value
+            # that has a leading dot other than that of `.git`, outside references to outputs and string literals.
+            rest = re.sub(r"'[^']*'", "", _OUTPUT.sub("", value))
+            if re.search(r"(?<![\w\])])\.(?!git\.)", rest):
                 continue
-            if not _OUTPUT.fullmatch(value) and value != "''":
+            if not _OUTPUT.fullmatch(value) and value != "''":  # a computed value must be empty if the call is skipped
                 text = f"{atom(_OUTPUT.sub(exported, value))} if {task_reference(name)}.state != 'skipped' else ''"
             else:
                 text = _OUTPUT.sub(exported, value)
@@ -134,6 +137,7 @@ def uploads_of(name: str, call: WorkflowCall, *, is_matrix: bool) -> Iterator[Up
 
 
 def _exports(draft: Draft, conversion: Conversion, key: str) -> Exports:
+    """Return the `outputs` or `artifacts` (`key`) that a converted file exports, including those of its own calls."""
     nested = {name: _exports(*called, key) for name, called in conversion.called.items()}
     return exports_of({name: nested.get(name, task.get(key, ())) for name, task in draft.get("tasks", {}).items()})
 
@@ -143,8 +147,8 @@ def _pass_inputs(
 ) -> Iterator[tuple[str, str]]:
     """Declare and pass the inputs that become parameters. Yield the reference and the text of each other input."""
     given = {name.lower(): as_text(one) for name, one in as_mapping(job.get("with")).entries.items()}
-    if strange := sorted(given.keys() - {name.lower() for name in declared.entries}):
-        raise NotConvertedError(f"the called workflow has no input '{strange[0][:60]}'")
+    if unknown := sorted(given.keys() - {name.lower() for name in declared.entries}):
+        raise NotConvertedError(f"the called workflow has no input '{unknown[0][:60]}'")
     for name, node in declared.entries.items():
         kind, default, about = (as_text(as_mapping(node).get(key)) for key in ("type", "default", "description"))
         default = default or {"boolean": "false", "number": "0"}.get(kind, "")
@@ -160,14 +164,14 @@ def _pass_inputs(
         plain = re.sub(_RESERVED, "_", re.sub(r"\W", "_", name, flags=re.ASCII))
         while plain in call.draft["inputs"]:
             plain += "_"
-        made: Draft = {"description": about} if about else {}
+        declaration: Draft = {"description": about} if about else {}
         if is_typed:
-            made["type"] = kind
-        is_required = "${{" in default or (
-            name.lower() in given and as_text(as_mapping(node).get("required")) == "true"
-        )
-        call.draft["inputs"][plain] = made | ({} if is_required else {"default": _typed(default, kind)})
-        if name.lower() in given or "${{" in default:
+            declaration["type"] = kind
+        is_given = name.lower() in given
+        has_computed_default = "${{" in default  # the caller evaluates it, and passes the result
+        is_required = has_computed_default or (is_given and as_text(as_mapping(node).get("required")) == "true")
+        call.draft["inputs"][plain] = declaration | ({} if is_required else {"default": _typed(default, kind)})
+        if is_given or has_computed_default:
             call.task["with"][plain] = _typed(scope.template(text), kind)
         typed = {"boolean": planned_condition(f".{plain}"), "number": PlannedTerm(f".{plain}", f".{plain} != 0")}
         value_of_input = typed.get(kind, planned_text(f".{plain}"))
@@ -197,8 +201,9 @@ def _with_secrets(root: MapNode, job: MapNode) -> MapNode:
 
     jobs: dict[str, Node] = {}
     for name, node in as_mapping(root.get("jobs")).entries.items():
-        jobs[name] = own = as_mapping(substituted(node, resolve, at=None))
-        if isinstance(own.get("secrets"), ScalarNode):  # it passes on only what it has
+        own = as_mapping(substituted(node, resolve, at=None))
+        jobs[name] = own
+        if isinstance(own.get("secrets"), ScalarNode):  # a nested `inherit` passes on only what this workflow was given
             jobs[name] = replace(own, entries=own.entries | {"secrets": node_of(secrets, own)})
     rest = as_mapping(substituted(root, resolve, at=None))
     return replace(rest, entries=rest.entries | {"jobs": replace(as_mapping(root.get("jobs")), entries=jobs)})

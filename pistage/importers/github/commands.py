@@ -14,7 +14,8 @@ from pistage.importers.github.manifests import CHROME
 #: A placeholder for an input: `<name>`, `<name:default>`, `<name?text>` for text that precedes a given value, or
 #: `<name!text>` for text that is written if the input is true.
 _INPUT: Final = re.compile(r"<([a-z_-]+)(?:([:?!])([^>]*))?>")
-#: For each action: its script, and the inputs that do not change the result.
+#: For each action: its script, and the inputs that do not change the result. A key may name several actions. Names
+#: are separated by spaces, and the input `key=value` is ignored only if it has that value.
 _COMMANDS: Final = {
     "pre-commit/action": ("pip install pre-commit\npre-commit run --show-diff-on-failure <extra_args:--all-files>", ""),
     "j178/prek-action": ("pip install prek<prek-version?==>\nprek run <extra-args:--all-files>", "token cache"),
@@ -120,7 +121,7 @@ def filled(step: ActionStep, script: str) -> str:
         if sign == "!":
             return text if step.text(name) == "true" else ""
         given = " ".join(step.lines(name))
-        if name.endswith("version") and sign == "?":
+        if name.endswith("version") and sign == "?":  # `latest`, `stable` and `3.x` pin nothing, and `v1.2` is `1.2`
             given = re.sub(r"^(?:latest|stable|\d+\.x)$|^v", "", step.scope.text(given))
             if not re.fullmatch(r"[\d.]*", given):
                 raise NotConvertedError(f"write the command that installs version {shortened(given)}")

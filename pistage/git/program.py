@@ -27,7 +27,8 @@ _OUTPUT_BYTES_MAX: Final = 64 * limits.MIB
 _ERRORS_BYTES_KEPT: Final = 4 * limits.KIB
 _PROXIES: Final = ("http_proxy", "https_proxy", "no_proxy")
 _INHERITED: Final = ("PATH", "TMPDIR", *_PROXIES, *(name.upper() for name in _PROXIES))
-_APART: Final = {"GIT_ALLOW_PROTOCOL": "http:https", "GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1"}
+#: Variables that make Git ignore the machine's configuration files and use no protocol but HTTP(S).
+_ISOLATION: Final = {"GIT_ALLOW_PROTOCOL": "http:https", "GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1"}
 _ENVIRONMENT: Final = {
     "GIT_LITERAL_PATHSPECS": "1",
     "GIT_NO_REPLACE_OBJECTS": "1",
@@ -54,8 +55,8 @@ def has_git() -> bool:
 
 def as_variables(settings: Mapping[str, str], environment: Mapping[str, str]) -> dict[str, str]:
     """Return the GIT_CONFIG_* variables that add `settings` to those that `environment` already defines."""
-    given = environment.get("GIT_CONFIG_COUNT", "")
-    first = int(given) if re.fullmatch("[0-9]{1,4}", given) else 0
+    existing_count = environment.get("GIT_CONFIG_COUNT", "")
+    first = int(existing_count) if re.fullmatch("[0-9]{1,4}", existing_count) else 0
     variables = {"GIT_CONFIG_COUNT": str(first + len(settings))}
     for number, (key, value) in enumerate(settings.items(), first):
         variables |= {f"GIT_CONFIG_KEY_{number}": key, f"GIT_CONFIG_VALUE_{number}": value}
@@ -102,12 +103,13 @@ async def run_git(
     if len(output) > output_bytes_max:
         raise PistageError(Code.TOO_LARGE, f"git {words[0]} printed more than {output_bytes_max} bytes")
     if process.returncode != 0:
-        raise GitError(Code.UNAVAILABLE, f"git {words[0]} failed: {_last_words(_masked(errors, remote))}")
+        raise GitError(Code.UNAVAILABLE, f"git {words[0]} failed: {_error_summary(_masked(errors, remote))}")
     return output
 
 
 @contextmanager
 def _settings_for(remote: GitRemote | None) -> Iterator[dict[str, str]]:
+    """Yield the Git settings with the credentials and the CA of `remote`. The CA's file exists only in the block."""
     settings = {}
     if remote is not None and remote.authorization:
         settings[f"http.{remote.url}.extraHeader"] = f"Authorization: {remote.authorization}"
@@ -121,15 +123,21 @@ def _settings_for(remote: GitRemote | None) -> Iterator[dict[str, str]]:
 
 
 def _environment(settings: Mapping[str, str], personal: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the environment for Git, with `settings` as GIT_CONFIG_* variables.
+
+    It is based on a user's `personal` variables. Without them, Git is isolated and inherits only `_INHERITED`.
+    """
     if personal is None:
         settings = {"http.followRedirects": "false", **settings}  # a redirect would forward the Authorization header
         if trusted := os.environ.get("SSL_CERT_FILE"):  # Python honors this variable, but Git does not
             settings = {"http.sslCAInfo": trusted, **settings}
-        personal = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _APART
+        personal = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _ISOLATION
         if proxy := personal.get("HTTP_PROXY"):  # Git reads only the lowercase spelling
             personal.setdefault("http_proxy", proxy)
-        if (direct := personal.get("no_proxy", personal.get("NO_PROXY", ""))) != "*":  # as for other requests
-            personal["no_proxy"] = personal["NO_PROXY"] = f"{direct},localhost,127.0.0.1,::1".lstrip(",")
+        # Like Pistage's other requests, Git reaches localhost without a proxy. "*" already exempts every host.
+        direct_hosts = personal.get("no_proxy", personal.get("NO_PROXY", ""))
+        if direct_hosts != "*":
+            personal["no_proxy"] = personal["NO_PROXY"] = f"{direct_hosts},localhost,127.0.0.1,::1".lstrip(",")
     return {**personal, **_ENVIRONMENT, **as_variables(settings, personal)}
 
 
@@ -167,7 +175,7 @@ async def _communicate(process: asyncio.subprocess.Process, stdin: bytes, bytes_
     process.stdin.close()
     output = bytearray()
     async with asyncio.TaskGroup() as group:
-        errors = group.create_task(_end_of(process.stderr))
+        errors = group.create_task(_read_tail(process.stderr))
         while piece := await process.stdout.read(limits.MIB):
             if len(output) > bytes_max:
                 _kill(process)
@@ -177,7 +185,7 @@ async def _communicate(process: asyncio.subprocess.Process, stdin: bytes, bytes_
     return bytes(output), errors.result()
 
 
-async def _end_of(stream: asyncio.StreamReader) -> bytes:
+async def _read_tail(stream: asyncio.StreamReader) -> bytes:
     kept = b""
     while piece := await stream.read(_ERRORS_BYTES_KEPT):
         kept = (kept + piece)[-_ERRORS_BYTES_KEPT:]
@@ -201,6 +209,7 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
     """Mask credentials in Git's error output, which may quote the proxy's URL, or a response that repeats them."""
     for proxy in (value for name, value in os.environ.items() if name.lower() in _PROXIES):
+        # The login of `http://user:password@host` is `user:password`.
         login = proxy.rpartition("@")[0].split("://", 1)[-1].strip(":")
         for quoted in filter(None, (login, re.split("[/?#]", login)[0])):  # Git cuts the URL at an unescaped delimiter
             errors = errors.replace(os.fsencode(quoted), b"***")
@@ -211,10 +220,15 @@ def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
     return errors
 
 
-def _last_words(errors: bytes) -> str:
+def _error_summary(errors: bytes) -> str:
+    """Return the end of Git's error output as one printable line.
+
+    It keeps the last two lines, or more if the last `fatal:` line is earlier: Git may print advice after the cause.
+    """
     lines = [line.strip() for line in errors.decode(errors="replace").splitlines() if line.strip()]
-    cause = max((at for at, line in enumerate(lines) if line.startswith("fatal: ")), default=len(lines))
-    last = lines[max(0, min(cause, len(lines) - 2)) :]  # Git may print advice after the cause
-    said = "; ".join(line.removeprefix("fatal: ").removeprefix("error: ") for line in last)
-    printable = "".join(char if char.isprintable() else " " for char in said)
+    last_fatal = max((at for at, line in enumerate(lines) if line.startswith("fatal: ")), default=len(lines))
+    second_last = max(0, len(lines) - 2)
+    first_kept = min(last_fatal, second_last)
+    summary = "; ".join(line.removeprefix("fatal: ").removeprefix("error: ") for line in lines[first_kept:])
+    printable = "".join(char if char.isprintable() else " " for char in summary)
     return printable[:500] or "no error output"

@@ -44,10 +44,14 @@ def ssl_context_of(authority: str) -> ssl.SSLContext | bool:
 
 
 def command_request(remote: GitRemote, command: str, commit: str, arguments: Sequence[str]) -> GitRequest:
-    """Return the request for a command such as `fetch`. Any `commit` of the repository shows its hash algorithm."""
+    """Return the request for a command such as `fetch`.
+
+    `commit` is the id of any commit in the repository. Only its length matters, which tells the hash algorithm.
+    """
     # SHA-1 is the default, and Git before 2.28 rejects the capability.
     capabilities = ["object-format=sha256"] if len(commit) == 64 else []
     head = _packets([f"command={command}", *capabilities])
+    # The packet 0001 separates the command from its arguments, and 0000 ends the request.
     return GitRequest(
         url=f"{remote.url.rstrip('/')}/git-upload-pack",
         body=f"{head}0001{_packets(arguments)}0000".encode(),
@@ -65,17 +69,18 @@ async def sending(
     is sent on a connection of its own, as it is without a `pool`. Raises aiohttp's errors, also after five seconds on
     one connection.
     """
-    patience = asyncio.timeout(None)
+    # This timeout has no deadline until the request takes a connection that was already open.
+    reuse_timeout = asyncio.timeout(None)
 
-    def limit_patience() -> None:
-        patience.reschedule(asyncio.get_running_loop().time() + _REUSED_S)
+    def start_reuse_timeout() -> None:
+        reuse_timeout.reschedule(asyncio.get_running_loop().time() + _REUSED_S)
 
     async with AsyncExitStack() as stack:
         try:
-            async with patience:
-                response = await _send(stack, pooled_session(pool, on_reuse=limit_patience), remote, request)
+            async with reuse_timeout:
+                response = await _send(stack, pooled_session(pool, on_reuse=start_reuse_timeout), remote, request)
         except (aiohttp.ClientConnectionError, TimeoutError):
-            was_reused = patience.when() is not None
+            was_reused = reuse_timeout.when() is not None
             if not was_reused:
                 raise
             response = await _send(stack, pooled_session(), remote, request)
@@ -101,4 +106,5 @@ async def _send(
 
 
 def _packets(lines: Sequence[str]) -> str:
+    """Encode `lines` as pkt-lines. Each starts with its length in four hex digits, counting these and the newline."""
     return "".join(f"{len(line) + 5:04x}{line}\n" for line in lines)

@@ -16,7 +16,9 @@ from pistage.wire.git import GitRemote
 
 _BYTES_MAX: Final = 32 * limits.MIB
 _FLUSH: Final = b"0000"
-#: One packet of the answer to `ls-refs`, with its length.
+#: One packet of the answer to `ls-refs`: its length in four hex digits, an object id, and a ref's name. A symbolic ref
+#: adds its target, and an annotated tag adds the "peeled" id of the object that it points to. For example:
+#: `0050<id> HEAD symref-target:refs/heads/main`. `[^\0- ]` is any byte above the space character.
 _REF: Final = re.compile(
     rb"(?P<length>[0-9a-f]{4})(?P<object>[0-9a-f]{40}|[0-9a-f]{64}) (?P<name>[^\0- ]+)"
     rb"(?: symref-target:(?P<target>[^\0- ]+))?(?: peeled:(?P<peeled>[0-9a-f]{40}|[0-9a-f]{64}))?\n"
@@ -48,6 +50,7 @@ async def fetch_tag_list(
 
 
 def _as_lines(answer: bytes) -> bytes | None:
+    """Convert an answer to `ls-refs` to the lines of `git ls-remote`. Return None if it is malformed or incomplete."""
     lines = []
     at = 0
     while ref := _REF.match(answer, at):

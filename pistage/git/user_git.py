@@ -51,10 +51,10 @@ async def run_git_in_tree(
 
     See `run_git` for the result and the errors.
     """
-    own = {name: value for name, value in os.environ.items() if _is_inherited(name)}
-    every = _SETTINGS | dict(settings or {})
+    inherited = {name: value for name, value in os.environ.items() if _is_inherited(name)}
+    all_settings = _SETTINGS | dict(settings or {})
     return await run_git(
-        top, *words, settings=every, variables=variables, personal=own, stdin=stdin, timeout_s=timeout_s
+        top, *words, settings=all_settings, variables=variables, personal=inherited, stdin=stdin, timeout_s=timeout_s
     )
 
 

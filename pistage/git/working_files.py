@@ -54,6 +54,8 @@ class WorkingFile(NamedTuple):
 
 async def list_tree(git: Callable[..., Awaitable[bytes]]) -> TreeListing:
     """List the tracked and untracked files of a working tree. `git` runs a Git command in that tree."""
+    # A row is "TAG MODE OBJECT STAGE\tPATH". The tag is H for an ordinary file, and S for one that a sparse checkout
+    # skips. It is lowercase if the file is marked assume-unchanged.
     rows = [row.split("\t", 1) for row in _rows(await git("ls-files", "-z", "-v", "--stage"))]
     others = _rows(await git("ls-files", "-z", "--others", "--exclude-standard"))
     return TreeListing(
@@ -75,7 +77,7 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
 
     This function does blocking I/O and may raise `OSError`.
     """
-    directories = {"": True}
+    directories = {"": True}  # whether a path is a directory that is reached without a symbolic link; "" is `top`
 
     def is_directory(path: str) -> bool:
         if path not in directories:
@@ -87,7 +89,7 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
         if not is_directory(path.rpartition("/")[0]):
             continue
         try:
-            mode = os.lstat(f"{top}/{path}").st_mode  # a Path for each of many files takes longer than the call
+            mode = os.lstat(f"{top}/{path}").st_mode  # building a Path would take longer than the system call
         except OSError:
             continue
         staged = listed.modes.get(path)
@@ -115,7 +117,7 @@ def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
     alike: defaultdict[str, list[str]] = defaultdict(list)
     for path in paths:
         alike[unicodedata.normalize("NFD", path).casefold()].append(path)
-    names: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
+    by_name_and_inode: defaultdict[tuple[str, int], list[str]] = defaultdict(list)
     for folded, group in alike.items():
         if len(group) == 1:
             continue
@@ -123,8 +125,8 @@ def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
             with suppress(OSError):
                 status = (top / path).lstat()
                 if not stat.S_ISDIR(status.st_mode):
-                    names[folded, status.st_ino].append(path)
-    collisions = [group for group in names.values() if len(group) > 1]
+                    by_name_and_inode[folded, status.st_ino].append(path)
+    collisions = [group for group in by_name_and_inode.values() if len(group) > 1]
     return sorted(path for group in collisions for path in group)
 
 

@@ -49,15 +49,19 @@ _HEALTH: Final = {
     "mysql": "mysqladmin ping -h 127.0.0.1",
     "redis": "redis-cli ping",
 }
+#: Shell keywords and programs that are followed by another command.
 _WRAPPERS: Final = (
     "then|do|if|elif|else|while|until|sudo|exec|time|timeout|env|xargs|nohup|nice|eval|xvfb-run|(?:ba)?sh -c"
 )
+#: The end of a shell word: whitespace, `;`, `)`, a quote or the end of the text comes next.
 _WORD_END: Final = r"""(?![^\s;)`"'])"""
 #: A command that only prints its arguments, treats them as files or packages, or runs them on another machine. The
 #: match ends before a command substitution.
 _INERT: Final = re.compile(
+    # Group 1 is the program. A package manager counts only before an option, `install` or `add`.
     r"(?<![\w./-])(echo|printf|cd|ls|cp|mv|rm|mkdir|cat|grep|ssh"
     r"|(?:apt|apt-get|apk|yum|dnf|pip3?)(?= +(?:-|install|add)))"
+    # Its arguments: single-quoted strings, double-quoted strings without a substitution, and unquoted characters.
     r"""[ \t](?:'[^']*'|"(?:\\.|[^"\\$`]|\$(?!\())*"|[^\n;&|`("'])*"""
 )
 
@@ -86,7 +90,10 @@ class ConversionRemark(Frozen):
 
 
 class Conversion(Mutable, kw_only=False):
-    """The state of one file's conversion: the remarks so far, the secrets that the file needs, and the work done."""
+    """The state of one file's conversion: the remarks so far, the secrets that the file needs, and the work done.
+
+    `secrets` and `variables` are dicts that serve as ordered sets of names.
+    """
 
     read: FileReader = lambda _: None
     remarks: list[ConversionRemark] = field(default_factory=list)
@@ -214,7 +221,8 @@ def as_texts(node: Node | None) -> list[str]:
 
 def as_boolean(node: Node | None, *, default: bool = False) -> bool:
     """Return the value of a `true` or `false` scalar, or `default` if it is absent."""
-    if (text := as_text(node)) not in {"true", "false", ""}:
+    text = as_text(node)
+    if text not in {"true", "false", ""}:
         raise NotConvertedError("expected true or false")
     return text == "true" if text else default
 
@@ -223,7 +231,10 @@ def escaped(text: str) -> str:
     """Escape template syntax in `text`, so that it renders literally regardless of what is appended to it."""
     if not is_template(text) and not text.endswith("{"):
         return text
-    return re.sub(r"\{(?=[{%]|\Z)", "{{ '{' }}", text) if "endraw" in text else f"{{% raw %}}{text}{{% endraw %}}"
+    if "endraw" in text:
+        # The text could end a raw block. Instead, replace each `{` that comes before `{`, `%` or the end of the text.
+        return re.sub(r"\{(?=[{%]|\Z)", "{{ '{' }}", text)
+    return f"{{% raw %}}{text}{{% endraw %}}"
 
 
 def literal(text: str) -> str:
@@ -234,23 +245,34 @@ def literal(text: str) -> str:
 def both(conditions: Iterable[str]) -> str:
     """Combine conditions with `and`, simplifying constants and duplicates."""
     parts = [one for one in dict.fromkeys(conditions) if one != "true"]
-    if "false" in parts or len(parts) < 2:
-        return "false" if "false" in parts else next(iter(parts), "true")
+    if "false" in parts:
+        return "false"
+    if not parts:
+        return "true"
+    if len(parts) == 1:
+        return parts[0]
     return " and ".join(f"({one})" if " or " in one else one for one in parts)
 
 
 def either(conditions: Iterable[str]) -> str:
     """Combine conditions with `or`, simplifying constants and duplicates."""
     parts = [one for one in dict.fromkeys(conditions) if one != "false"]
-    return "true" if "true" in parts else " or ".join(parts) or "false"
+    if "true" in parts:
+        return "true"
+    return " or ".join(parts) or "false"
 
 
 def negated(condition: str) -> str:
     """Return the negation of a condition."""
+    # A single comparison of a name with a string or a list, such as `git.branch == 'main'`, gets the opposite operator.
     if found := re.fullmatch(r"([\w.]+(?: \| lower)?) (==|!=|in|not in) ('[^']*'|\[[^]]*\])", condition):
         opposite = {"==": "!=", "!=": "==", "in": "not in", "not in": "in"}[found[2]]
         return f"{found[1]} {opposite} {found[3]}"
-    return {"true": "false", "false": "true"}.get(condition, f"not {atom(condition)}")
+    if condition == "true":
+        return "false"
+    if condition == "false":
+        return "true"
+    return f"not {atom(condition)}"
 
 
 def among(expression: str, texts: Iterable[str]) -> str:
@@ -268,6 +290,7 @@ def atom(expression: str) -> str:
 
 def health_of(image: str) -> str | None:
     """Return the health check command for a well-known service image, or None."""
+    # Keep only the image's name: `docker.io/library/postgres:{{ version }}` becomes `postgres`.
     name = image.partition("{")[0].rpartition("/")[2].partition(":")[0]
     return next((command for names, command in _HEALTH.items() if re.fullmatch(names, name)), None)
 
@@ -277,6 +300,8 @@ def has_command(script: str, names: str) -> bool:
 
     The command may follow a keyword, or a wrapper such as `sudo` or `timeout 300`.
     """
+    # A command starts a line, or follows an operator or a wrapper. Assignments (`A=1`), options and numbers may come
+    # before its program, which may be quoted or in a `bin` directory.
     start = rf"(?:^|[;&|(`{{!]|\b(?:{_WRAPPERS})[ \t])[ \t]{{0,200}}(?:(?:\w{{1,50}}=|[-\d])\S{{0,200}} ){{0,9}}"
     program = rf"""["']?(?:/[\w/]{{0,50}}bin/)?(?:{names}){_WORD_END}"""
     return re.search(f"(?m){start}{program}", local_commands(script)) is not None
@@ -287,6 +312,7 @@ def has_word(script: str, names: str) -> bool:
 
     Unlike `has_command`, this finds a program behind an unknown wrapper. It may take an argument for a program.
     """
+    # The name must follow `bin/`, or else not be the tail of another word, path, variable or option.
     return re.search(rf"(?:(?<![\w./$-])|bin/)(?:{names}){_WORD_END}", local_commands(script)) is not None
 
 
@@ -305,8 +331,9 @@ def read_foreign(text: str) -> MapNode:
     """
     try:
         roots, faults = read_all_yaml(with_newlines(text.removeprefix("\ufeff")))
-        for fault in (one for one in faults if one.code != "tag"):
-            raise fault
+        for fault in faults:
+            if fault.code != "tag":
+                raise fault
     except UnreadableError as error:
         raise NotConvertedError(f"line {error.at.line}: {error.message}") from None
     return as_mapping(next(iter(roots), None))

@@ -17,6 +17,7 @@ _VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)[ \t]*=(.*)")
 _ENTRY: Final = re.compile(r"(@\w+|(?:[\d*]\S*[ \t]+){3}\S+[ \t]+\S+)[ \t]+(.+)")
 #: These user names identify a system crontab. `mysql` and `daemon` are omitted because they are also command names.
 _USERS: Final = frozenset({"root", "nobody", "www-data", "postgres"})
+#: Variables that configure cron itself. They are left out of the pipeline's environment.
 _OF_CRON: Final = ("SHELL", "CRON_TZ", "MAILTO", "MAILFROM", "RANDOM_DELAY")
 #: Wrappers and interpreters, which do not tell what a command is for.
 _NO_NAMES: Final = re.compile(r"(?:.*/)?(?:cd|test|\[|nice|ionice|flock|timeout|env|sudo|(?:ba)?sh|python3?|php|node|)")
@@ -34,7 +35,8 @@ class CronMachine(Frozen):
 
 def is_crontab(text: str) -> bool:
     """Return whether `text` is a crontab, judging by its first line that is neither a comment nor a variable."""
-    return bool(_ENTRY.fullmatch(next((line for _, line in _lines(text) if not _VARIABLE.fullmatch(line)), "")))
+    first_line = next((line for _, line in _lines(text) if not _VARIABLE.fullmatch(line)), "")
+    return bool(_ENTRY.fullmatch(first_line))
 
 
 def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, Conversion]]:
@@ -46,7 +48,7 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
     variables: dict[str, str] = {}
     for number, line in _lines(text):
         if found := _VARIABLE.fullmatch(line):
-            variables[found[1]] = re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2].strip())
+            variables[found[1]] = re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2].strip())  # without enclosing quotes
             continue
         conversion = Conversion()
         at = SourcePosition(line=number)
@@ -64,8 +66,8 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
             }
             _set_command(draft, command, variables, conversion, at)
             if user:  # an agent cannot switch users, so check the user instead
-                said = shlex.quote(f"this command is for an agent that runs as {user}")
-                check = f'[ "$(id -un)" = {shlex.quote(user)} ] || {{ echo {said} >&2; exit 1; }}\n'
+                message = shlex.quote(f"this command is for an agent that runs as {user}")
+                check = f'[ "$(id -un)" = {shlex.quote(user)} ] || {{ echo {message} >&2; exit 1; }}\n'
                 draft["run"] = escaped(check) + draft["run"]
         yield draft, conversion
 
@@ -114,6 +116,7 @@ def _name_of(command: str) -> str:
 def _set_command(
     draft: Draft, command: str, variables: Mapping[str, str], conversion: Conversion, at: SourcePosition
 ) -> None:
+    """Set the script, shell, variables and secrets of `draft`, and add remarks on how it differs from the cron job."""
     # In a crontab, the first % ends the command. The rest is standard input, in which each further % is a newline.
     parts = re.split(r"(?<!\\)%", command)
     script, *lines = (part.replace("\\%", "%") for part in parts)
@@ -123,18 +126,22 @@ def _set_command(
     draft["run"] = escaped(f"cd || exit\n{script}\n")
     shell = variables.get("SHELL", "/bin/sh")
     draft["shell"] = f"{shell} +e"  # as in cron, only the last command determines the exit code
-    for name, value in ((name, value) for name, value in variables.items() if name not in _OF_CRON):
-        key, text = ("secrets", conversion.secret(name)) if SECRET_LIKE.search(name) else ("env", escaped(value))
-        draft.setdefault(key, {})[name] = text
+    for name, value in variables.items():
+        if name in _OF_CRON:
+            continue
+        if SECRET_LIKE.search(name):
+            draft.setdefault("secrets", {})[name] = conversion.secret(name)
+        else:
+            draft.setdefault("env", {})[name] = escaped(value)
     conversion.change(at, f"it runs as the user of an agent with {' and '.join(draft['agent'])}")
     conversion.change(at, "a run is skipped while the previous run is unfinished; see 'overlap'")
-    todos = {
-        "'@reboot' has no equivalent: start the command from a systemd unit": draft["schedule"]["cron"] == "@reboot",
-        f"write the command for {shortened(shell)} as 'script'": not is_shell(shell),
-        "'MAILTO': output goes to the log; write 'notify', or a step with dep: Send Mail": variables.get("MAILTO"),
-        "'RANDOM_DELAY': write 'jitter' in 'schedule'": variables.get("RANDOM_DELAY"),
-    }
-    for message in (message for message, holds in todos.items() if holds):
-        conversion.todo(draft, at, message)
+    if draft["schedule"]["cron"] == "@reboot":
+        conversion.todo(draft, at, "'@reboot' has no equivalent: start the command from a systemd unit")
+    if not is_shell(shell):
+        conversion.todo(draft, at, f"write the command for {shortened(shell)} as 'script'")
+    if variables.get("MAILTO"):
+        conversion.todo(draft, at, "'MAILTO': output goes to the log; write 'notify', or a step with dep: Send Mail")
+    if variables.get("RANDOM_DELAY"):
+        conversion.todo(draft, at, "'RANDOM_DELAY': write 'jitter' in 'schedule'")
     if draft["schedule"]["cron"] == "@reboot":
         del draft["schedule"]

@@ -1,4 +1,9 @@
-"""The places where a project declares the version of its language, for `pistage init` and `pistage import`."""
+"""The places where a project declares the version of its language, for `pistage init` and `pistage import`.
+
+A declaration is a version or a range of constraints. It is resolved to a release series, which has as many numbers as
+the language's default version: `3.12` for Python, `20` for Node.js. A range gives the series nearest to the default. If
+that is 3.13, then `>=3.9` gives 3.13, `>=3.9,<3.12` gives 3.11, and `>=3.14` gives 3.14.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +32,15 @@ class _Declaration(NamedTuple):
     is_minimum: bool = False
 
 
+#: The first word of a line that is not a comment.
 _FIRST_WORD: Final = r"(?m)^[ \t]*([^#\s]\S*)"
+#: A major version of Java, such as `21`. The old spellings `1.8` and `1_8` give `8`.
 _JAVA_NUMBER: Final = r"(?:1[._])?(\d{1,2})(?!\d)"
 _GRADLE_FILES: Final = ("build.gradle.kts", "build.gradle", "app/build.gradle.kts", "app/build.gradle")
 _GRADLE_PATTERNS: Final = (
+    # `JavaLanguageVersion.of(21)` or `jvmToolchain(21)`
     r"(?:JavaLanguageVersion\.of|jvmToolchain) ?\( ?[\"']?" + _JAVA_NUMBER,
+    # `options.release.set(21)`, `sourceCompatibility = JavaVersion.VERSION_21` or `targetCompatibility = '1.8'`
     r"(?:options\.release|(?:source|target)Compatibility)[ =(.set]{1,8}(?:JavaVersion\.VERSION_|[\"'])?" + _JAVA_NUMBER,
 )
 _MAVEN_TAGS: Final = (
@@ -76,12 +85,14 @@ _DECLARATIONS: Final = {
         _Declaration("go.mod", r"(?m)^go (\d+\.\d+)"),
     ),
     "rust": (
+        # This file is either a bare version or TOML.
         _Declaration("rust-toolchain", r"""(?m)(?:\A|^[ \t]*channel *= *["'])(\d[\d.]+)"""),
         _Declaration("rust-toolchain.toml", r"""(?m)^[ \t]*channel *= *["']([^"'\n]+)"""),
         *_of_version_managers("rust"),
         _Declaration("Cargo.toml", r"""(?m)^rust-version *= *["']([\d.]+)""", is_minimum=True),
     ),
     "java": (
+        # A vendor may precede the number, as in `temurin-21`.
         _Declaration(".java-version", rf"(?m)^(?:[a-z]\w*-){{0,3}}{_JAVA_NUMBER}"),
         _Declaration(".sdkmanrc", rf"(?m)^java *= *{_JAVA_NUMBER}"),
         *_of_version_managers("java", rf"(?:[a-z]\w*-){{0,3}}{_JAVA_NUMBER}"),
@@ -91,6 +102,7 @@ _DECLARATIONS: Final = {
     "ruby": (
         _Declaration(".ruby-version", _FIRST_WORD),
         *_of_version_managers("ruby"),
+        # One or more quoted constraints, as in `ruby ">= 3.1", "< 3.4"`.
         _Declaration("Gemfile", r"""(?m)^ruby[ (]+["']([^"'\n]+(?:["'], *["'][<>!~][^"'\n]+)*)"""),
     ),
 }
@@ -98,6 +110,7 @@ _DECLARATIONS: Final = {
 _KEEPS_PATCH: Final = frozenset({"ruby", "rust"})
 #: A constraint such as `>=3.9` or `v20.x`. The groups are its operator, its numbers and its wildcards.
 _CONSTRAINT: Final = re.compile(r"([<>=~^!]{0,2}) ?(?:v|ruby-)?(\d{1,4}(?:\.\d{1,4}){0,2})((?:\.[xX*]){0,2})", re.ASCII)
+#: Up to ten constraints, separated by spaces or commas.
 _RANGE: Final = re.compile(rf"(?:{_CONSTRAINT.pattern}(?:[ ,]+|\Z)){{1,10}}", re.ASCII)
 _RANGE_CHARS_MAX: Final = 200
 
@@ -146,6 +159,7 @@ def _find(declaration: _Declaration, text: str | None) -> str | None:
 def _with_maven_properties(pom: str) -> str:
     """Remove the comments of a POM, and replace references such as `${jdk}` by the numbers that it defines."""
     pom = re.sub(r"(?s)<!--.*?(?:-->|\Z)", "", pom)
+    # Find elements such as `<jdk>21</jdk>`. Reversing them makes the first definition of a name win.
     properties = dict(reversed(re.findall(r"<([\w.-]{1,100})>\s{0,100}([\d.]{1,10})\s{0,100}</", pom)))
     return re.sub(r"\$\{([\w.-]{1,100})\}", lambda found: properties.get(found[1], ""), pom)
 
@@ -154,9 +168,10 @@ def _as_range(language: str, declared: str) -> str:
     """Rewrite the notations of single tools as plain constraints."""
     declared = declared[:_RANGE_CHARS_MAX]
     if language == "node":
-        declared = re.sub(r"(\S+) - (\S+)", r">=\1 <=\2", declared)
+        declared = re.sub(r"(\S+) - (\S+)", r">=\1 <=\2", declared)  # npm's `18 - 20`
         return NODE_CODE_NAMES.get(declared.lower().removeprefix("lts/"), declared)
-    return re.sub(r"(?<=\d)(?:-p\d+|-dev|t)?(?:@\S+)?\Z", "", declared)  # a patch level, a variant or a gemset
+    # Remove a patch level (`2.7.1-p83`), a variant (`3.14-dev`, `3.13t`) or a gemset (`3.3@app`).
+    return re.sub(r"(?<=\d)(?:-p\d+|-dev|t)?(?:@\S+)?\Z", "", declared)
 
 
 def _nearest(language: str, declared: str, default: _Release) -> _Release | None:
@@ -169,6 +184,11 @@ def _nearest(language: str, declared: str, default: _Release) -> _Release | None
 
 
 def _nearest_in(language: str, constraints: str, default: _Release) -> _Release:
+    """Return the release nearest to `default` for `constraints` that all apply, such as `>=3.9,<3.12`.
+
+    A constraint that names one series decides alone. Otherwise, upper bounds lower the default and lower bounds raise
+    it. If they conflict, the lower bound wins.
+    """
     depth = len(default)  # how many numbers name a release series
     lowest: _Release = ()
     highest = default
@@ -181,17 +201,23 @@ def _nearest_in(language: str, constraints: str, default: _Release) -> _Release:
             return release
         if _names_one_series(sign, has_patch=len(release) > depth or bool(wildcard), depth=depth):
             return default if default[: len(series)] == series else series
-        if (language, sign, release) == ("node", "<=", series):
+        if language == "node" and sign == "<=" and release == series:
             highest = min(highest, series)  # for npm, `<=20` includes every 20.x
         elif sign.startswith("<"):
             # An image has the newest patch release, which even `<=3.12` excludes.
-            highest = min(highest, (*series[:-1], max(0, series[-1] - 1)))
+            previous_series = (*series[:-1], max(0, series[-1] - 1))
+            highest = min(highest, previous_series)
         elif sign != "!=":
             lowest = max(lowest, series)
     return max(lowest, highest)
 
 
 def _names_one_series(sign: str, *, has_patch: bool, depth: int) -> bool:
+    """Return whether a constraint with the operator `sign` pins the series, whose name has `depth` numbers.
+
+    `~=3.12.1` pins 3.12, but `~=3.12` also allows 3.13. `^20` pins only the first number, which is enough if `depth`
+    is 1.
+    """
     if sign in {"~=", "~>"}:
         return has_patch
     if sign == "^":

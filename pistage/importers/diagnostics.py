@@ -12,4 +12,7 @@ def check_import(root: MapNode, tool: OtherTool, report: DocumentReport) -> None
     from pistage.importers.github.workflow import ported_workflow  # noqa: PLC0415 - pipeline files need no converter
     from pistage.importers.gitlab.pipeline import ported_pipeline  # noqa: PLC0415 - the same
 
-    (ported_workflow if tool is OtherTool.GITHUB else ported_pipeline)(root, report)
+    if tool is OtherTool.GITHUB:
+        ported_workflow(root, report)
+    else:
+        ported_pipeline(root, report)

@@ -11,7 +11,8 @@ from pistage.importers.conversion import Conversion, Draft, NotConvertedError, a
 from pistage.importers.github.inlining import InlinedStep, node_of, output_of
 
 _ON_OTHER_BRANCH: Final = ".git.event == 'push' and .git.branch != .git.default_branch"
-_SELECTING: Final = frozenset({"paths", "paths_filter"})  # with these inputs, skipping is more than an optimization
+_PATH_INPUTS: Final = frozenset({"paths", "paths_filter"})  # with these inputs, skipping is more than an optimization
+#: The values of `base` that mean the default branch, including the empty one.
 _DEFAULT_BRANCH: Final = r"|main|master|\$\{\{ *github\.event\.repository\.default_branch *\}\}"
 
 
@@ -26,47 +27,55 @@ def gate_steps(
     action = as_text(step.get("uses")).partition("@")[0].lower()
     if action == "re-actors/alls-green":
         return [_all_green(step, needs)], {}
-    if action == "fkirc/skip-duplicate-actions" and not as_mapping(step.get("with")).entries.keys() & _SELECTING:
+    if action == "fkirc/skip-duplicate-actions" and _PATH_INPUTS.isdisjoint(as_mapping(step.get("with")).entries):
         conversion.change(step, f"{action}: no run is skipped or cancelled; see 'paths' and 'concurrency'")
         return [], {"should_skip": "false"}
     if action != "dorny/paths-filter":
         return None
-    given = as_mapping(step.get("with"), "filters", "base", "token", "initial-fetch-depth", "list-files")
-    source = as_text(given.get("filters"))
-    base = as_text(given.get("base"))
-    is_of_push = re.fullmatch(r"\$\{\{ *github\.ref(?:_name)? *\}\}", base)
-    if not is_of_push and not re.fullmatch(_DEFAULT_BRANCH, base):
+    inputs = as_mapping(step.get("with"), "filters", "base", "token", "initial-fetch-depth", "list-files")
+    source = as_text(inputs.get("filters"))
+    base = as_text(inputs.get("base"))
+    is_since_previous_push = re.fullmatch(r"\$\{\{ *github\.ref(?:_name)? *\}\}", base)
+    if not is_since_previous_push and not re.fullmatch(_DEFAULT_BRANCH, base):
         raise NotConvertedError("'changed' has no other 'base' than the previous push and a pull request's base")
-    lists = text_values(read_foreign(source if ":" in source else conversion.read(source.strip()) or "missing"))
+    if ":" not in source:  # `filters` names a file instead of holding YAML
+        source = conversion.read(source.strip()) or "missing"  # not a mapping, so `read_foreign` rejects it
+    lists = text_values(read_foreign(source))
     outputs = {}
     for key, patterns in lists.items():
-        own = re.sub(
-            r"[^a-z0-9]+", "-", f"{key}-{name}" if key.lower() in filters else key, flags=re.IGNORECASE
-        ).lower()
+        unique_key = f"{key}-{name}" if key.lower() in filters else key
+        filter_name = re.sub(r"[^a-z0-9]+", "-", unique_key, flags=re.IGNORECASE).lower()
         files = list(dict.fromkeys(_files_in(patterns)))
-        filters[own] = {"files": files} | ({} if is_of_push else {"unless": _ON_OTHER_BRANCH})
-        outputs[key] = output_of(step, f"${{{{ filters.{own} }}}}")
-    others = "" if is_of_push else "on other branches than the default, and "
+        filters[filter_name] = {"files": files} | ({} if is_since_previous_push else {"unless": _ON_OTHER_BRANCH})
+        outputs[key] = output_of(step, f"${{{{ filters.{filter_name} }}}}")
+    others = "" if is_since_previous_push else "on other branches than the default, and "
     conversion.change(step, f"{action}: each filter is a task, and is true {others}in tag, scheduled and manual runs")
     return [], outputs
 
 
 def _files_in(patterns: Any) -> list[str]:
+    """Flatten a filter's patterns, and expand braces: `src/*.{c,h}` gives `src/*.c` and `src/*.h`.
+
+    Raise NotConvertedError for a negation, an extended glob, an expression or too many braces.
+    """
     if isinstance(patterns, list):
         return [one for item in patterns for one in _files_in(item)]
     # In this action, `!docs/**` adds all other files, and excludes nothing that another pattern matches.
     if not isinstance(patterns, str) or re.search(r"^!|[(|]|\$\{\{", patterns) or patterns.count("{") > 3:
         raise NotConvertedError(f"the filter '{shortened(str(patterns))}' is not converted: write 'changed' on a task")
     if found := re.search(r"\{([^{}]*,[^{}]*)\}", patterns):
-        return _files_in(
-            [patterns[: found.start()] + one + patterns[found.end() :] for one in found[1].split(",")[:20]]
-        )
+        before = patterns[: found.start()]
+        after = patterns[found.end() :]
+        alternatives = found[1].split(",")[:20]
+        return _files_in([before + one + after for one in alternatives])
     return [patterns]
 
 
 def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
-    given = as_mapping(step.get("with"), "jobs", "allowed-failures", "allowed-skips")
-    lists = {key: as_text(given.get(key)) for key in ("jobs", "allowed-failures", "allowed-skips")}
+    """Convert `re-actors/alls-green` to a script that fails unless each needed job has an allowed result."""
+    inputs = as_mapping(step.get("with"), "jobs", "allowed-failures", "allowed-skips")
+    lists = {key: as_text(inputs.get(key)) for key in ("jobs", "allowed-failures", "allowed-skips")}
+    # `${{ toJSON(needs) }}` means all needed jobs. Any other expression leaves a "$" among the names, and is rejected.
     names = {
         key: needs if re.fullmatch(r"(?i)\$\{\{ *tojson\(needs\) *\}\}\s*", text) else re.findall(r"[\w-]+|\$", text)
         for key, text in lists.items()

@@ -1,4 +1,9 @@
-"""Converts `docker/metadata-action` to a script that derives image tags and labels from the run's Git context."""
+"""Converts `docker/metadata-action` to a script that derives image tags and labels from the run's Git context.
+
+Each line of the action's `tags` is a rule, such as `type=ref,event=branch`. It becomes one line of bash, in order of
+priority: `! TEST || add "TAG" IS_LATEST`. The input `flavor` sets a prefix and a suffix for all rules, and whether the
+tag `latest` is added. In the script, `names` collects the tags, and `tags` combines each of them with each image.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +34,7 @@ _GLOBALS: Final = {
     "is_default_branch": f"$({_IS_DEFAULT} && echo true || echo false)",
     "is_not_default_branch": f"$({_IS_DEFAULT} && echo false || echo true)",
 }
+#: The placeholders of a `semver` pattern. Each becomes the shell variable of that name, which `_SEMVER` sets.
 _OF_VERSION: Final = {name: f"${{{name}}}" for name in ("raw", "version", "major", "minor", "patch")}
 _DATE_FIELDS: Final = {"YYYY": "%Y", "YY": "%y", "MM": "%m", "DD": "%d", "HH": "%H", "mm": "%M", "ss": "%S", "X": "%s"}
 _ADD: Final = r"""add() {  # The first tag is the image's version, and its second argument decides about `latest`.
@@ -104,6 +110,7 @@ def _further_outputs(step: ActionStep) -> list[str]:
 
 def _attributes(line: str) -> dict[str, str]:
     """Parse `type=raw,value=x`. A field without a name is the value."""
+    # A field is in double quotes, or runs up to the next comma outside a `${{ }}` expression.
     fields = re.findall(rf'"([^"]*)"|((?:{EMBEDDED}|[^,])+)', line)
     attributes = {}
     for quoted, plain in fields:
@@ -115,7 +122,8 @@ def _attributes(line: str) -> dict[str, str]:
 
 def _priority(rule: Mapping[str, str]) -> int:
     kind = rule.get("type", "raw")
-    if kind not in _PRIORITIES or not re.fullmatch("[0-9]{0,9}", priority := rule.get("priority", "")):
+    priority = rule.get("priority", "")
+    if kind not in _PRIORITIES or not re.fullmatch("[0-9]{0,9}", priority):
         raise NotConvertedError(f"this rule of type '{shortened(kind)}' is not converted: write the tags in 'build'")
     if "type" not in rule and "${{" in rule.get("value", ""):  # the expression may yield whole rules
         raise NotConvertedError("a tag rule that comes from an expression is not converted: write the tags in 'build'")
@@ -123,6 +131,7 @@ def _priority(rule: Mapping[str, str]) -> int:
 
 
 def _flavor(step: ActionStep) -> dict[str, str]:
+    """Parse the input `flavor`. With `onlatest=true`, the result also has `latest-prefix` or `latest-suffix`."""
     flavor = {"latest": "auto", "prefix": "", "suffix": ""}
     for options in map(_attributes, step.lines("flavor")):
         if step.scope.text(options.pop("onlatest", "")) == "true":
@@ -131,6 +140,7 @@ def _flavor(step: ActionStep) -> dict[str, str]:
             raise NotConvertedError("'flavor' is converted only with latest, prefix, suffix and onlatest")
         flavor |= options
     latest = step.word(flavor["latest"])
+    # The script represents `auto` as "". If the value is known only at run time, the script must remove the word.
     return flavor | {"latest": latest if latest.isalpha() else f'$(echo "{latest}" | sed s/auto//)'}
 
 
@@ -148,7 +158,12 @@ def _images(step: ActionStep) -> str:
 def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> str:
     """Convert one tag rule to a line of the script."""
     kind = rule.pop("type", "raw")
-    prefix = "sha-" if kind == "sha" else "pr-" if rule.get("event") == "pr" else flavor["prefix"]
+    if kind == "sha":
+        prefix = "sha-"
+    elif rule.get("event") == "pr":
+        prefix = "pr-"
+    else:
+        prefix = flavor["prefix"]
     before, after, enable = (
         _expanded(step, rule.pop(key, default), _GLOBALS)
         for key, default in (("prefix", prefix), ("suffix", flavor["suffix"]), ("enable", "true"))
@@ -160,15 +175,22 @@ def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> 
     if kind == "semver":
         test = f'semver "{_value(step, rule)}"'
         pattern = rule.pop("pattern", "")
-        early = add("${raw}" if pattern.replace(" ", "") == "{{raw}}" else "${version}", False)
-        command = f'if [ "$prerelease" ]; then {early}; else {add(_expanded(step, pattern, _OF_VERSION), True)}; fi'
+        if_prerelease = add("${raw}" if pattern.replace(" ", "") == "{{raw}}" else "${version}", False)
+        command = (
+            f'if [ "$prerelease" ]; then {if_prerelease}; else {add(_expanded(step, pattern, _OF_VERSION), True)}; fi'
+        )
     else:
         test, name, is_latest = _parts(step, kind, rule)
         command = add(name, is_latest)
     if unknown := rule.keys() - {"priority", "format", "pattern", "event"}:  # the action ignores those of other types
         raise NotConvertedError(f"'{shortened(min(unknown))}' of a tag rule is not converted")
-    enabled = {"true": "", _GLOBALS["is_default_branch"]: _IS_DEFAULT}.get(enable, f'[ "{enable}" = true ]')
-    return "".join(f"! {one} || " for one in (enabled, test) if one) + command
+    if enable == "true":
+        enable_test = ""
+    elif enable == _GLOBALS["is_default_branch"]:
+        enable_test = _IS_DEFAULT
+    else:
+        enable_test = f'[ "{enable}" = true ]'
+    return "".join(f"! {one} || " for one in (enable_test, test) if one) + command
 
 
 def _value(step: ActionStep, rule: dict[str, str]) -> str:

@@ -23,15 +23,17 @@ def image_of_runner(label: str) -> str | None:
     """Return an image with the runner's Ubuntu release, Git and compilers, or None for a Windows or macOS runner."""
     if re.search("windows|macos", label, re.IGNORECASE):
         return None
-    if not label.lower().startswith("ubuntu-") or label[7:].lower() not in _UBUNTU:
+    release = label[len("ubuntu-") :].lower()
+    if not label.lower().startswith("ubuntu-") or release not in _UBUNTU:
         raise NotConvertedError(
             f"'{shortened(label)}' is not a standard runner: set 'image', and 'agent' for its labels"
         )
-    return f"buildpack-deps:{_UBUNTU[label[7:].lower()]}"
+    return f"buildpack-deps:{_UBUNTU[release]}"
 
 
 def official_image(language: str, version: str) -> str:
     """Return the image that has what a `setup-*` action installs for one of `OFFICIAL_IMAGES`."""
-    tag = series_of(language, version.removeprefix("ruby-") or DEFAULT_VERSIONS.get(language, ""), 3)
-    tag += ".0" if language == "dotnet" and tag.isdecimal() else ""
+    tag = series_of(language, version.removeprefix("ruby-") or DEFAULT_VERSIONS.get(language, ""), depth=3)
+    if language == "dotnet" and tag.isdecimal():  # its images have the tag `8.0`, but not `8`
+        tag += ".0"
     return f"{OFFICIAL_IMAGES[language]}:{'latest' if tag == '*' else tag}"

@@ -55,17 +55,21 @@ def inlined_job(job: MapNode, inline: Callable[[MapNode, str], InlinedStep | Non
 
 def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode, name: str) -> InlinedStep | None:
     """Inline `step` if it uses a local composite action. `chain` holds the actions that are being inlined."""
-    if not (uses := as_text(step.get("uses"))).startswith("./"):
+    uses = as_text(step.get("uses"))
+    if not uses.startswith("./"):
         return None
     directory = posixpath.normpath(uses)
     path, action = read_called(conversion, [f"{directory}/action.yml", f"{directory}/action.yaml"], chain)
-    if as_text((runs := as_mapping(action.get("runs"))).get("using")) != "composite":
+    runs = as_mapping(action.get("runs"))
+    if as_text(runs.get("using")) != "composite":
         raise NotConvertedError("only composite actions are converted: write its commands as run")
+    # Reject any other key.
     as_mapping(step, "name", "id", "if", "env", "uses", "with", "timeout-minutes", "continue-on-error")
     body = node_of({"steps": runs.get("steps") or [], "outputs": as_mapping(action.get("outputs"))}, step)
     body = inlined_job(body, lambda one, own: composite_steps(conversion, [*chain, path], one, own))
     inputs = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
     given = {key.lower(): as_text(one) for key, one in (inputs | as_mapping(step.get("with")).entries).items()}
+    # GitHub evaluates the step's `env.NAME` once, before the action. After inlining, it would see the action's changes.
     source = repr(text_values(body))
     passed = repr(text_values(step.without("env")))
     for variable in re.findall(r"\benv\.(\w+)", passed):
@@ -77,9 +81,11 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
         context, _, rest = reference.partition(".")
         if context == "inputs" and rest:
             return _as_string(given.get(rest, ""))
-        return {"github.action_path": location}.get(reference) or (
-            f"${{{{ steps.{name}-{rest} }}}}" if context == "steps" else None
-        )
+        if reference == "github.action_path":
+            return location
+        if context == "steps":  # the ids of inlined steps get the calling step's name as a prefix
+            return f"${{{{ steps.{name}-{rest} }}}}"
+        return None
 
     body = as_mapping(substituted(body, resolve, at=step))
     inner = [as_mapping(one) for one in as_items(body.get("steps"))]
@@ -87,7 +93,7 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
     env = {"GITHUB_ACTION_PATH": location} if "GITHUB_ACTION_PATH" in source else {}
     declared = as_mapping(body.get("outputs")).entries
     outputs = {key: output_of(step, as_text(as_mapping(one).get("value"))) for key, one in declared.items()}
-    return [_within(step, name, one, env) for one in inner], outputs
+    return [_with_caller_keys(step, name, one, env) for one in inner], outputs
 
 
 def _check_calling_step(step: MapNode, inner: Sequence[MapNode], conversion: Conversion) -> None:
@@ -101,7 +107,7 @@ def _check_calling_step(step: MapNode, inner: Sequence[MapNode], conversion: Con
         conversion.change(step, f"{uses}: 'timeout-minutes' applies to each of its steps")
 
 
-def _within(caller: MapNode, name: str, step: MapNode, env: Mapping[str, str]) -> MapNode:
+def _with_caller_keys(caller: MapNode, name: str, step: MapNode, env: Mapping[str, str]) -> MapNode:
     """Give a step of a composite action the keys of the calling step."""
     if PROBLEM in step.entries:
         return step
@@ -119,6 +125,7 @@ def _within(caller: MapNode, name: str, step: MapNode, env: Mapping[str, str]) -
 
 def output_of(step: MapNode, text: str) -> str:
     """Return the text for an output of an inlined step. The output is a string, and empty if the step is skipped."""
+    # A plain reference to an inner step needs no condition: that step is skipped too, so its output is empty anyway.
     if step.get("if") is None or re.fullmatch(r"\$\{\{ *\(*steps\.[\w.-]+\)* *\}\}", text):
         return _as_string(text)
     if has_status_function(as_text(step.get("if"))):
@@ -127,7 +134,11 @@ def output_of(step: MapNode, text: str) -> str:
 
 
 def with_outcomes(job: MapNode, shell: str) -> MapNode:
-    """Let each script whose `outcome` or `conclusion` is read record it. `shell` is the job's default shell."""
+    """Convert references to `steps.ID.outcome` and `steps.ID.conclusion` into references to an output of that step.
+
+    The step's script is wrapped: it writes "failure" to the output `step_outcome` first, and "success" once it has
+    passed. A step that wrote nothing counts as "skipped". `shell` is the job's default shell.
+    """
     source = repr(text_values(job)).lower()
     steps = list(as_items(job.get("steps")))
     values = dict[str, str]()
@@ -166,7 +177,13 @@ def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[st
 
 
 def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | None, key: str = "") -> Node:
-    """Replace the references in all expressions below `node`. With `at`, remarks then point to that position."""
+    """Replace the references in all expressions below `node`. With `at`, remarks then point to that position.
+
+    An expression that is just one reference is replaced by the resolved text: `${{ inputs.os }}` becomes `linux`.
+    Inside a larger expression, the text is written as an expression: `${{ inputs.os == 'x' }}` becomes
+    `${{ 'linux' == 'x' }}`. `key` is the node's key in its mapping. The value of `if` is always an expression, even
+    without `${{ }}`.
+    """
     node = replace(node, line=at.line) if at else node
     if isinstance(node, MapNode):
         entries = {name: substituted(one, resolve, at=at, key=name) for name, one in node.entries.items()}
@@ -175,7 +192,10 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
         return replace(node, items=tuple(substituted(one, resolve, at=at) for one in node.items))
 
     def value_of(found: re.Match[str]) -> str | None:
-        return found[1] and resolve(re.sub(r"\['([\w-]+)'\]", r".\1", found[1]).lower())
+        if not found[1]:  # a string literal
+            return None
+        dotted = re.sub(r"\['([\w-]+)'\]", r".\1", found[1])
+        return resolve(dotted.lower())
 
     def replacement(found: re.Match[str]) -> str:
         text = value_of(found)
@@ -196,13 +216,17 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
 
 
 def expression_for(text: str) -> str:
-    """Return a GitHub expression with the value of `text`, a string that may contain `${{ }}`."""
-    parts = EXPRESSIONS.split(text)
+    """Return a GitHub expression with the value of `text`, a string that may contain `${{ }}`.
+
+    For example, `v${{ x }}` gives `format('v{0}', x )`.
+    """
+    parts = EXPRESSIONS.split(text)  # plain text at even positions, and expressions at odd ones
     if len(parts) == 3 and not parts[0] + parts[2]:  # the text is exactly one expression
         source = parts[1].strip()
         return source if re.fullmatch(r"[\w.*-]+", source) else f"({source})"
     arguments = parts[1::2]
     if arguments:
+        # Each expression becomes a placeholder such as {0}, so literal braces must be doubled.
         parts = [f"{{{at // 2}}}" if at % 2 else re.sub(r"[{}]", r"\g<0>\g<0>", one) for at, one in enumerate(parts)]
     quoted = "'" + "".join(parts).replace("'", "''") + "'"
     return f"format({quoted},{','.join(arguments)})" if arguments else quoted

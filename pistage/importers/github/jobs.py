@@ -1,4 +1,10 @@
-"""Converts the jobs of a GitHub Actions workflow to tasks, in dependency order."""
+"""Converts the jobs of a GitHub Actions workflow to tasks, in dependency order.
+
+A task is built as a `Draft`, a dict with the keys of the generated file. `scope.step` is the draft being filled,
+which at this level is the task. What cannot be converted is recorded under the draft's key `todo`, usually by
+`conversion.attempt`. A "leg" holds the values of one matrix job, and `scope.jobs` holds the indexes of those jobs. A
+"gate" is a task that does no work, and exists only so that others can depend on its condition.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +72,7 @@ from pistage.importers.matrix_rows import MatrixRows
 from pistage.importers.writer import ORIGINAL
 from pistage.value import Mutable, field, replace
 
-# Its step is skipped, so that it does not count as the work of a local run.
+# The keys of every gate. Its step is skipped, so that it does not count as the work of a local run.
 _GATE: Final = {"image": "alpine:3", "checkout": False, "steps": [{"when": False, "run": "true"}]}
 _CALL_KEYS: Final = ("name", "needs", "if", "uses", "with", "secrets", "strategy", "permissions", "concurrency")
 _OF_SERVICE: Final = {"--user": "user", "--shm-size": "shm_size"}
@@ -93,7 +99,7 @@ class WorkflowJobs(Mutable):
         """Convert `jobs`, which run only if `start` holds, and add them to `tasks`."""
         needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
         done: dict[str, ConvertedJob] = {}
-        earlier: dict[str, dict[str, None]] = {}
+        earlier: dict[str, dict[str, None]] = {}  # each job's direct and indirect dependencies, as an ordered set
         for name in _in_order(needs):
             earlier[name] = {one: None for need in needs[name] for one in (*earlier[need], need)}
             self.conversion.spend(sum(len(earlier[need]) + 1 for need in needs[name]))
@@ -104,7 +110,7 @@ class WorkflowJobs(Mutable):
             direct = {one: done[one] for one in needs[name]}
             before = [done[one] for one in earlier[name]]
             convert = partial(condition_of, scope=scope, contexts=contexts, needs=direct, earlier=before, caller=start)
-            condition = convert("")
+            condition = convert("")  # the fallback if the job's `if` cannot be converted
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert(as_text(node.get("if")))
             is_call_needed = self.call and self.call.is_needed
@@ -135,6 +141,7 @@ class WorkflowJobs(Mutable):
     def _add(
         self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
     ) -> ConvertedJob:
+        """Convert one job and add its task, unless the job can never run or has no work left."""
         task = scope.step
         source = shortened(getattr(node.get("if"), "text", ""))
         if condition.is_impossible and "todo" not in task:
@@ -151,12 +158,14 @@ class WorkflowJobs(Mutable):
             outputs = self._convert(name, node, scope, contexts, condition)
             if outputs is not None and "todo" not in task:
                 if self.call and self.call.is_needed:  # a call whose tasks are all skipped would count as skipped
-                    self.tasks[name] = _waiting(dict(_GATE), condition)
+                    self.tasks[name] = _with_condition(dict(_GATE), condition)
                 return dropped_job(condition, outputs)
         if "todo" in task:
             task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
-            task["outputs"] = {_plain(one): {"default": ""} for one in getattr(node.get("outputs"), "entries", ())}
-        self.tasks[name] = _waiting(task, condition)
+            task["outputs"] = {
+                _output_name(one): {"default": ""} for one in getattr(node.get("outputs"), "entries", ())
+            }
+        self.tasks[name] = _with_condition(task, condition)
         self.conversion.spend(len(repr(task)) * len(condition.earlier) // 10_000)
         declared = () if task.get("matrix") else task.get("outputs", ())
         return converted_task(name, condition, may_fail=bool(task.get("may_fail")), outputs=declared)
@@ -170,7 +179,9 @@ class WorkflowJobs(Mutable):
     ) -> ConvertedJob:
         """Convert a job that calls a local workflow.
 
-        If parameters leave more todos than fixed values do, each matrix job calls a file that has its values.
+        The workflow is first converted once for all matrix jobs (`shared`), with its inputs as parameters. If that
+        fails or leaves todos, it is converted again for each matrix job, with its values inserted. Those separate calls
+        are used if `shared` failed, or if each of them has fewer todos.
         """
         if "todo" in scope.step:
             raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
@@ -179,6 +190,7 @@ class WorkflowJobs(Mutable):
         contexts.positions = range(len(legs))
         whole = replace(scope, rows=MatrixRows([row_of(leg) for leg in legs]), jobs=range(len(legs)))
         drop_concurrency(self.conversion, node, has_environment=False)
+        # The called workflow sees the caller's `github` context, except for `github.event.inputs`.
         of_event = {key: one for key, one in contexts.values.items() if re.match(r"github\.(?!event\.inputs)", key)}
         given = WorkflowCall(
             contexts=WorkflowContexts(at=node, workflow=contexts.workflow, values=of_event),
@@ -216,7 +228,7 @@ class WorkflowJobs(Mutable):
             return dropped_job(replace(condition, exact="false"))
         if call.task["files"] and len(call.draft["tasks"]) > 1:
             self.conversion.change(at, f"'{shortened(name)}': all called tasks get the artifacts, in _downloads/")
-        self.tasks[name] = _waiting(call.task, condition)
+        self.tasks[name] = _with_condition(call.task, condition)
         self.conversion.called[name] = (call.draft, call.conversion)
         self.uploads += uploads_of(name, call, is_matrix=is_matrix)
         if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):  # all of them may be skipped
@@ -233,7 +245,8 @@ class WorkflowJobs(Mutable):
         node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
         node = with_outcomes(node, (self.defaults | defaults_in(as_mapping(node.get("defaults")))).get("shell", ""))
         gates = {
-            key: self.add_gate(f"changed-{key}", _waiting({"changed": one}, condition)) for key, one in filters.items()
+            key: self.add_gate(f"changed-{key}", _with_condition({"changed": one}, condition))
+            for key, one in filters.items()
         }
         states = {f"filters.{key}": f"{task_reference(one)}.state == 'succeeded'" for key, one in gates.items()}
         contexts.values = {**contexts.values, **{key: planned_condition(one) for key, one in states.items()}}
@@ -316,6 +329,7 @@ class WorkflowJobs(Mutable):
 
     def _standard_runner(self, label: str, at: Node) -> str:
         """Return the standard label for an ARM runner or a larger runner with Ubuntu, and any other label unchanged."""
+        # Examples: `ubuntu-22.04-arm`, `ubuntu-latest-8-cores`, `blacksmith-4vcpu-ubuntu-2204`.
         size = r"(?:-(?:arm|arm64|x64|\d+(?:-?cores?)?|[sml]|x?large))*"
         found = re.fullmatch(
             rf"(?:(?:blacksmith|buildjet)-\d+vcpu-|depot-)?ubuntu-(latest|\d\d\.?04){size}", label.lower()
@@ -345,7 +359,7 @@ def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
         sorter.done(name)
 
 
-def _waiting(task: Draft, condition: JobCondition) -> Draft:
+def _with_condition(task: Draft, condition: JobCondition) -> Draft:
     """Set the `when` and `needs` of a task, which must list every task that its templates read."""
     task["when"] = condition.when
     own = task.get("needs", ())
@@ -436,9 +450,10 @@ def _describe(job: JobDraft, node: Node) -> None:
 
 def _set_limits(task: Draft, scope: ExpressionScope, strategy: MapNode) -> None:
     if task["matrix"]:
-        most = scope.text(as_text(strategy.get("max-parallel")))
-        task["fail_fast"] = scope.text(as_text(strategy.get("fail-fast"))) != "false" or None
-        task["max_parallel"] = int(most) if re.fullmatch("[0-9]{1,3}", most) else most or None
+        limit = scope.text(as_text(strategy.get("max-parallel")))
+        fails_fast = scope.text(as_text(strategy.get("fail-fast"))) != "false"
+        task["fail_fast"] = True if fails_fast else None  # None leaves the key out
+        task["max_parallel"] = int(limit) if re.fullmatch("[0-9]{1,3}", limit) else (limit or None)
 
 
 def _allow_failures(job: JobDraft, node: Node) -> None:
@@ -473,16 +488,18 @@ def _set_container(job: JobDraft, node: Node) -> None:
 
 def _add_services(job: JobDraft, node: Node) -> None:
     for name, value in as_mapping(node).entries.items():
-        said = as_mapping(value, "image", "env", "ports", "options")
-        service: Draft = {"image": job.scope.template(as_text(said.get("image")))}
-        set_variables(as_mapping(said.get("env")), replace(job.scope, step=service), replace(job.contexts))
+        written = as_mapping(value, "image", "env", "ports", "options")
+        service: Draft = {"image": job.scope.template(as_text(written.get("image")))}
+        set_variables(as_mapping(written.get("env")), replace(job.scope, step=service), replace(job.contexts))
         for todo in service.pop("todo", ()):
             job.task.setdefault("todo", []).append(todo)
-        if ports := [job.scope.text(one).removesuffix("/tcp") for one in as_texts(said.get("ports"))]:
+        if ports := [job.scope.text(one).removesuffix("/tcp") for one in as_texts(written.get("ports"))]:
             service["ports"] = ports
         for port in ports:
-            job.contexts.ports[f"job.services.{name.lower()}.ports.{port.rpartition(':')[2]}"] = port.partition(":")[0]
-        service |= _options(job.scope.text(as_text(said.get("options"))), health_of(service["image"]), job, said)
+            host_port = port.partition(":")[0]  # a port is HOST:CONTAINER, or one number for both
+            container_port = port.rpartition(":")[2]
+            job.contexts.ports[f"job.services.{name.lower()}.ports.{container_port}"] = host_port
+        service |= _options(job.scope.text(as_text(written.get("options"))), health_of(service["image"]), job, written)
         host = name.lower().replace("_", "-")  # a job without a container reaches its services on localhost
         if host in job.task.get("services", ()) or ("_" in name and job.language == "container"):
             raise NotConvertedError(f"'{shortened(name)}' is not a host name: rename the service, and import again")
@@ -493,6 +510,7 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
     """Convert the `docker create` options of a GitHub service to the keys of a Pistage service."""
     words = _option_words(text)
     made: Draft = {"health": health} if health else {}
+    # Options and values alternate. A last option without a value gets "".
     for option, value in zip(words[::2], [*words[1::2], ""], strict=False):
         if option == "--health-cmd":
             # Without a host, these clients would reach the temporary server that the image runs while it initializes
@@ -528,7 +546,7 @@ def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> 
     """Return the outputs of a job that has no work left, so that later tasks can use them directly. Otherwise None."""
     if job.task["steps"] or job.task.keys() & {"todo", "artifacts", "deploys"}:
         return None
-    texts = {_plain(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
+    texts = {_output_name(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
     terms = {name: job.scope.joined(job.scope.terms(text)) for name, text in texts.items()}
     needs_script = any(isinstance(one, RunningTerm) for one in terms.values())
     if needs_script or (terms and job.task["matrix"]):
@@ -549,12 +567,12 @@ def _add_outputs(job: JobDraft, node: MapNode) -> None:
             if isinstance(term, RunningTerm) and term.is_boolean:
                 scope.step["shell"] = "bash"
                 term = replace(term, word=f"$(shopt -s nocasematch; {term.test} && echo true || echo false)")
-            words[_plain(name)] = scope.word(term)
+            words[_output_name(name)] = scope.word(term)
     lines = (f'printf \'%s\\n\' "{word}" >"$PISTAGE_OUTPUTS/{name}"\n' for name, word in words.items())
     if words:
         job.task["steps"].append(scope.step | {"run": escaped("".join(lines))})
     job.task["outputs"] = {name: {"default": ""} for name in words}
 
 
-def _plain(name: str) -> str:
+def _output_name(name: str) -> str:
     return re.sub(r"\W", "_", name, flags=re.ASCII)

@@ -22,7 +22,10 @@ def has_file(job: JobDraft, paths: list[str]) -> bool:
 
 
 def rust_channel(job: JobDraft, default: str) -> str:
-    """Return the version that overrides `default` in this repository, or "" if only rustup can install that."""
+    """Return the Rust version that the repository's toolchain file selects, or `default` if there is no such file.
+
+    The result is "*" for the stable channel, and "" for a toolchain that only rustup can install.
+    """
     text = job.conversion.read("rust-toolchain") or job.conversion.read("rust-toolchain.toml")
     if text is None:
         return default
@@ -47,8 +50,9 @@ def engine_reason(job: JobDraft, scripts: str, directories: list[str]) -> str:
 def report_browsers(job: JobDraft, directories: list[str], at: SourcePosition) -> None:
     """Say how to install a browser if a manifest names a library that starts one."""
     libraries = "puppeteer|cypress|selenium|karma-chrome|webdriverio|capybara"
-    if job.contexts.has_own_script and (
-        found := manifest_with(libraries, list(MANIFESTS), directories, job.conversion)
-    ):
+    if not job.contexts.has_own_script:
+        return
+    found = manifest_with(libraries, list(MANIFESTS), directories, job.conversion)
+    if found:
         remedy = "if this task starts one, install Chrome as the import reference shows"
         job.conversion.change(at, f"'runs-on': {found}, but the image has no browser: {remedy}")

@@ -36,7 +36,8 @@ EVENT_NAMES: Final = {
     for name, _ in EVENTS.values()
 }
 _IS_CLOSED: Final = ".git.event == 'pull_request_closed'"
-#: The properties that are known both while a pull request is open and when it is closed: names, expression, variable.
+#: The properties that are known both while a pull request is open and when it is closed. Each row has the property's
+#: names (separated by spaces), its Pistage expression, and the environment variable that holds it, or "".
 _OF_PULL: Final = (
     ("event.pull_request.html_url", ".git.pull_request.url", ""),
     ("event.pull_request.base.repo.full_name", ".git.repository", ""),
@@ -58,7 +59,7 @@ def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
     yield "event.pull_request", PlannedTerm(is_pull, is_pull)
 
 
-#: The properties of the `github` context.
+#: The properties of the `github` context. Names with the same value are separated by spaces.
 _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ("event_name", replace(planned_choice(EVENT_NAMES, "push"), cases=EVENT_NAMES, variable="GITHUB_EVENT_NAME")),
     ("ref", planned_text(REF, "GITHUB_REF")),
@@ -98,6 +99,7 @@ OF_CLOSED_PULL: Final[Mapping[str, Term]] = {
     "github.event.action": planned_choice({"closed": _IS_CLOSED}, "none"),
     "github.event.pull_request.merged": planned_condition(f"{_IS_CLOSED} and .git.pull_request.is_merged"),
 }
+#: The properties with a fixed value, and the environment variable that holds it, or "".
 _CONSTANTS: Final[Mapping[str, tuple[Any, str]]] = {
     "runner.os": ("Linux", ""),
     "runner.temp": ("/tmp", "RUNNER_TEMP"),
@@ -125,10 +127,12 @@ _DIFFERENCES: Final = {
 #: behaves the same. `_OPTIONS` allows several words.
 WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
-#: The tokens that change the quoting in a shell script, and NUL, which stands for an expression. For the start of a
-#: here-document, group 1 is the quote around its delimiter, and group 2 is the delimiter.
+#: The tokens that change the quoting in a shell script, in this order: an escaped character, a here-string (`<<<`), the
+#: start of a here-document (`<<'EOF'`), `'` or `(` with an optional `$`, the start of a comment, and `"`, a backtick,
+#: `)`, a newline or NUL, which stands for an expression. For a here-document, group 1 is the quote around its
+#: delimiter, and group 2 is the delimiter.
 _OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
-#: Matches the text before the name of a command.
+#: Matches text that ends where a command's name begins: at the start, or after `;`, `&`, `|`, `(` or a line break.
 _BEFORE_COMMAND: Final = re.compile(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z")
 
 
@@ -141,8 +145,9 @@ class WorkflowContexts(Mutable):
     at: SourcePosition  # source position for remarks
     values: Mapping[str, Term] = field(default_factory=dict)  # inputs and other jobs' outputs, by their full names
     workflow: str = ""
-    legs: Sequence[Mapping[str, Any]] = ({},)
-    positions: Sequence[int] = (0,)  # the index that each of `legs` has on GitHub, where other systems count too
+    legs: Sequence[Mapping[str, Any]] = ({},)  # the matrix values of each matrix job
+    # The index that each of `legs` has on GitHub, where the jobs for other operating systems count too.
+    positions: Sequence[int] = (0,)
     env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as written in the workflow
     # For a step, the contexts of its job; `env` then holds only the step's own variables.
     of_job: WorkflowContexts | None = None
@@ -160,7 +165,9 @@ class WorkflowContexts(Mutable):
             return self._call(scope, tree)
         path = tree[1:]
         name = ".".join(tree[1:])
-        if path[-2:-1] == ("outputs",) and path[0] != "steps":  # the outputs of tasks have no dashes
+        is_output = len(path) > 1 and path[-2] == "outputs"
+        if is_output and path[0] != "steps":
+            # The outputs of tasks have no dashes. An entry `….outputs.*` in `values` stands for all outputs of a job.
             name = ".".join((*path[:-1], path[-1].replace("-", "_")))
             any_name = ".".join((*path[:-1], "*"))
             if any_name in self.values:
@@ -172,7 +179,8 @@ class WorkflowContexts(Mutable):
             return KnownTerm(values)
         if name in self.values:
             return self.values[name]
-        if name == "github.event.pull_request.base.sha" and OF_CLOSED_PULL.keys() <= self.values.keys():
+        is_for_closed_pull = OF_CLOSED_PULL.keys() <= self.values.keys()
+        if name == "github.event.pull_request.base.sha" and is_for_closed_pull:
             raise NotConvertedError(_why_not(name))  # a closed pull request has no base commit
         if name in _DIFFERENCES:
             scope.conversion.change(self.at, f"'{name}' {_DIFFERENCES[name]}")
@@ -182,7 +190,7 @@ class WorkflowContexts(Mutable):
             return replace(scope.constant(value), variable=variable)
         if name == "github.token":
             return scope.secret("github_token")
-        found = _FACTS.get(name[7:]) if path[0] == "github" else self._in_job(scope, path)
+        found = _FACTS.get(name[len("github.") :]) if path[0] == "github" else self._in_job(scope, path)
         if found is None:
             raise NotConvertedError(_why_not(name))
         return found
@@ -202,6 +210,7 @@ class WorkflowContexts(Mutable):
         raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
 
     def _in_job(self, scope: ExpressionScope, path: Sequence[str]) -> Term | None:  # noqa: PLR0911 - one per context
+        """Resolve a reference to a context other than `github`. Return None if it has no equivalent."""
         match path:
             case ("vars", name) if name.isidentifier() and name.isascii():
                 self.variables.setdefault(name.upper(), self.at)
@@ -223,18 +232,24 @@ class WorkflowContexts(Mutable):
                 return scope.constant("")
             case ("env", name) if self.of_job is not None and name not in self.env:
                 return self.of_job.look_up(scope, ("name", *path))
-            case ("env", name) if self.of_job is None and (
-                written := re.search(rf"(?i)\b{re.escape(name)}(?==|<<)", self.env_scripts)
-            ):
+            case ("env", name) if self.of_job is None and (written := self._find_assignment(name)):
                 return running_variable(written[0]) if written[0].isidentifier() else None
             case ("env", name) if name in self.env:
                 return self._declared(scope, *self.env[name])
         return None
 
+    def _find_assignment(self, name: str) -> re.Match[str] | None:
+        """Find `NAME=` or `NAME<<`, in any case, in the scripts that write to $GITHUB_ENV. The match is the name."""
+        return re.search(rf"(?i)\b{re.escape(name)}(?==|<<)", self.env_scripts)
+
     def _declared(self, scope: ExpressionScope, variable: str, text: str) -> Term:
-        term = replace(scope, look_up=(self.of_job or replace(self, env={})).look_up).term(text)
+        """Return the value of `env.VARIABLE`, which the workflow declares as `text`."""
+        # A declaration cannot read the variables of its own `env`: a step's sees those of the job, and a job's none.
+        outer = self.of_job or replace(self, env={})
+        term = replace(scope, look_up=outer.look_up).term(text)
         if isinstance(term, RunningTerm):
             return term if term.secret else running_variable(variable)
+        # An earlier script may have changed a variable of the job, so only the shell knows its current value.
         if self.of_job is None and self.has_own_script and variable.isidentifier():
             if self.assumed is None:
                 return running_variable(variable)
@@ -276,24 +291,36 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
 
 
 def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
-    """Return the shell text for one expression, given its quoting and the script's text around it."""
-    can_expand = quoting != "closed" and not before.endswith(("$", "\\", "{")) and after[:1] != "="
-    # Before an argument, a variable names a program. Alone, it may hold a whole script.
-    is_alone = not after[:1].strip() and not (isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after))
+    """Return the shell text for one expression.
+
+    `quoting` is a result of `_quoting_in`. `before` is the script's text up to the expression, and `after` is the two
+    characters that follow it.
+    """
+    # A variable reference does not work as part of another reference, after an escape, or as an assignment's name.
+    can_expand = quoting != "closed" and not before.endswith(("$", "\\", "{")) and not after.startswith("=")
+    # In the place of a command, a value that an argument follows only names a program, which a variable can do too.
+    # Alone, it may be a whole script, which the shell would not parse from a variable.
+    ends_word = not after[:1].strip()
+    has_argument = isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after)
+    is_alone = ends_word and not has_argument
     if isinstance(term, KnownTerm):
         texts = term.texts
         plain = _OPTIONS if before[-1:].isspace() else WORD
         are_words = all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
         is_plain = quoting == "'" or are_words
-        if len(set(texts.values())) == 1 and not (term.variable and can_expand):
+        is_same_for_all_jobs = len(set(texts.values())) == 1
+        has_usable_variable = term.variable and can_expand
+        if is_same_for_all_jobs and not has_usable_variable:
             return texts[scope.jobs[0]]
-        if not (can_expand and is_plain) or "'" in "".join(texts.values()):
+        has_quote = any("'" in one for one in texts.values())
+        if not can_expand or not is_plain or has_quote:
             raise VariesError(texts)
     elif not can_expand:
         raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
     elif quoting in {"", "("} and is_alone and _BEFORE_COMMAND.search(before):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
-    return f"'\"{scope.word(term)}\"'" if quoting == "'" else scope.word(term)
+    word = scope.word(term)
+    return f"'\"{word}\"'" if quoting == "'" else word  # leave the single quotes around it: 'a'"${NAME}"'b'
 
 
 def _quoting_in(script: str) -> Iterator[str]:
@@ -303,8 +330,8 @@ def _quoting_in(script: str) -> Iterator[str]:
     It is `closed` in other places where the shell expands no variables, such as a quoted here-document. Any other
     result means that variables are expanded.
     """
-    stack = [""]
-    documents = []
+    stack = [""]  # the open quotes and parentheses, innermost last, above "" for the top level
+    documents = []  # (delimiter, quoting) of each here-document whose body starts at the next line
     at = 0
     while found := _OF_SHELL.search(script, at):
         token = found[0]
@@ -313,16 +340,19 @@ def _quoting_in(script: str) -> Iterator[str]:
         if token == "\0":
             yield "closed" if top == "$'" else top
         elif top in {"'", "$'"}:
-            # No escapes or multi-character tokens inside single quotes.
-            at = found.start() + 1 if top == "'" and len(token) > 1 else at
-            stack = stack[:-1] if token == "'" else stack
+            # Only `'` is special inside single quotes. A longer token may contain one, so scan its rest again.
+            if top == "'" and len(token) > 1:
+                at = found.start() + 1
+            if token == "'":
+                stack.pop()
         elif token == top or (token == ")" and top == "("):
             stack.pop()
         elif token in {"$(", "`"} or (top != '"' and token in {"(", '"', "'", "$'"}):
             stack.append(token.replace("$(", "("))
         elif top == '"':
-            at = found.start() + 1 if token.startswith("<<") else at
-        elif found[2]:
+            if token.startswith("<<"):  # not a here-document in quotes, and the token may contain the closing quote
+                at = found.start() + 1
+        elif found[2]:  # the start of a here-document, whose body expands nothing if its delimiter is quoted
             documents.append((found[2], "closed" if found[1] else ""))
         elif token == "#" or (token == "\n" and documents):
             # Skip a comment up to the end of its line, or a here-document up to its delimiter.

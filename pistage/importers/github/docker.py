@@ -15,9 +15,11 @@ from pistage.importers.github.image_tags import metadata_script
 from pistage.value import replace
 
 LOGIN: Final = 'printf %s "$REGISTRY_PASSWORD" | docker login --password-stdin'
-_CONTEXT: Final = "_context"  # a copy of the workspace without .git, which the context of a commit lacks
+# By default, the action builds from the commit, which has no .git. This is a copy of the workspace without it.
+_CONTEXT: Final = "_context"
 _COPY: Final = f"cp -a . /tmp/{_CONTEXT}; mv /tmp/{_CONTEXT} .\nfind {_CONTEXT} -name .git -prune -exec rm -rf '{{}}' +"
 _DIGEST: Final = running_variable("BUILD_DIGEST")
+#: A script that logs in to Docker Hub and uploads a README. The two `{}` are the README's path and the repository.
 _DESCRIPTION: Final = """\
 hub() {{ curl -fsS -H 'Content-Type: application/json' --data-binary @- "https://hub.docker.com/v2/$@"; }}
 token=$(jq -n '{{identifier: env.HUB_USER, secret: env.HUB_PASSWORD}}' | hub auth/token | jq -r .access_token)
@@ -37,14 +39,17 @@ def add_engine(job: JobDraft, reason: str, at: SourcePosition) -> None:
         reason = "it sets up Docker"
     if reason:
         job.task["docker"] = True
-        said = f"'{shortened(job.name)}' has docker: true, because {reason}; an agent must allow that (allow_docker)"
-        job.conversion.change(at, said)
+        message = f"'{shortened(job.name)}' has docker: true, because {reason}; an agent must allow that (allow_docker)"
+        job.conversion.change(at, message)
     else:
         steps[:] = [one for one in steps if LOGIN not in one.get("run", "")]
 
 
 def remove_contexts(steps: list[Draft]) -> None:
-    """Remove the copy that a build has used as its context, if any step follows."""
+    """Insert a step that removes the copied context after each build, unless the build is the last step.
+
+    Such a build is the step after one that runs `_COPY`.
+    """
     for number in reversed(range(1, len(steps))):
         if _COPY in steps[number - 1].get("run", "") and number + 1 < len(steps):
             steps.insert(
@@ -125,7 +130,9 @@ def _context(step: ActionStep) -> tuple[str, str]:
     dockerfile = step.source("file").removeprefix("./")
     if "://" in context:
         raise NotConvertedError("clone the repository with dep: Clone Repository, and build its directory")
-    if not (of_git := re.fullmatch(r"|\{\{ *defaultContext *\}\}:?(.*)", context)):
+    # The context is the commit if it is empty, `{{defaultContext}}` or `{{defaultContext}}:DIRECTORY`.
+    of_git = re.fullmatch(r"|\{\{ *defaultContext *\}\}:?(.*)", context)
+    if not of_git:
         return context, dockerfile
     # The action fetches the commit itself.
     step.job.has_checkout = True
@@ -136,7 +143,7 @@ def _context(step: ActionStep) -> tuple[str, str]:
     if "BUILDKIT_CONTEXT_KEEP_GIT_DIR" not in step.given.get("build-args", ""):
         step.prepare(_COPY)
         context = posixpath.join(_CONTEXT, context).rstrip("/")
-    return context, dockerfile and posixpath.join(context, dockerfile)
+    return context, posixpath.join(context, dockerfile) if dockerfile else ""
 
 
 def _bake(step: ActionStep) -> str:
@@ -180,9 +187,12 @@ def _with_output(step: ActionStep, tags: list[str], push: str) -> tuple[list[str
         return tags, push
     kind = options.pop("type", "")
     known = {"name", "push", "push-by-digest", "name-canonical", "oci-mediatypes"}
-    if kind not in {"image", "registry", "docker"} or options.keys() - known or len(entries) > len(options) + 1:
+    has_unknown_option = bool(options.keys() - known)
+    has_repeated_key = len(entries) > len(options) + 1  # 1 for `type`; a repeat indicates several outputs
+    if kind not in {"image", "registry", "docker"} or has_unknown_option or has_repeated_key:
         raise NotConvertedError("'outputs' is converted only for an image: run docker buildx build with docker: true")
-    tags = tags or ([options["name"]] if "name" in options else [])
+    if not tags and "name" in options:
+        tags = [options["name"]]
     if options.get("push-by-digest", "false") != "false":
         step.say("a push needs a tag, so the image also gets the tag 'by-digest'")
         tags = [f"{one}:by-digest" for one in tags]
@@ -197,8 +207,11 @@ def _condition(step: ActionStep, source: str) -> bool | str:
     if isinstance(term, KnownTerm):
         truth = step.scope.rows.condition([job for job, text in term.texts.items() if text == "true"], step.scope.jobs)
     else:
-        truth = term.truth if True in term.cases else f"({term.expression}) | string | lower == 'true'"
-    return {"true": True, "false": False}.get(truth, truth)
+        is_boolean = True in term.cases
+        truth = term.truth if is_boolean else f"({term.expression}) | string | lower == 'true'"
+    if truth in {"true", "false"}:
+        return truth == "true"
+    return truth
 
 
 def _values(step: ActionStep, sources: list[str], variable: str) -> list[Any]:
@@ -243,11 +256,11 @@ def _logins(step: ActionStep) -> list[Draft]:
     for number, login in enumerate(step.job.logins, 1):
         if not login.is_unconditional:
             login.say("the login is used whenever the build pushes, whatever its condition")
+        # Evaluate the inputs in the contexts of the login step, but add any variables to the build step.
         own = replace(step, scope=replace(step.scope, look_up=login.scope.look_up))
         names = {key: own.value(login.given[key], f"BUILD_{key.upper()}_{number}") for key in ("registry", "username")}
-        entry = {key: value for key, value in names.items() if value} | {
-            "password": _secret(own, login.given["password"])
-        }
+        entry = {key: value for key, value in names.items() if value}
+        entry["password"] = _secret(own, login.given["password"])
         if entry not in found:
             found.append(entry)
     return found

@@ -73,7 +73,8 @@ class JobDraft(Mutable):
 class ActionStep(Frozen):
     """A GitHub Actions step with `uses`, during its conversion.
 
-    The action's converter removes the inputs that it handles from `given`. Any input that remains becomes a `todo`.
+    `given` holds the inputs in the step's `with`. The action's converter removes those that it handles. Any input that
+    remains becomes a `todo`.
     """
 
     job: JobDraft
@@ -107,9 +108,11 @@ class ActionStep(Frozen):
     def lines(self, key: str, separators: str = "\n") -> list[str]:
         """Return the entries of a list input as written. A variable or matrix value with several lines is evaluated."""
         source = self.source(key)
-        term = self.scope.term(source) if re.fullmatch(r"\$\{\{\s*[\w.-]+\s*\}\}", source) else None
+        is_one_reference = re.fullmatch(r"\$\{\{\s*[\w.-]+\s*\}\}", source)  # such as ${{ env.TAGS }}
+        term = self.scope.term(source) if is_one_reference else None
         if isinstance(term, KnownTerm) and any("\n" in one for one in term.texts.values()):
             source = self.scope.text(source)
+        # Split at the separators, except inside an expression.
         entries = (one.strip() for one in re.findall(rf"(?:{EMBEDDED}|[^{separators}])+", source))
         return [one for one in entries if one and not one.startswith("#")]
 
@@ -129,9 +132,10 @@ class ActionStep(Frozen):
 
         If only a script can build the value, `preparation` stores it in `variable`.
         """
-        if not isinstance(term := self.scope.term(source), RunningTerm):
+        term = self.scope.term(source)
+        if not isinstance(term, RunningTerm):
             return self.scope.template(source)
-        if found := re.fullmatch(r"\$\{(\w+)-\}", self.scope.word(term)):
+        if found := re.fullmatch(r"\$\{(\w+)-\}", self.scope.word(term)):  # just one variable: ${NAME-}
             return {"from_env": found[1]}
         self.export(source, variable)
         return {"from_env": variable}
@@ -173,6 +177,7 @@ class ActionStep(Frozen):
             self.job.tools.setdefault(name, dict.fromkeys(self.job.scope.jobs, "*"))
 
     def say(self, message: str) -> None:
+        """Tell the user how the converted step behaves differently from the action."""
         self.job.conversion.change(self.at, f"{self.name}: {message}")
 
 

@@ -37,7 +37,8 @@ _HINTS: Final = {
     "workflow_run": "write both workflows as tasks of one file, with 'needs'; without a checkout, 'after' also works",
 }
 _CONVERTED: Final = ("push", "pull_request", "schedule", "workflow_dispatch", "workflow_call", "merge_group")
-_FILTERS: Final = ("branches", "branches-ignore", "paths", "paths-ignore")
+_BRANCH_FILTERS: Final = ("branches", "branches-ignore")
+_FILTERS: Final = (*_BRANCH_FILTERS, "paths", "paths-ignore")
 _IS_MANUAL: Final = ".git.event in ['manual', 'local']"
 
 
@@ -47,7 +48,7 @@ def events_in(node: Node | None) -> dict[str, Node]:
 
 
 def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
-    """Drop the events without an equivalent that only repeat the jobs of a push or pull request.
+    """Drop the "spare" events: those that have no equivalent, and only start the same jobs as a push or pull request.
 
     An event is kept, and becomes a `todo`, if the workflow's other keys name it.
     """
@@ -55,10 +56,15 @@ def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
     scalars = (one for one in walk_nodes(workflow.without("on")) if isinstance(one, ScalarNode))
     rest = " ".join(one.text for one in scalars).lower()
     events = events_in(on)
-    if on is None or events.keys().isdisjoint({"push", "pull_request"}) or "github_event_" in rest:
+    has_main_event = "push" in events or "pull_request" in events
+    reads_event_variable = "github_event_" in rest  # a script that reads $GITHUB_EVENT_NAME may test for any event
+    if on is None or not has_main_event or reads_event_variable:
         return workflow
     filters = getattr(events.get("push"), "entries", {}).keys()
-    has_tags = "push" in events and bool(filters & {"tags", "tags-ignore"} or not filters & set(_FILTERS[:2]))
+    filters_tags = "tags" in filters or "tags-ignore" in filters
+    filters_branches = any(name in filters for name in _BRANCH_FILTERS)
+    has_tags = "push" in events and (filters_tags or not filters_branches)  # whether a pushed tag starts the workflow
+    # These three events are spare only if another event covers them. Any event that is not listed is spare.
     is_spare = dict.fromkeys(_CONVERTED, False)
     is_spare |= {"release": has_tags, "create": has_tags, "pull_request_target": "pull_request" in events}
     candidates = [one for one in events if is_spare.get(one, True)]
@@ -78,36 +84,43 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
     on: Draft = draft.setdefault("on", {})
     changed: dict[str, list[str]] = {}
     for event in sorted(events, key=lambda one: one in {"release", "merge_group"}):  # these two extend the others
-        said = events[event]
+        settings = events[event]
         with conversion.attempt(draft, node.keys[event] if isinstance(node, MapNode) else node, f"on.{event}"):
-            if event == "pull_request" and len(events) == 1 and as_texts(as_mapping(said).get("types")) == ["closed"]:
-                _set_closed(as_mapping(said, "types", *_FILTERS[:2]), scope, contexts)
+            if (
+                event == "pull_request"
+                and len(events) == 1
+                and as_texts(as_mapping(settings).get("types")) == ["closed"]
+            ):
+                _set_closed(as_mapping(settings, "types", *_BRANCH_FILTERS), scope, contexts)
             elif event in {"push", "pull_request"}:
-                refs, changed[event] = _filters_of(event, said, conversion)
+                refs, changed[event] = _filters_of(event, settings, conversion)
                 on |= refs
             elif event == "schedule":
-                times = [as_mapping(one, "cron", "timezone").entries for one in as_items(said)]
+                times = [as_mapping(one, "cron", "timezone").entries for one in as_items(settings)]
                 draft[event] = [{key: as_text(value) for key, value in one.items()} for one in times]
             elif event == "workflow_dispatch":
-                inputs = as_mapping(as_mapping(said, "inputs").get("inputs"))
+                inputs = as_mapping(as_mapping(settings, "inputs").get("inputs"))
                 _set_inputs(inputs, draft, contexts, is_alone=events.keys() <= {event, "workflow_call"})
                 on["manual"] = True
             elif event == "release":
-                _set_release(node, said, scope, contexts)
+                _set_release(node, settings, scope, contexts)
             elif event == "merge_group":
-                on.setdefault("pull_request", patterns_in(as_mapping(said), "branches", conversion) or True)
+                on.setdefault("pull_request", patterns_in(as_mapping(settings), "branches", conversion) or True)
                 conversion.change(
                     node, "'merge_group': a merge queue runs the file as a pull request, with its filters"
                 )
             elif event != "workflow_call":
                 raise NotConvertedError(_HINTS.get(event, "see pistage webhook add for events that have no commit"))
+    # `changed` is one list if all events have the same path filter, and otherwise a list for each event.
     lists = [changed.get(event, []) for event in ("push", "pull_request") if event in on]
     if any(lists):
         by_event = {event: files for event, files in changed.items() if files}
         on["changed"] = lists[0] if lists[0] == lists[-1] else by_event
+    # A release runs as a tag, and a merge queue as a pull request. `github.event_name` must still tell them apart.
     special = {name: when for name, when in (("release", IS_TAG), ("merge_group", IS_QUEUED)) if name in events}
     if special:
-        rest = {name: both([when, *(f"not ({one})" for one in special.values())]) for name, when in EVENT_NAMES.items()}
+        not_special = [f"not ({one})" for one in special.values()]
+        rest = {name: both([when, *not_special]) for name, when in EVENT_NAMES.items()}
         contexts.values = {**contexts.values, "github.event_name": planned_choice(special | rest, "push")}
         conversion.change(node, "$GITHUB_EVENT_NAME is 'push' for a release, and 'pull_request' in a merge queue")
 
@@ -125,7 +138,7 @@ def _filters_of(event: str, node: Node, conversion: Conversion) -> tuple[Draft, 
         when = "a pull request runs when it is opened or reopened, at each commit, and if an edit alters its plan"
         if "closed" in types:
             raise NotConvertedError("'types': write pull_request_closed: true, and test .git.event in each task")
-        if not {"opened", "synchronize"} <= types:
+        if "opened" not in types or "synchronize" not in types:
             raise NotConvertedError(f"{when}: no other 'types'")
         conversion.drop(filters, f"'types': {when}")
     conversion.change(filters, "'pull_request': the run checks out the pull request's head, not a merge with its base")
@@ -156,16 +169,19 @@ def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is
     """Convert the inputs of `workflow_dispatch`.
 
     On GitHub, input defaults apply only to manual runs, and inputs are null in all other runs. The conversion preserves
-    this behavior.
+    this behavior. `is_alone` means that no event other than a manual start runs the workflow, so no guard is needed.
     """
     values: dict[str, Term] = {}
     for name, node in inputs.entries.items():
-        said = as_mapping(node, "description", "required", "default", "type", "options")
-        kind = as_text(said.get("type"))
-        default = as_text(said.get("default"))
-        options = as_texts(said.get("options"))
-        made: dict[str, Any] = {"description": as_text(said.get("description"))} if said.get("description") else {}
-        plain = re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)
+        settings = as_mapping(node, "description", "required", "default", "type", "options")
+        kind = as_text(settings.get("type"))
+        default = as_text(settings.get("default"))
+        options = as_texts(settings.get("options"))
+        made: dict[str, Any] = (
+            {"description": as_text(settings.get("description"))} if settings.get("description") else {}
+        )
+        plain = re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)  # a valid identifier: `2-way` becomes `_2_way`
+        # `term` is the value of `inputs.NAME`, and `text` that of `github.event.inputs.NAME`, which is always a string.
         term = text = planned_text(f".{plain}" if is_alone else f".{plain} if {_IS_MANUAL} else ''")
         if kind == "boolean":
             made |= {"type": kind, "default": default == "true"}
@@ -174,9 +190,9 @@ def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is
         elif kind == "choice" and options:
             made |= {"type": "enum", "options": options, "default": default or options[0]}
         elif kind in {"", "string", "environment", "number"}:
-            is_required = not default and as_boolean(said.get("required"))
+            is_required = not default and as_boolean(settings.get("required"))
             if is_required:
-                made["required"] = is_alone or "manual"
+                made["required"] = True if is_alone else "manual"
             if not (is_required and is_alone):
                 made["default"] = default
         else:

@@ -2,6 +2,10 @@
 
 A value is known either during the import, for each matrix job (`KnownTerm`), or when the run is planned
 (`PlannedTerm`), or only while the steps run (`RunningTerm`).
+
+A parsed expression (`Tree`) is a tuple of an operator and its operands. `github.ref == 'x'` is
+`("==", ("name", "github", "ref"), ("value", "x"))`. A function's name is in lowercase and ends with `()`, and `[` is
+indexing. Calls of `conversion.spend` charge the work to a budget, which bounds the time that an import can take.
 """
 
 from __future__ import annotations
@@ -39,6 +43,7 @@ _TESTS: Final = {
 }
 #: The labels of a pull request in lowercase, because GitHub ignores their case. A label has no line break.
 _LABELS: Final = '(.git.pull_request.labels | join("\\n") | lower | split("\\n"))'
+#: A test such as `.needs.a.state in ['failed', 'lost']`. Captures the left side, the operator and the right side.
 _STATE_TEST: Final = re.compile(r"(\.needs\S+\.state) (==|in|!=) ('\w+'|\[[\w', ]+\])")
 _FINAL_STATES: Final = ("succeeded", "failed", "lost", "cancelled", "skipped")
 
@@ -62,7 +67,8 @@ class PlannedTerm(Frozen, kw_only=False):
 
     It is represented as a Pistage template expression.
 
-    If there are only a few possible values, `cases` maps each of them to the condition under which it occurs.
+    If there are only a few possible values, `cases` maps each of them to the condition under which it occurs. The value
+    is a boolean exactly if `True in cases`.
     """
 
     expression: str
@@ -125,18 +131,21 @@ def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
         cases = {}
         otherwise = certain[0]
     expression = "".join(f"{literal(value)} if {when} else " for value, when in cases.items()) + literal(otherwise)
-    return PlannedTerm(expression, "true", True, {**cases, otherwise: negated(either(cases.values()))})
+    all_cases = {**cases, otherwise: negated(either(cases.values()))}
+    return PlannedTerm(expression, truth="true", is_text=True, cases=all_cases)
 
 
 def either_state(conditions: Iterable[str]) -> str:
     """Combine conditions with `or`. Tests of one task's state are merged, because an expression's length is limited."""
     condition = either(conditions)
-    states = dict[str, set[str]]()
+    states = dict[str, set[str]]()  # for each `.needs.TASK.state`, the states that make the condition true
     for found in map(_STATE_TEST.fullmatch, condition.split(" or ")):
         if found is None:
             return condition
-        named = (one for one in _FINAL_STATES if (f"'{one}'" in found[3]) != (found[2] == "!="))
-        states.setdefault(found[1], set()).update(named)
+        subject, operator, right_side = found.groups()
+        listed = {one for one in _FINAL_STATES if f"'{one}'" in right_side}
+        accepted = set(_FINAL_STATES) - listed if operator == "!=" else listed
+        states.setdefault(subject, set()).update(accepted)
     tests = []
     for name, some in states.items():
         others = [one for one in _FINAL_STATES if one not in some]
@@ -187,7 +196,8 @@ class ExpressionScope(Frozen):
 
         Raise `NotConvertedError` if the result depends on something that is known only when the pipeline runs.
         """
-        if not isinstance(term := self.term(text), KnownTerm):
+        term = self.term(text)
+        if not isinstance(term, KnownTerm):
             raise NotConvertedError(f"{shortened(text)} is not known before the run: write the value literally")
         return term.texts
 
@@ -196,7 +206,8 @@ class ExpressionScope(Frozen):
 
         Raise `VariesError` if the result differs between matrix jobs.
         """
-        if len(set((texts := self.texts(text)).values())) > 1:
+        texts = self.texts(text)
+        if len(set(texts.values())) > 1:
             raise VariesError(texts)
         return texts[self.jobs[0]]
 
@@ -221,9 +232,11 @@ class ExpressionScope(Frozen):
 
     def evaluate(self, tree: Tree) -> Term:  # noqa: PLR0911 - one per construct
         """Evaluate a parsed GitHub expression as far as possible."""
-        match tree:  # a label in the JSON output of docker/metadata-action
+        match tree:
+            # fromJSON(steps.ID.outputs.json).labels['NAME'], a label in the output of docker/metadata-action
             case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):
                 tree = ("name", "steps", *path, "labels", label)
+            # contains(github.event.pull_request.labels.*.name, ITEM)
             case ("contains()", ("name", "github", "event", "pull_request", "labels", "*", "name"), item):
                 return self._has_label(self.evaluate(item))
         name, *operands = tree
@@ -235,11 +248,14 @@ class ExpressionScope(Frozen):
             return self.constant(name in {"always()", f"{self.outcome}()"}) if is_known else self.look_up(self, tree)
         if name == "format()" and operands and operands[0][0] == "value":
             return self._formatted(text_of(operands[0][1]), [self.evaluate(one) for one in operands[1:]])
-        if name not in OPERATIONS or len(operands) != (1 if name in {"!", "fromjson()"} else 2):
+        arity = 1 if name in {"!", "fromjson()"} else 2
+        if name not in OPERATIONS or len(operands) != arity:
             return self.look_up(self, tree)
         left = self.evaluate(operands[0])
         if name in {"&&", "||"} and isinstance(left, KnownTerm) and len(set(map(is_true, left.values.values()))) == 1:
-            is_decided = is_true(left.values[self.jobs[0]]) == (name == "||")
+            # The left side is true for all matrix jobs or for none, so the operator short-circuits as on GitHub.
+            is_left_true = is_true(left.values[self.jobs[0]])
+            is_decided = is_left_true if name == "||" else not is_left_true
             return left if is_decided else self.evaluate(operands[1])
         term = self._operation(name, [left, *map(self.evaluate, operands[1:])])
         if not isinstance(term, KnownTerm) and len(repr(term)) > 5 * _CHARS_MAX:
@@ -253,6 +269,7 @@ class ExpressionScope(Frozen):
         return planned_condition(both([is_pull, negated(IS_QUEUED), ".git.pull_request.labels", has_label]))
 
     def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
+        """Evaluate `format(form, terms...)`, in which `{0}` is the first term, and `{{` and `}}` are literal braces."""
         known = {"{{": self.constant("{"), "}}": self.constant("}")} | {f"{{{n}}}": t for n, t in enumerate(terms)}
         parts = [part for part in re.split(r"(\{\{|\}\}|\{\d+\})", form) if part]
         return self.joined([known.get(part) or self.constant(part) for part in parts])
@@ -289,6 +306,7 @@ class ExpressionScope(Frozen):
         return self._tested(name, terms)
 
     def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
+        """Convert a comparison, such as `==` or `contains()`, of values that are known when the run is planned."""
         first, last = terms[0], terms[-1]
         if name == "contains()" and isinstance(first, PlannedTerm) and first.items is not None:
             return planned_condition(either_state(self._tested("==", [one, last]).truth for one in first.items))
@@ -309,7 +327,8 @@ class ExpressionScope(Frozen):
         if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
             one = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
         test = _TESTS[name][0].format(one, two)
-        # Such a test keeps forks from running a job. A local run has no repository, but is the user's own.
+        # Workflows compare the repository with a constant so that forks skip a job. A local run has no repository, but
+        # is the user's own, so it passes the test.
         if getattr(subject, "variable", "").startswith("GITHUB_REPOSITORY") and self.is_constant(other):
             test = either([test, ".git.event == 'local'"])
         return planned_condition(test)
@@ -370,6 +389,7 @@ class ExpressionScope(Frozen):
         if all(isinstance(value, bool) for value in term.values.values()):
             return planned_condition(truth)
         texts = term.texts
+        # If the value varies, read a matrix variable that has it, or else build `'a' if CONDITION else 'b'`.
         last, *others = dict.fromkeys(texts.values())
         name = self.rows.name_of(texts) if others else None
         if name:
@@ -403,7 +423,7 @@ class ExpressionScope(Frozen):
             self._bind_secret(term)
             return term.word
         if isinstance(term, KnownTerm) and not term.variable and self.is_constant(term):
-            return re.sub(r'[\\$`"]', r"\\\g<0>", term.texts[self.jobs[0]])
+            return re.sub(r'[\\$`"]', r"\\\g<0>", term.texts[self.jobs[0]])  # escape what is special in double quotes
         if term.variable:
             return f"${{{term.variable}}}"
         if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
@@ -454,8 +474,9 @@ def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> Pl
     """
     if right is None:
         return planned_condition(negated(left.truth))
-    truth = (both if name == "&&" else either_state)([left.truth, right.truth])
-    if True in left.cases and True in right.cases:
+    operand_truths = [left.truth, right.truth]
+    truth = both(operand_truths) if name == "&&" else either_state(operand_truths)
+    if True in left.cases and True in right.cases:  # both are booleans
         return planned_condition(truth)
     if name == "&&":
         expression = f"{atom(right.expression)} if {left.truth} else {atom(left.expression)}"

@@ -55,13 +55,14 @@ def programs_in(scripts: str) -> set[str]:
 
 
 def _commands(scripts: str) -> Iterator[list[str]]:
+    """Yield the words of each simple command, without comments, quotes, `_PREFIX` words or a leading `/usr/bin/`."""
     text = re.sub(r"(?m)(?:^|[ \t])#.*", "", scripts.replace("\\\n", " "))
     text = re.sub(r"\$\{\w+:?-", "(", text)  # the default of a variable, as in ${ENGINE:-docker}
     for command in re.split(r"[;&|()`\n]", text):
         words = [re.sub(r"^(?:/usr)?(?:/local)?/bin/", "", one.strip("\"'@}")) for one in command.split()]
         while words and _PREFIX.fullmatch(words[0]):
             word = words.pop(0)
-            if word.endswith("=docker"):
+            if word.endswith("=docker"):  # as in `ENGINE=docker make`
                 yield ["docker"]
         if words:
             yield words
@@ -70,7 +71,7 @@ def _commands(scripts: str) -> Iterator[list[str]]:
 def with_called_files(scripts: str, directories: list[str], conversion: Conversion) -> str:
     """Append the shell scripts, Make recipes and npm scripts of the repository that `scripts` run."""
     texts = [scripts]
-    for text in texts:
+    for text in texts:  # the list grows during the loop, so the called files are searched too
         conversion.spend(len(text) // 20)
         for words in _commands(text):
             for found in (one for directory in directories for one in _called(words, directory, conversion)):
@@ -80,6 +81,8 @@ def with_called_files(scripts: str, directories: list[str], conversion: Conversi
 
 
 def _called(words: list[str], directory: str, conversion: Conversion) -> Iterator[str]:
+    """Yield the scripts and recipes of the repository that the command `words` would run in `directory`."""
+
     def read(name: str) -> str:
         text = conversion.read(posixpath.normpath(posixpath.join(directory, name))) or ""
         conversion.spend(len(text) // 500)
@@ -98,18 +101,21 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
         # A script of the repository is the command, or its first argument as in `bash ci/test.sh`.
         for path in (one for one in words[:2] if re.fullmatch(r"[\w.][\w./-]*(?:/[\w-]+|\.sh)", one)):
             text = read(path)
-            if not path.endswith(("gradlew", "mvnw")) and (path.endswith(".sh") or re.match(r"#!.*sh\b", text)):
+            is_build_wrapper = path.endswith(("gradlew", "mvnw"))
+            if not is_build_wrapper and (path.endswith(".sh") or re.match(r"#!.*sh\b", text)):
                 yield text
 
 
 def _package_scripts(name: str, package_json: str) -> list[str]:
     """Return the script `name` of a package.json, and its `pre` and `post` scripts."""
+    # The first pattern captures the inside of the object `scripts`, and the second the value of a key in it.
     scripts = "".join(re.findall(r'"scripts"\s*:\s*\{((?:[^}"]|"(?:[^"\\]|\\.)*")*)', package_json))
     return re.findall(rf'"(?:pre|post)?{re.escape(name)}"\s*:\s*"((?:[^"\\]|\\.)*)"', scripts)
 
 
 def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
     """Yield the recipes that a command of Make, Just or Task runs, and commands for their prerequisites."""
+    # Variables are lines such as `NAME = value` or `NAME := value`. Without a target, Make and Just run the first one.
     variables = dict(re.findall(r"(?m)^(\w+)[ \t]*[:?]?=[ \t]*(.*)", text)) | {"MAKE": "make"}
     first = re.findall(r"(?m)^(\w[\w.-]*) *:(?!=)", text)[:1] if program != "task" else ["default"]
     targets = [one for one in arguments if re.fullmatch(r"\w[\w./:-]*", one)]
@@ -118,6 +124,7 @@ def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
         rule = rf"(?m)^( *){re.escape(target)}(?: [^:=\n]*)?:(?!=)([^#\n]*).*((?:\n\1[ \t].*)*)"
         for _, needs, recipe in re.findall(rule, text):
             expanded = re.sub(r"\$[({](\w+)[)}]", lambda one: variables.get(one[1], "")[:200], recipe)
+            # In a Taskfile, `task: lint` and `deps: [a, b]` call other tasks. Rewrite them as `task` commands.
             yield re.sub(r"\b(?:task|deps): (.*)", lambda one: "task " + re.sub(r"[][,]", " ", one[1]), expanded)
             yield f"{program} {needs}" if needs.strip() else ""
 
@@ -139,9 +146,11 @@ def manifest_with(libraries: str, languages: list[str], directories: list[str], 
     for file in files:
         text = conversion.read(file) or ""
         conversion.spend(1 + len(text) // 500)
-        if library := re.search(rf"(?i)({libraries})(?!.*// indirect)", text):
+        library = re.search(rf"(?i)({libraries})(?!.*// indirect)", text)  # go.mod marks indirect dependencies so
+        if library:
             return f"{file} names {library[1]}"
         if file.endswith("pom.xml") or "settings.gradle" in file:
+            # Append the build files of the project's modules, which this loop then reads too.
             own = ["pom.xml"] if file.endswith("pom.xml") else ["build.gradle", "build.gradle.kts"]
             modules = ("".join(one).replace(":", "/") for one in re.findall(_MODULE, text))
             more = [posixpath.join(posixpath.dirname(file), module, name) for module in modules for name in own]

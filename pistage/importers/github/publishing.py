@@ -1,4 +1,11 @@
-"""Converts the GitHub actions that send something to PyPI or to a GitHub repository with a token."""
+"""Converts the GitHub actions that send something to PyPI or to a GitHub repository with a token.
+
+In the scripts, `filled` replaces placeholders with the action's inputs, which are in `step.given`:
+
+- `<name>` is a required input, and `<name:text>` has the default `text`.
+- `<name?text>` is `text` followed by the input, or nothing if the input is absent.
+- `<name!text>` is `text` if the input is true.
+"""
 
 from __future__ import annotations
 

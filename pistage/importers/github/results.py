@@ -3,6 +3,10 @@
 GitHub skips a job if any job before it was skipped or has failed, unless its condition has a status function. Pistage
 skips a task only after a failure. A task therefore repeats the conditions of the jobs before it. If the job can run
 after a failure or a cancellation, its condition reads `.needs.TASK.state` instead.
+
+Conditions are strings that hold Pistage expressions, with "true" and "false" for constants. Each job has two forms. The
+green form assumes that no job has failed or was cancelled, and is enough for a task with the default `when`. The exact
+form holds for any states of the earlier tasks.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ class JobCondition(Frozen):
     """When a job runs."""
 
     events: frozenset[str]  # the GitHub events in which the job may run
-    keyword: str = "success"
+    keyword: str = "success"  # the keyword for `when`: success, failure or always
     if_green: tuple[str, ...] = ()  # all of these must hold, if no job has failed or was cancelled
     exact: str = "true"  # the condition for any states of the earlier tasks
     if_failed: str = "false"  # the condition after a failure
@@ -49,14 +53,16 @@ class JobCondition(Frozen):
             condition = self.exact if self.keyword == "always" else self.if_failed
             return self.keyword if condition == "true" else [self.keyword, condition]
         condition = both(self.if_green)
-        return {"true": None, "false": False}.get(condition, condition)
+        if condition == "true":
+            return None  # the key is omitted
+        return False if condition == "false" else condition
 
 
 class ConvertedJob(Frozen):
     """What later jobs need to know about a job, whether it became one task, several or none."""
 
     condition: JobCondition
-    results: Mapping[str, str]  # the exact condition for each result; without `skipped`, that is the rest
+    results: Mapping[str, str]  # the exact condition for each result; if `skipped` is absent, it is any other case
     outputs: Mapping[str, Term] = field(default_factory=dict)
 
 
@@ -76,6 +82,7 @@ def condition_of(
     exact = _context_of(needs, scope, is_green=False)
 
     def truth(values: Mapping[str, Term], **statuses: str) -> str:
+        """Evaluate the `if` with these context values and status functions. An omitted function is false."""
         known = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
         own = replace(
             scope, outcome="", look_up=replace(contexts, values={**contexts.values, **values, **known}).look_up
@@ -88,7 +95,9 @@ def condition_of(
         "failure": either(job.results["failure"] for job in earlier),
         "cancelled": either(job.results["cancelled"] for job in needs.values()),
     }
-    events = caller.events.intersection(*(job.condition.events for job in earlier if not has_status))
+    events = caller.events
+    if not has_status:  # the job is skipped whenever an earlier one is
+        events = events.intersection(*(job.condition.events for job in earlier))
     waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
     if_green = (*caller.if_green, *(() if has_status else inherited), truth(green, success=both(inherited)))
     made = JobCondition(
@@ -104,7 +113,8 @@ def condition_of(
         failed = truth(exact, failure="true")
         cancelled = truth(exact, cancelled="true")
     if caller.keyword == "success" and failed == cancelled == "false":
-        return replace(made, values=green)
+        return replace(made, values=green)  # it never runs after a failure or a cancellation
+    # A failure handler runs only after a failure: neither in a green run nor after a cancellation.
     is_handler = caller.exact == "true" and cancelled == both(made.if_green) == "false"
     return replace(made, keyword="failure" if is_handler else "always", if_failed=failed)
 
@@ -126,7 +136,7 @@ def dropped_job(condition: JobCondition, outputs: Mapping[str, Term] | None = No
     """Describe a job without a task. It counts as successful whenever it would have run."""
     if condition.is_impossible:
         condition = replace(condition, exact="false", if_green=("false",))
-        outputs = {"*": replace(planned_choice({}, ""), truth="false")}
+        outputs = {"*": replace(planned_choice({}, ""), truth="false")}  # every output, of any name, is empty
     results = dict.fromkeys(_STATES, "false") | {"success": condition.exact}
     return ConvertedJob(condition=condition, results=results, outputs=outputs or {})
 
@@ -165,6 +175,7 @@ def _tree_of(source: str) -> Tree:
 
 
 def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is_green: bool) -> dict[str, Term]:
+    """Return the values of GitHub's `needs` context by their dotted names, in the green or the exact form."""
     values: dict[str, Term] = {}
     results: list[PlannedTerm] = []
     objects: list[str] = []

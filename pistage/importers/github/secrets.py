@@ -24,5 +24,7 @@ def note_shared_secrets(draft: Draft, at: Node, conversion: Conversion) -> None:
     """Remark on the required secrets that the `env` of a workflow or a job gives to every step."""
     for variable, name in draft.get("secrets", {}).items():
         if isinstance(name, str):
-            said = f"every step gets the secret {shortened(variable)}, so a local run skips them all until you set it"
-            conversion.change(at, f"{said}, and forks cannot run them: move it to the steps that need it")
+            message = (
+                f"every step gets the secret {shortened(variable)}, so a local run skips them all until you set it"
+            )
+            conversion.change(at, f"{message}, and forks cannot run them: move it to the steps that need it")

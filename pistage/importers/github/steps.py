@@ -1,4 +1,9 @@
-"""Converts the steps of a GitHub Actions job. A step is duplicated if its matrix jobs need different scripts."""
+"""Converts the steps of a GitHub Actions job. A step is duplicated if its matrix jobs need different scripts.
+
+Matrix jobs are identified by their indexes. An expression evaluates to one of three terms: a `KnownTerm` is computed
+during the import, a `PlannedTerm` becomes a template, and a `RunningTerm` becomes shell code. Conditions in templates
+are strings, with "true" and "false" for constants.
+"""
 
 from __future__ import annotations
 
@@ -70,12 +75,14 @@ def _add_step(job: JobDraft, node: Node) -> None:
         if _MATCHERS.fullmatch(as_text(step.get("run"))):
             job.conversion.drop(node, "a problem matcher: it only marks lines of the log")
             return
-        as_mapping(step, *_KEYS, *(("uses", "with") if action else ("run", "shell", "working-directory")))
+        own_keys = ("uses", "with") if action else ("run", "shell", "working-directory")
+        as_mapping(step, *_KEYS, *own_keys)  # rejects any other key
         made = _steps_for(job, step)
         job.task["steps"] += made
         if name := as_text(step.get("id")).lower():
             job.contexts.steps[name] = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
-        if "GITHUB_ENV" in (script := as_text(step.get("run"))):
+        script = as_text(step.get("run"))
+        if "GITHUB_ENV" in script:
             job.contexts.env_scripts += f"{script}\n"
     if "todo" in todo:
         job.task["steps"].append(todo)
@@ -89,7 +96,8 @@ def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
     that no earlier step has changed the variable.
     """
     pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
-    if node.get("run") and all(_PLAIN.fullmatch(job.contexts.env.get(name, ("", ""))[1]) for name in pasted):
+    declared_values = [job.contexts.env[name][1] for name in pasted if name in job.contexts.env]
+    if node.get("run") and all(map(_PLAIN.fullmatch, declared_values)):
         with suppress(NotConvertedError):
             return _copies(job, node, job.scope.jobs, _COPIES_MAX)
     job.contexts.assumed = assumed = dict[str, None]()
@@ -101,10 +109,11 @@ def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
 
 
 def _check_of(job: JobDraft, name: str) -> Draft:
+    """Return a step that fails unless the variable `name` still has the value that the workflow declares."""
     scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
-    said = f"a script changed {name} through $GITHUB_ENV: check the value that this task uses for env.{name}"
+    message = f"a script changed {name} through $GITHUB_ENV: check the value that this task uses for env.{name}"
     declared = scope.word(scope.evaluate(("name", "env", name.lower())))
-    return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{said}\' >&2; exit 1; }}')}
+    return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{message}\' >&2; exit 1; }}')}
 
 
 def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
@@ -120,6 +129,7 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     term = scope.evaluate(tree)
     if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
         return "success", term
+    # Evaluate the condition for each outcome of the earlier steps, and choose the keyword that fits all three.
     after_failure, after_cancel = (replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))
     terms = [term, after_failure, after_cancel]
     passed, failed, cancelled = (
@@ -147,6 +157,7 @@ def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
 
 
 def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> list[Draft]:
+    """Convert a step for the matrix jobs `jobs`. If they need different scripts, make at most `most` copies."""
     try:
         return _converted(job, node, jobs)
     except VariesError as error:
@@ -159,6 +170,7 @@ def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> lis
 
 
 def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
+    """Convert a step once for all of `jobs`. Raise VariesError if that needs a value which differs between them."""
     env = {name: as_text(value) for name, value in as_mapping(node.get("env")).entries.items()}
     contexts = replace(job.contexts, at=node, env={one[0].lower(): one for one in env.items()}, of_job=job.contexts)
     scope = replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
@@ -166,6 +178,7 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
     if isinstance(term, KnownTerm):
         scope = replace(scope, jobs=scope.jobs_with(term))
         term = planned_condition("true" if scope.jobs else "false")
+    # `truth` is the condition for `when`, or "" if only the step's script can test it.
     truth = "" if isinstance(term, RunningTerm) else scope.planned(term).truth
     if truth == "false":
         if len(jobs) == len(job.scope.jobs):
@@ -219,9 +232,12 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
 def _set_options(node: MapNode, scope: ExpressionScope, state: str, when: str) -> None:
     step = scope.step
     parts = [one for one in (state, when) if one not in {"success", "true"}]
-    step["when"] = parts if len(parts) == 2 else "".join(parts) or None
+    if len(parts) == 2:
+        step["when"] = parts
+    else:
+        step["when"] = "".join(parts) or None  # the only part, if there is one
     step["timeout"] = minutes_in(node.get("timeout-minutes"), scope)
-    step["may_fail"] = scope.text(as_text(node.get("continue-on-error"))) == "true" or None
+    step["may_fail"] = True if scope.text(as_text(node.get("continue-on-error"))) == "true" else None
     step["name"] = step.get("name") or _name_of(node, scope)
 
 
@@ -290,12 +306,13 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
         raise NotConvertedError(f"write the code for '{shortened(shell)}' as 'script', with 'language'")
     elif shell:  # a custom shell command with {0} gets no default options
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
-    if not re.search("%(?:0A|0D|25)", source):  # only the old command decodes these escapes
+    if not re.search("%(?:0A|0D|25)", source):  # only `::set-output` decodes these escapes
+        # Rewrite `echo "::set-output name=a::b"` as `echo >>"$GITHUB_OUTPUT" "a=b"`.
         source = re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
     # A runner has the system libraries of the browsers.
     source = re.sub(r"\bplaywright install(?![\w-]|.*--with-deps)", r"\g<0> --with-deps", source)
     script = converted_script(source, scope)
-    _check(script, {*env, *job.contexts.env})
+    _refuse_unsupported(script, {*env, *job.contexts.env})
     # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
     # would still win.
     writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
@@ -316,7 +333,8 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     return script, []
 
 
-def _check(script: str, variables: set[str]) -> None:
+def _refuse_unsupported(script: str, variables: set[str]) -> None:
+    """Raise NotConvertedError if a script needs something that only a runner has. `variables` are set by `env`."""
     if has_command(script, r"systemctl|snap|service \w+ start"):
         raise NotConvertedError("containers have no systemd: use 'services'")
     # A push with GITHUB_TOKEN starts no workflow, whereas one with any other token would start this pipeline again.

@@ -23,6 +23,7 @@ Tree = tuple[Any, ...]
 EXPRESSIONS: Final = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\})){0,1000})\}\}")
 #: A string, a number, a name, an operator or any other character.
 _TOKEN: Final = re.compile(r"'(?:[^']|'')*'|-?\d+(?:\.\d+)?|[A-Za-z_][\w-]*|&&|\|\||[=!<>]=|\S", re.ASCII)
+#: The binary operators, from the lowest precedence to the highest.
 _LEVELS: Final = (("||",), ("&&",), ("==", "!="), ("<", "<=", ">", ">="))
 _WORDS: Final = {"true": True, "false": False, "null": None}
 _TOKENS_MAX: Final = 200
@@ -49,7 +50,7 @@ def parts_of(text: str) -> list[str | Tree]:
 
 def tree_of(source: str) -> Tree:
     """Parse an expression, given without the surrounding `${{ }}`."""
-    tokens = ["", *reversed(_TOKEN.findall(source))]
+    tokens = ["", *reversed(_TOKEN.findall(source))]  # a stack with the next token last; "" marks the end
     if len(tokens) > _TOKENS_MAX or source.count("(") + source.count("[") > _BRACKETS_MAX:
         raise NotConvertedError(f"the expression {shortened(source)} is too long")
     try:
@@ -81,7 +82,7 @@ def _operand(tokens: list[str]) -> Tree:
     tree = _simple(token, tokens)
     while tokens[-1] in {".", "["}:
         if tokens.pop() == ".":
-            # The pattern matches any string.
+            # The key is a name, and any other token counts as the filter `*`. The pattern matches any string.
             key: Tree = ("value", re.match(r"[\w-]*", tokens.pop())[0] or "*")  # type: ignore[index]
         else:
             key = _binary(tokens, 0)
@@ -94,6 +95,7 @@ def _operand(tokens: list[str]) -> Tree:
 
 
 def _simple(token: str, tokens: list[str]) -> Tree:
+    """Parse a parenthesized expression, a literal, a name or a function call that starts with `token`."""
     if token == "(":
         tree = _binary(tokens, 0)
         _expect(tokens, ")")
@@ -148,7 +150,9 @@ def text_of(value: Any) -> str:
         raise NotConvertedError("a list or a mapping is used as a string")
     if isinstance(value, float):
         return getattr(value, "text", "") or f"{value:.15g}"
-    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+    if value is None:
+        return ""
+    return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Any, Any], bool]:
@@ -161,6 +165,7 @@ def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Any, Any], boo
 
 
 def _number(value: Any) -> float:
+    """Convert a value to a number as GitHub does: null and "" are 0, and anything that is not numeric is NaN."""
     if isinstance(value, str):
         is_number = re.fullmatch(r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|", value.strip()[:100], re.ASCII)
         return float(value.strip()[:100] or 0) if is_number else math.nan

@@ -10,6 +10,7 @@ from pistage.importers.conversion import Conversion, Draft, as_text
 
 #: The secret that `secrets.GITHUB_TOKEN` and `github.token` become at first. GitHub reserves its name.
 TOKEN: Final = "github-token"
+#: Permissions of a workflow that a provider token does not get.
 _OF_OTHER_APIS: Final = frozenset({"id-token", "attestations", "artifact-metadata", "models", "repository-projects"})
 _PACKAGE_HOSTS: Final = re.compile(r"\.pkg\.github\.com|docker login[^\n]{0,200}ghcr\.io")
 #: The files in which package managers name their registries.
@@ -31,20 +32,22 @@ _REGISTRY_FILES: Final = (
 def request_tokens(task: Draft, permissions: Node | None, at: Node, conversion: Conversion) -> None:
     """Replace the secret `TOKEN` in a converted task and its steps by a provider token with the job's permissions."""
     granted = _granted(permissions)
-    shared: list[str] = []
+    shared: list[str] = []  # the task's variables for the token, which a step with its own `provider_token` repeats
     for one in (task, *task["steps"]):
         names = [name for name, secret in one.get("secrets", {}).items() if secret == TOKEN]
         if names:
             one["secrets"] = {name: secret for name, secret in one["secrets"].items() if name not in names}
             names = list(dict.fromkeys([*shared, *names]))
             one["provider_token"] = {"variable": names if len(names) > 1 else names[0]}
-            shared = names if one is task else shared
-        if isinstance(token := one.get("provider_token"), dict):
+            if one is task:
+                shared = names
+        token = one.get("provider_token")
+        if isinstance(token, dict):
             token.setdefault("permissions", granted or {"contents": "read"})
-            said = ", ".join(f"{name}: {level}" for name, level in token["permissions"].items())
+            listed = ", ".join(f"{name}: {level}" for name, level in token["permissions"].items())
             conversion.change(
                 at,
-                f"GITHUB_TOKEN became a 'provider_token' with {shortened(said, 200)}: to write, it needs"
+                f"GITHUB_TOKEN became a 'provider_token' with {shortened(listed, 200)}: to write, it needs"
                 " pistage repo add REPOSITORY --token-write PERMISSION; forks cannot run such a step, and a local"
                 " run skips it",
             )

@@ -2,6 +2,9 @@
 
 Only the runner's label, set-up actions and the repository's manifests choose the image and the tools. Scripts do not,
 except that one which calls `rustup` or `docker` gets it.
+
+`job.toolchains` has the languages that need their official image, and `job.tools` has those that become `tools`. Both
+map each name to an image or a version for each matrix job. `job.language` is "container" if the job names an image.
 """
 
 from __future__ import annotations
@@ -32,12 +35,14 @@ _IN_TOOLS: Final = {"mvn": "maven", "cargo": "rust", "aws": "awscli", "az": "azu
 _IN_PACKAGES: Final = {"xvfb-run": "xvfb xauth", "7z": "p7zip-full"} | {
     name: name for name in ("clang", "clang-format", "clang-tidy", "pigz", "sshpass", "ansible", "podman", "buildah")
 }
+#: Programs of a runner that the user must install in some other way.
 _ELSEWHERE: Final = re.findall(
     r"\S+",
     "add-apt-repository ansible-playbook apt-key bazel brew bundle cabal chromedriver composer conda dotnet firefox"
     " gcloud geckodriver gem ghc google-chrome julia kotlinc minikube packer php pulumi pwsh rake ruby sam sbt swift"
     " vcpkg",
 )
+#: The programs in each language's official image.
 _IN_IMAGES: Final = {"php": "php composer", "ruby": "ruby gem bundle rake", "dotnet": "dotnet", "rust": "cargo"}
 _PHP_EXTENSIONS: Final = """\
 curl -fsSLo /usr/local/bin/install-php-extensions \\
@@ -86,7 +91,8 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
         first.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
     image = job.scope.rows.template(job.images)
     task["steps"][:0] = first
-    if not task["steps"] or not all(one.keys() & {"build", "dep"} for one in task["steps"]):
+    has_only_builds_and_actions = bool(task["steps"]) and all(one.keys() & {"build", "dep"} for one in task["steps"])
+    if not has_only_builds_and_actions:
         task["image"] = image
         task["tools"] = {name: _version(job, versions) for name, versions in job.tools.items()}
     if any("dep" in one for one in task["steps"]) and not job.has_checkout:
@@ -117,12 +123,14 @@ def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
     defaults = _DEFAULT_TOOLS | ({} if "python" in job.tools else {"pyyaml": "*"})
     if has(*_GO_FILES) and "go" not in job.tools:
         go = declared("go", _GO_FILES)
-        can_switch = [*map(int, go.split("."))] >= [1, 21]  # to a newer toolchain, which a runner's Go can do
+        # From 1.21 on, Go downloads a newer toolchain if a module needs one, as it would on a runner.
+        can_switch = [*map(int, go.split("."))] >= [1, 21]
         defaults["go"] = go if can_switch else DEFAULT_VERSIONS["go"]
         job.task.setdefault("env", {}).setdefault("GOTOOLCHAIN", "auto")
     if has(*_JAVA_FILES):
         java = max(_JAVA_OF_RUNNER, declared("java", _JAVA_FILES, _JAVA_OF_RUNNER), key=int)
         defaults |= {"java": java, "maven": "3"} | ({} if has("gradlew", "pom.xml") else {"gradle": "*"})
+    # The channel is a version, "*" for any, "" if only rustup can install it, or None without a Rust project.
     channel = rust_channel(job, "*") if has("Cargo.toml") else None
     if USES_RUSTUP.search(scripts) or (channel == "" and not job.toolchains):
         job.tools.pop("rust", None)
@@ -139,6 +147,7 @@ def _version(job: JobDraft, versions: dict[int, str]) -> str:
 
 
 def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None:
+    """Set `job.images`. The first language that needs its official image gets it, and each other leaves a `todo`."""
     languages = list(job.toolchains)
     if job.language != "container":
         # Lines that only prepare a build need a shell and no more.
@@ -183,9 +192,11 @@ def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
     """Leave a `todo` for each command that a runner has and the task lacks, unless a script installs or defines it."""
     job.conversion.spend(len(scripts) // 10)
     # These lines install or download something, or define a function.
-    own = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget|function)\b.*|^.*\(\) *\{", scripts))
+    providing_lines = "\n".join(re.findall(r"(?m)^.*\b(?:install|curl|wget|function)\b.*|^.*\(\) *\{", scripts))
     # A line such as `go install` uses its program instead of installing it.
-    own = re.sub(r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", own)
+    providing_lines = re.sub(
+        r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", providing_lines
+    )
     present = [name for language in job.toolchains for name in _IN_IMAGES.get(language, "").split()]
     remedies = {
         **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _IN_TOOLS.items() if tool not in job.tools},
@@ -193,8 +204,8 @@ def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
         **dict.fromkeys(_ELSEWHERE, "add a step that installs it"),
     }
     words = set(re.findall(r"[\w-]+", scripts))
-    for name in sorted(remedies.keys() & words - set(present)):
-        if has_command(scripts, name) and not re.search(rf"(?:\b|lib){name.partition('-')[0]}", own):
+    for name in sorted((remedies.keys() & words) - set(present)):
+        if has_command(scripts, name) and not re.search(rf"(?:\b|lib){name.partition('-')[0]}", providing_lines):
             job.conversion.todo(
                 job.task, at, f"'runs-on': the runner had {name}, and this task does not: {remedies[name]}"
             )

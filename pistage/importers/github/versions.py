@@ -28,6 +28,7 @@ def series_of(name: str, version: str, depth: int) -> str:
     if not found:
         raise NotConvertedError(f"{name} '{shortened(version)}' is not converted: write 'tools' or 'image'")
     operator, numbers = found.groups()
+    # How many leading numbers the operator holds fixed: `^1.2.3` allows any 1.x, and `~1.2.3` any 1.2.x.
     fixed_numbers = {"^": 1, ">=": 1, "~": 2}.get(operator, 3)
     parts = numbers.split(".")[: min(depth, fixed_numbers)]
     if name == "node" and operator == ">=":
@@ -38,6 +39,7 @@ def series_of(name: str, version: str, depth: int) -> str:
 def newest_in(version: str) -> str:
     """Reduce a version range to its newest part, as in `20 || 22`, `>=3.9,<3.13` and `~=3.12.1`."""
     version = version.rpartition("||")[2].strip()
+    # `~=3.12.1` allows any later patch release, so it gives 3.12.
     if found := re.fullmatch(r"~= *([\d.]+)\.\d+", version):
         return found[1]
     # An exclusive upper bound gives the release before it: `<3.13` gives 3.12.

@@ -80,6 +80,7 @@ class MemberHandlers(ClientHandlers, kw_only=False):
         if row is None or (account := self.directory.accounts.get(name)) is None:
             message = f"{name[:70]!r} is not a member of {project!r}"
             raise PistageError(Code.NOT_FOUND, message, hint="`pistage member ls` lists them")
+        # The roles that would remain after the removal. A role from an SSO group stays.
         roles = {other: role for other, role in account.roles.items() if other != project}
         if row["role_by_group"]:
             roles |= {project: Role(row["role_by_group"])}

@@ -1,6 +1,9 @@
 """User offboarding: lists the resources that stop working when a user leaves, and transfers them to a new owner.
 
 Transferred webhooks and API tokens get new secrets.
+
+The "heir" is the new owner. A request's "witnesses" are the users who may see its response: the caller, and those who
+created the caller's token. They are stored with each new secret as `known_by`.
 """
 
 from __future__ import annotations

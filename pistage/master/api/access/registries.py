@@ -130,8 +130,10 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
         asked = unpack_fields(RegistryLoginRequest, await http.read_body(request, bytes_max=limits.MIB))
         async with self.replica.reader.single() as snapshot, refusal_noted(request, snapshot, asked):
             attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
-            # A machine may be named `push`, as in push:5000.
-            if (name := asked.registry).startswith(PUSH_LOGIN) and not name.removeprefix(PUSH_LOGIN).isdigit():
+            # "push:HOST" requests the login for pushing to HOST, but "push:5000" is a registry on the host `push`.
+            name = asked.registry
+            is_for_push = name.startswith(PUSH_LOGIN) and not name.removeprefix(PUSH_LOGIN).isdigit()
+            if is_for_push:
                 stored = await push_login_for(self.secrets, snapshot, attempt, name)
                 host = name.removeprefix(PUSH_LOGIN)
             else:

@@ -2,6 +2,10 @@
 
 Users set, restrict, list and delete secrets, and never receive their values. Agents fetch the secrets of their
 attempts. The OIDC discovery document and public keys need no login.
+
+One secret can have several values, for different environments or repositories. Each value has its own restrictions (a
+"rule") and its own storage key, which is NAME or NAME#NUMBER. `SecretValues.rules` maps the keys to the rules, and
+`SecretValues.only` returns the one key among its candidates, or raises an error.
 """
 
 from __future__ import annotations
@@ -75,9 +79,9 @@ _EXPECTED: Final = (
     ' "environments": ["production"]}'
 )
 _SELECTORS: Final = "environment repository environment_id repository_id"
-_IS_ELSEWHERE: Final = b""  # the stored value of a secret that has an external source
+_EXTERNAL_VALUE: Final = b""  # the stored value of a secret that has an external source
 _AUDITED_AT_ONCE: Final = 2_000  # audit entries per request; the remaining attempts send their own requests
-_GIVEN_AT_ONCE: Final = 1  # many attempts may start at once, and the leader must handle heartbeats in between
+_REQUESTS_AT_ONCE: Final = 1  # many attempts may start at once, and the leader must handle heartbeats in between
 
 
 class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
@@ -91,7 +95,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
     audit: AuditRecorder
 
     def __post_init__(self) -> None:
-        self._room = asyncio.Semaphore(_GIVEN_AT_ONCE)
+        self._request_slots = asyncio.Semaphore(_REQUESTS_AT_ONCE)
         self._sources = SecretSources(self.settings)
 
     @Route("POST", SECRETS_PATH, Permission.AGENT, By.READ)
@@ -102,7 +106,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
         # harmless.
         agent_id = request.get(AGENT)
         try:
-            async with self._room, self.replica.reader.single() as snapshot:
+            async with self._request_slots, self.replica.reader.single() as snapshot:
                 decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
                 async with refusal_noted(request, snapshot, asked, partial(_refusals, decide)):
                     granted = await decide()
@@ -123,19 +127,20 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
         agent_id = request.get(AGENT)
         given: dict[str, Mapping[str, str]] = {}
         entries: list[AuditEntry] = []
-        room = limits.SECRETS_GIVEN_BYTES_MAX
-        async with self._room, self.replica.reader.single() as snapshot:
+        bytes_left = limits.SECRETS_GIVEN_BYTES_MAX
+        async with self._request_slots, self.replica.reader.single() as snapshot:
             for attempt_id, fence in asked.attempts.items():
                 one = SecretsRequest(attempt_id=attempt_id, fence=fence, incarnation=asked.incarnation)
                 try:
                     granted = await secrets_for(self.secrets, self.id_tokens, snapshot, one, agent_id)
                 except PistageError:
                     continue
-                room -= sum(len(value) for value in granted.values.values())
-                if room < 0 or len(entries) > _AUDITED_AT_ONCE:
+                bytes_left -= sum(len(value) for value in granted.values.values())
+                if bytes_left < 0 or len(entries) > _AUDITED_AT_ONCE:
                     break
                 # Skip attempts with external secret sources, which may be slow and would delay the other attempts.
-                if not (granted.places or granted.tokens):
+                needs_external_source = bool(granted.places or granted.tokens)
+                if not needs_external_source:
                     given[attempt_id] = granted.values
                     entries += handout_entries(request, granted.attempt, granted.values)
         await self.audit.write(entries)
@@ -229,6 +234,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             environments = await secret_queries.environments(snapshot, project, sent.environments or ())
 
         def changed(rule: SecretRule) -> SecretRule:
+            """Return the new rule, or raise if it is not allowed. `values` and `key` are set below, before the call."""
             new = replace(rule, **fields)
             if sent.environments is not None:
                 new = environment_grants.bound_to(new, tuple(dict.fromkeys(sent.environments)), environments)
@@ -281,14 +287,14 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             if (login := _push_login_in(sent)) is None:
                 return None
             await check_login(self, request, self._sources, login, name.removeprefix(PUSH_LOGIN))
-            return value or _IS_ELSEWHERE
+            return value or _EXTERNAL_VALUE
         if sent.source is None:
             return value
         self.callers.require(request, Permission.OPERATOR)  # external sources are shared by all projects
         if value is not None:
             raise PistageError(Code.INVALID, "a secret has a value or a source, not both", hint="omit one of them")
         await self._sources.read(sent.source)
-        return _IS_ELSEWHERE
+        return _EXTERNAL_VALUE
 
     async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:
         """Load the values of a secret, and the key of the one that the query selects; "" if there is no such query."""
@@ -417,7 +423,9 @@ async def check_login(
     handlers: ClientHandlers, request: web.Request, sources: SecretSources, login: StoredLogin, registry: str
 ) -> None:
     """Raise PistageError unless a registry login is complete, and the caller may use its source."""
-    if login.password if login.source else not (login.username and login.password):
+    has_source_and_password = bool(login.source and login.password)
+    is_incomplete = not login.source and not (login.username and login.password)
+    if has_source_and_password or is_incomplete:
         message = "a login needs a username and either a password or a source; for pushes, write USER:PASSWORD"
         raise PistageError(Code.INVALID, message, hint="store it with pistage registry login HOST")
     if login.username:
@@ -457,6 +465,7 @@ def _other_restrictions_in(sent: SecretBody) -> dict[str, Any]:
 
 
 def _push_login_in(sent: SecretBody) -> StoredLogin | None:
+    """Parse the USER:PASSWORD of a `push:HOST` secret. Return None if the request keeps the value and the source."""
     if sent.untrusted or sent.actions:
         message = "a login for pushes cannot be for untrusted runs or an action"
         raise PistageError(Code.INVALID, message, hint="name an ordinary secret in the 'login' of the step")

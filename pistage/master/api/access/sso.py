@@ -168,7 +168,8 @@ class SsoHandlers(Mutable, kw_only=False):
     ) -> web.Response:
         """Send the browser to the console, which asks whether to link the account.
 
-        Any site can start this flow, and may have logged the browser in to its own account at the provider.
+        The user must confirm, because another website could have logged the browser in to an attacker's account at the
+        provider, and then started this flow.
         """
         if (session := await self._session_of(request)) is None:
             message = "your session ended before the account was linked"
@@ -188,14 +189,14 @@ class SsoHandlers(Mutable, kw_only=False):
         """
         settings = provider.settings
         async with self.replica.reader.snapshot() as snapshot:
-            subject, name = await load_account(snapshot, settings, user.subject)
+            subject, name = await load_account(snapshot, settings, user.subject)  # `name` is "" for a new user
             if not name and (owner := await sso_queries.self_linked_by(snapshot, settings.issuer, user.subject)):
                 raise login_not_chosen(owner)
-            free = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
+            free_names = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
         await self.directory.until_current()
         request[CLAIMED_USER] = name
         command = roles.sync_command(settings, user, self.directory.projects, ignores_case=provider.is_git_provider)
-        command = replace(command, subject=subject, name=next(iter(free), name))
+        command = replace(command, subject=subject, name=next(iter(free_names), name))
         if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:
             command = replace(command, logins=())
         if user.why_no_groups:
@@ -210,8 +211,10 @@ class SsoHandlers(Mutable, kw_only=False):
         if not self._has_role(name):
             add = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
             by_hand = f"give the user {name} a role" if name else f"add you with `{add}` and give you a role"
-            groups = user.why_no_groups and f"unknown, since {user.why_no_groups}"
-            groups = groups or truncate_end(", ".join(command.groups), 300) or "none"
+            if user.why_no_groups:
+                groups = f"unknown, since {user.why_no_groups}"
+            else:
+                groups = truncate_end(", ".join(command.groups), 300) or "none"
             refusal = PistageError(
                 Code.FORBIDDEN,
                 f"you are authenticated, but have no role in this cluster (your groups: {groups})",
@@ -269,7 +272,8 @@ def proofs_of(logins: Logins, clock: MasterClock) -> AccountProofs:
 async def load_account(snapshot: Snapshot, settings: SingleSignOn, sub: str) -> tuple[str, str]:
     """Return a user's stored subject and name, or the subject of a new user and "".
 
-    An issuer with and without a trailing slash has the same discovery document, and only `sso` keeps that slash.
+    A subject is "ISSUER_URL SUB". The same issuer may have been stored with or without a trailing slash, because the
+    `sso` setting keeps that slash and a Git provider's URL does not. Both spellings are therefore tried.
     """
     issuer = settings.issuer.removesuffix("/")
     subject = roles.subject_of(settings, sub)

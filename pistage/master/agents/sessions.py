@@ -254,6 +254,11 @@ class Sessions:
         return socket
 
     async def _accept(self, socket: web.WebSocketResponse, request: web.Request) -> AgentSession:
+        """Read an agent's hello, register the agent, and welcome it. The new session replaces its previous one.
+
+        While some masters are too old, the agent is registered without what they do not support: see `is_understated`
+        and `is_early` of `AgentSession`. It registers again once they are upgraded.
+        """
         message = wire.unpack_message(await socket.receive_bytes(timeout=_HELLO_TIMEOUT_S))
         heard_at = wire.now_ms()
         if not isinstance(message, wire.Hello) or message.protocol != wire.PROTOCOL:
@@ -269,7 +274,8 @@ class Sessions:
         await self._refuse_twin(info)
         self._last_heard[info.id] = time.monotonic()  # even if a full disk prevents registration
         is_audited = self._replica.command_version >= versions.DECISIONS_SINCE
-        with self._replica.witnessed_by(row_of_agent(request, info)) if is_audited else contextlib.nullcontext():
+        auditing = self._replica.witnessed_by(row_of_agent(request, info)) if is_audited else contextlib.nullcontext()
+        with auditing:
             outcome = await self._replica.propose(RegisterAgent(info=info))
         epoch = int(str(outcome.value["epoch"]))
         session = AgentSession(info.id, info.name, epoch, info.incarnation, socket, asyncio.Queue(_OUTGOING_MAX))
@@ -308,13 +314,13 @@ class Sessions:
         older = self._sessions.get(info.id)
         if older is None or older.incarnation == info.incarnation:
             return
-        known = older.pongs
+        pongs_before = older.pongs
         older.pong_or_end.clear()
         with contextlib.suppress(ConnectionError, TimeoutError):
             async with asyncio.timeout(_PING_S):
                 await older.socket.ping()
                 await older.pong_or_end.wait()
-        if older.pongs > known and self._sessions.get(info.id) is older:
+        if older.pongs > pongs_before and self._sessions.get(info.id) is older:
             log.warning(
                 "agent=%s is connected twice, as %s and as %s: its data_dir was copied", info.id, older.name, info.name
             )
@@ -339,9 +345,15 @@ class Sessions:
             if session.retirement:
                 self.forget(session.agent_id)
             elif session.is_ephemeral and session.is_leaving and session.refusal in {"", wire.STOPPING}:
+                # The agent is exiting and will not return. Any other reason for declining work is temporary.
                 self._on_left(session.agent_id, session.epoch)
 
     async def _welcome(self, session: AgentSession, held: Sequence[wire.HeldAttempt], heard_at: int, note: str) -> None:
+        """Send the welcome message, and reconcile the attempts that the agent reports as `held` with the state.
+
+        The agent keeps an attempt that is still live and has the same fencing token. A live attempt that the agent does
+        not hold is assigned again, unless the agent had already accepted it: then it ends as lost.
+        """
         async with self._replica.reader.snapshot() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
             live = await attempt_queries.live_attempts(snapshot, session.agent_id)
@@ -349,9 +361,9 @@ class Sessions:
             orders = await hold_queries.orders_for(snapshot, session.agent_id)
             fences = {attempt.attempt_id: attempt.fence for attempt in live}
             held_ids = {one.attempt_id for one in held if fences.get(one.attempt_id) == one.fence}
-            untold = [one.attempt_id for one in live if one.attempt_id not in held_ids and not one.is_accepted]
+            to_assign = [one.attempt_id for one in live if one.attempt_id not in held_ids and not one.is_accepted]
             assigns, ends = await assignment_queries.assignments(
-                snapshot, untold, self.url_of_run, is_traced=self.is_traced
+                snapshot, to_assign, self.url_of_run, is_traced=self.is_traced
             )
         session.run_of |= {attempt.attempt_id: attempt.run_id for attempt in live}
         verdicts = tuple(
@@ -380,8 +392,8 @@ class Sessions:
         cancels = [cancel for attempt in live if (cancel := attempt.cancel(now)) is not None]
         # Messages queued since the state was read go last, because an agent ignores a cancellation that arrives before
         # its assignment.
-        since = [session.outgoing.get_nowait() for _ in range(session.outgoing.qsize())]
-        for message in (*assigns, *cancels, *orders, *since):
+        queued = [session.outgoing.get_nowait() for _ in range(session.outgoing.qsize())]
+        for message in (*assigns, *cancels, *orders, *queued):
             session.outgoing.put_nowait(message)
         forgotten = [one for one in live if one.is_accepted and one.attempt_id not in held_ids]
         ends.extend(_lost(forgotten))

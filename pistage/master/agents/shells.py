@@ -22,7 +22,7 @@ from pistage.master.consensus.replica import Replica
 from pistage.value import Mutable, field
 from pistage.wire.shells import ShellFrame
 
-_CLAIM_S: Final = 30.0  # time for the user to connect after requesting a shell
+_USER_CONNECT_S: Final = 30.0  # time for the user to connect after requesting a shell
 _DIAL_S: Final = 20.0  # time for the agent to connect
 
 
@@ -44,11 +44,15 @@ class RequestedShell(Mutable, eq=False):
 
     @property
     def is_waiting(self) -> bool:
-        return self.is_allowed and self.agent_line is None and time.monotonic() - self.asked_at < _CLAIM_S
+        return self.is_allowed and self.agent_line is None and time.monotonic() - self.asked_at < _USER_CONNECT_S
 
 
 class ShellRelay:
-    """The leader's debug shells. A shell ends with its agent's session, and therefore also when the leader changes."""
+    """The leader's debug shells. A shell ends with its agent's session, and therefore also when the leader changes.
+
+    A shell starts in three steps: the user requests it (`add`), the user connects (`find` and `carry`), and the agent
+    connects (`attach`). `is_lone` tells whether a project is the only one, and so need not share the cluster's limit.
+    """
 
     def __init__(self, replica: Replica, sessions: Sessions, is_lone: Callable[[str], bool] = lambda _: False) -> None:
         self._replica = replica
@@ -61,19 +65,22 @@ class ShellRelay:
 
         Raises PistageError `conflict` if there are too many shells.
         """
-        oldest = time.monotonic() - _CLAIM_S
+        oldest = time.monotonic() - _USER_CONNECT_S
+        # Discard the requests that expired before their user connected.
         self._shells = {key: one for key, one in self._shells.items() if one.agent_line or one.asked_at > oldest}
         shells = self._shells.values()
         attempt_id = shell.order.attempt_id
-        own = sum(one.project == shell.project for one in shells)
-        share = share_of(limits.SHELLS_MAX, of_others=len(shells) - own, is_lone=self._is_lone(shell.project))
-        for whose, count, most in (
-            ("this task", sum(one.order.attempt_id == attempt_id for one in shells), limits.SHELLS_OF_ATTEMPT_MAX),
-            (shell.user, sum(one.user == shell.user for one in shells), limits.SHELLS_OF_USER_MAX),
+        of_attempt = sum(one.order.attempt_id == attempt_id for one in shells)
+        of_user = sum(one.user == shell.user for one in shells)
+        of_project = sum(one.project == shell.project for one in shells)
+        share = share_of(limits.SHELLS_MAX, of_others=len(shells) - of_project, is_lone=self._is_lone(shell.project))
+        for whose, count, limit in (
+            ("this task", of_attempt, limits.SHELLS_OF_ATTEMPT_MAX),
+            (shell.user, of_user, limits.SHELLS_OF_USER_MAX),
             ("the cluster", len(shells), limits.SHELLS_MAX),
-            ("the project", own, share),
+            ("the project", of_project, share),
         ):
-            if count >= most:
+            if count >= limit:
                 raise PistageError(
                     Code.CONFLICT, f"{whose} already has the maximum of {count} shells", hint="close one"
                 )
@@ -148,11 +155,12 @@ async def relay_frames(person: ShellConnection, far: ShellConnection) -> ShellFr
 
     async def receive(line: ShellConnection) -> ShellFrame:
         nonlocal active_at
-        if (frame := await line.receive()).is_activity:
+        frame = await line.receive()
+        if frame.is_activity:
             active_at = time.monotonic()
         return frame
 
-    async def pass_orders() -> None:
+    async def forward_user_frames() -> None:
         while True:
             await far.send(await receive(person))
 
@@ -162,9 +170,11 @@ async def relay_frames(person: ShellConnection, far: ShellConnection) -> ShellFr
         message = f"the shell has ended: it had no input or output for {limits.SHELL_IDLE_S / 60:g} minutes"
         raise PistageError(Code.TIMEOUT, message, hint="open another")
 
-    async with running(pass_orders(), raise_when_idle()):
-        while not (answer := await receive(far)).is_last:
+    async with running(forward_user_frames(), raise_when_idle()):
+        answer = await receive(far)
+        while not answer.is_last:
             await person.send(answer)
+            answer = await receive(far)
         return answer
 
 

@@ -81,7 +81,12 @@ class AgentSession(Mutable, kw_only=False):
 
 
 class SessionTraffic:
-    """Reads and writes the messages of one agent session. Reports and logs are acknowledged once they are durable."""
+    """Reads and writes the messages of one agent session. Reports and logs are acknowledged once they are durable.
+
+    An older agent cannot check whether the files that a task gets from several matrix jobs conflict. Its session has a
+    `file_check`, and the master checks such an assignment before sending it. The assignment waits in the `_deferred`
+    queue, and later messages wait behind it to keep their order. Only answers to the agent overtake it.
+    """
 
     def __init__(
         self,
@@ -103,9 +108,8 @@ class SessionTraffic:
         self._heartbeats = heartbeats
         self._on_leaving = on_leaving
         self._own_files = own_files
-        self._deferred: asyncio.Queue[wire.ToAgent] = asyncio.Queue(
-            session.outgoing.maxsize
-        )  # if full, answers wait too
+        # When this queue is full, `_write` blocks, which also delays the answers to the agent.
+        self._deferred: asyncio.Queue[wire.ToAgent] = asyncio.Queue(session.outgoing.maxsize)
         self._unsent = 0  # deferred messages, including the one that is being checked
         self._reports: asyncio.Queue[wire.EventReport] = asyncio.Queue(_INCOMING_MAX)
         self._appends: asyncio.Queue[tuple[StreamKey, asyncio.Future[AppendResult]]] = asyncio.Queue(_INCOMING_MAX)
@@ -149,7 +153,7 @@ class SessionTraffic:
                 case wire.AgentHeartbeat(number=number, clock_offset_ms=offset_ms, is_idle=is_idle):
                     self._session.clock_offset_ms = offset_ms
                     self._session.is_idle = is_idle
-                    if self._has_more_to_say():
+                    if self._must_register_again():
                         # The agent reconnects and is registered with all its capabilities.
                         self._session.is_closing.set()
                     answer = partial(self._answer, wire.now_ms())
@@ -164,7 +168,8 @@ class SessionTraffic:
                 case other:
                     raise PistageError(Code.INVALID, f"unexpected message from an agent: {type(other).__name__}")
 
-    def _has_more_to_say(self) -> bool:
+    def _must_register_again(self) -> bool:
+        """Return whether the agent was registered without fields that all masters have since come to support."""
         session = self._session
         version = self._replica.command_version
         if session.is_understated and version > versions.FIRST:
@@ -189,7 +194,9 @@ class SessionTraffic:
 
     async def _write_deferred(self) -> None:
         while True:
-            if (message := await self._with_files_checked(await self._deferred.get())) is not None:
+            deferred = await self._deferred.get()
+            message = await self._with_files_checked(deferred)
+            if message is not None:
                 await self._socket.send_bytes(wire.pack_message(message))
             self._unsent -= 1
 
@@ -205,13 +212,14 @@ class SessionTraffic:
         return None
 
     async def _record(self) -> None:
+        """Propose the events of each report, and answer with the ids of the attempts whose events were refused."""
         while True:
             report = await self._reports.get()
             attempt_ids = dict.fromkeys(event.attempt_id for event in report.events)
             foreign = [one for one in attempt_ids if not await self._is_own(one)]
             own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
             own = tuple([await self._with_omissions(one) for one in own])
-            if self._replica.command_version < versions.PHASES_SINCE:
+            if self._replica.command_version < versions.PHASES_SINCE:  # some master does not know these fields yet
                 own = tuple(replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in own)
                 own = tuple(replace(one, summary=None) if isinstance(one, Finished) else one for one in own)
             refused = list(foreign)
@@ -258,12 +266,13 @@ class SessionTraffic:
     async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
         """Decide whether to requeue a task that an agent has handed back instead of running it.
 
-        Returns `event` with `is_returned` set to that decision. Events that do not hand back a task are returned
-        unchanged.
+        Returns `event` with `is_returned` set to that decision. Events that do not hand back a task need no
+        decision.
 
         A task that the agent rejected is requeued only if another agent can run it. No task is requeued while some
         master is too old to support requeuing.
         """
+        # In any `Finished` event, first clear the fields that some master does not know yet.
         if isinstance(event, Finished) and self._replica.command_version < versions.PROVIDER_WAITS_SINCE:
             event = replace(event, provider_wait_ms=0)
         if isinstance(event, Finished) and self._replica.command_version < versions.STORED_REMEDIES_SINCE:
@@ -283,17 +292,17 @@ class SessionTraffic:
             self._refuse(key, "this attempt has finished, or belongs to another agent", is_final=True)
             return
         try:
-            safe = await self._replication.append(run_id, frame)
+            replicated = await self._replication.append(run_id, frame)
         except PistageError as error:
             self._refuse(key, str(error), is_final=False)
             return
-        await self._appends.put((key, safe))
+        await self._appends.put((key, replicated))
 
     async def _acknowledge(self) -> None:
         while True:
-            (attempt_id, step, stream), safe = await self._appends.get()
+            (attempt_id, step, stream), replicated = await self._appends.get()
             try:
-                appended = await safe
+                appended = await replicated
             except PistageError as error:
                 self._refuse((attempt_id, step, stream), str(error), is_final=False)
                 continue
@@ -331,7 +340,7 @@ class SessionTraffic:
             raise ConnectionError("the agent reads too slowly") from None
 
     async def _is_own(self, attempt_id: str) -> bool:
-        return attempt_id in self._session.run_of or await self._looked_up(attempt_id) is not None
+        return attempt_id in self._session.run_of or await self._load_run_id(attempt_id) is not None
 
     async def _live_run_of(self, attempt_id: str) -> str | None:
         """Return the id of the run to which one of this agent's running attempts belongs.
@@ -341,13 +350,13 @@ class SessionTraffic:
         """
         known = self._session.run_of
         if attempt_id not in known:
-            run_id = await self._looked_up(attempt_id, is_live=True)
+            run_id = await self._load_run_id(attempt_id, is_live=True)
             if run_id is None:
                 return None
             known[attempt_id] = run_id
         return known[attempt_id]
 
-    async def _looked_up(self, attempt_id: str, *, is_live: bool = False) -> str | None:
+    async def _load_run_id(self, attempt_id: str, *, is_live: bool = False) -> str | None:
         async with self._replica.reader.single() as snapshot:
             return await attempt_queries.run_of_attempt(snapshot, attempt_id, self._session.agent_id, is_live=is_live)
 

@@ -57,8 +57,10 @@ class AuditHandlers(ClientHandlers, kw_only=False):
         limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             if project is not None and not is_operator:
+                # Hide the entries of an earlier project that had the same name.
                 removed_at = await audit_queries.last_done(snapshot, PROJECT_REMOVED, project)
-                wanted = replace(wanted, since=max(wanted.since, 0 if removed_at is None else removed_at + 1))
+                visible_since = 0 if removed_at is None else removed_at + 1
+                wanted = replace(wanted, since=max(wanted.since, visible_since))
             rows = await audit_queries.newest_rows(snapshot, wanted, limit + 1)
             cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['id']}" if len(rows) > limit else None
             return await page(snapshot, [_view(row) for row in rows[:limit]], cursor)
@@ -90,12 +92,15 @@ def audited_routes(routes: Sequence[Route]) -> Mapping[Handler, AuditedRoute]:
 
 def _filter_in(request: web.Request, project: str | None) -> AuditFilter:
     query = request.query
+    # The page ends before this pair of time and entry id, or before the cursor's pair if that is earlier.
     before = (time_in(request, "until", FOREVER - 1), 0)
     if (cursor := query.get("cursor")) is not None:
-        if (found := _CURSOR.fullmatch(cursor)) is None:
+        found = _CURSOR.fullmatch(cursor)
+        if found is None:
             raise PistageError(Code.USAGE, f"cursor: expected the `next` of a page, got {cursor[:50]!r}")
         before = min(before, (int(found[1]), int(found[2])))
-    if (outcome := query.get("outcome")) is not None and outcome not in set(AuditOutcome):
+    outcome = query.get("outcome")
+    if outcome is not None and outcome not in set(AuditOutcome):
         raise PistageError(Code.USAGE, f"outcome: expected one of {', '.join(AuditOutcome)}, got {outcome[:50]!r}")
     return AuditFilter(
         since=time_in(request, "since", 0),
@@ -114,7 +119,8 @@ def _details(row: Row) -> dict[str, str | int | bool]:
     users wrote is left unchanged.
     """
     is_own_reason = row["action"] in {"tokens.remove", "secrets.suspend"}  # other reasons are written by users
-    return displayed_fields(json.loads(row["details"]), "reason" if is_own_reason else "unknown_starter")
+    generated_field = "reason" if is_own_reason else "unknown_starter"
+    return displayed_fields(json.loads(row["details"]), generated_field)
 
 
 def _view(row: Row) -> AuditRow:

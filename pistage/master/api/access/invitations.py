@@ -162,6 +162,8 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         if not is_known:  # a guessed secret must not cause a Raft log entry
             await asyncio.sleep(limits.LOGIN_REFUSAL_S)  # delay failed attempts only
             raise displayed_error(used_invitation())
+        # `former` is the digest of the previous credential with which the agent proves that it owns its id. It is "" if
+        # the agent has no valid proof, and None if it may use any id.
         former = None
         # Older masters ignore the `former` field of `AdmitAgent`.
         if self.replica.command_version >= versions.SINCE[RefreshCredentials]:
@@ -203,6 +205,10 @@ class JoinTokenHandlers(Mutable, kw_only=False):
 
 
 def _invitation(row: Row) -> ListedInvitation:
+    """Describe a join token for the listing.
+
+    `maker` is the digest of the API token or browser session that created it. `maker_token` is that API token's id.
+    """
     return {
         "id": row["digest"][:ID_CHARS],
         "is_open": bool(row["is_open"]),

@@ -38,7 +38,7 @@ if TYPE_CHECKING:
 
 _SECRET_BYTES: Final = 32
 _NOT_STORED: Final = {"Cache-Control": "no-store"}
-_SHOWN: Final = '{"user", "password"}, {"token": cluster token} or {"code": login link code}'
+_EXPECTED_LOGIN: Final = '{"user", "password"}, {"token": cluster token} or {"code": login link code}'
 
 
 class LoginHandlers(ClientHandlers, kw_only=False):
@@ -121,11 +121,11 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     async def log_in(self, request: web.Request) -> web.Response:
         csrf.reject_cross_origin(request)
         body = await http.read_body(request, bytes_max=limits.LOGIN_BODY_BYTES_MAX)
-        sent = bodies.parse(body, LoginBody, expected=_SHOWN)
+        sent = bodies.parse(body, LoginBody, expected=_EXPECTED_LOGIN)
         response = web.Response(content_type="application/json", headers=_NOT_STORED)
         owner = self.callers.cluster_owner
         ends_at = None
-        if self.callers.has_token:
+        if self.callers.has_token:  # a cluster without a cluster token needs no login
             async with verification.delay_auth_failures():
                 owner, ends_at = await self._make_login(request, response, sent)
         shown: BrowserSession = {"owner": owner, "expires_at": rfc3339(ends_at), "needs_login": self.callers.has_token}
@@ -149,10 +149,14 @@ class LoginHandlers(ClientHandlers, kw_only=False):
             case LoginBody(code=str(code), token=None, user=None, password=None):
                 link = self.logins.digest_of(code)
                 owner = request[CLAIMED_USER] = await verification.load_link_owner(self.replica, link)
-                if sent.unconfirmed and owner != CLUSTER:  # any site can send a browser to its own invitation
+                # Any site could send the browser to an invitation link for the site's own account. The user must
+                # therefore confirm the account's name first.
+                if sent.unconfirmed and owner != CLUSTER:
                     raise PistageError(Code.CONFLICT, f"this link logs you in as {owner}", hint='omit "unconfirmed"')
             case _:
-                raise PistageError(Code.INVALID, f"expected one of {_SHOWN}", hint="`pistage open` creates a link")
+                raise PistageError(
+                    Code.INVALID, f"expected one of {_EXPECTED_LOGIN}", hint="`pistage open` creates a link"
+                )
         if owner == CLUSTER:
             await self.directory.until_current()
             self.gate.caller_of(Credential(CredentialKind.CLUSTER_TOKEN))  # raises if the cluster token is retired
@@ -230,10 +234,12 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     async def _log_out_at_provider(self, request: web.Request) -> web.Response:
         """Build the response to a logout, so that the browser's next SSO login needs credentials."""
         response = web.Response(status=204)
-        if (provider := await provider_in_use(self.identity_provider, self.stored_sso)) is not None:
+        provider = await provider_in_use(self.identity_provider, self.stored_sso)
+        if provider is not None:
             cookies = LogoutCookies(self.settings.public_url, self.logins.cookie)
             id_token = cookies.id_token_in(request)
-            if id_token is not None and (url := await provider.logout_url(id_token)):
+            url = None if id_token is None else await provider.logout_url(id_token)
+            if url:
                 response = http.answer(ProviderLogout(logout_url=url), headers=_NOT_STORED)
             cookies.note_logout(response)
         return response

@@ -29,14 +29,14 @@ def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: Fi
     names = frozenset(shown.split())
     blanks = blank or {}
 
-    def sight(value: Any) -> Any:
+    def apply_filter(value: Any) -> Any:
         if not isinstance(value, dict):
-            return [sight(one) for one in value] if isinstance(value, list) else None
-        seen = {key: one for key, one in value.items() if key in names}
-        seen |= {key: inner(value[key]) for key, inner in nested.items() if key in value}
-        return seen | {key: empty for key, empty in blanks.items() if key in value}
+            return [apply_filter(one) for one in value] if isinstance(value, list) else None
+        visible = {key: one for key, one in value.items() if key in names}
+        visible |= {key: inner(value[key]) for key, inner in nested.items() if key in value}
+        return visible | {key: empty for key, empty in blanks.items() if key in value}
 
-    return sight
+    return apply_filter
 
 
 def _page_of(items: FieldFilter) -> FieldFilter:
@@ -146,13 +146,14 @@ def with_allow_list(template: str, handler: Handler, callers: Callers) -> Handle
 
     Raises KeyError if the route is not listed. A streaming handler must apply the filter itself.
     """
-    if (sight := _ROUTES[template.removeprefix("/api/v1/")]) is None:
+    apply_filter = _ROUTES[template.removeprefix("/api/v1/")]
+    if apply_filter is None:
         return handler
 
     async def answer(request: web.Request) -> web.StreamResponse:
         response = await handler(request)
         if callers.is_visitor(request) and isinstance(response, web.Response) and response.status == 200:
-            response.text = json.dumps(sight(json.loads(response.text or "null")), ensure_ascii=False)
+            response.text = json.dumps(apply_filter(json.loads(response.text or "null")), ensure_ascii=False)
         return response
 
     return answer

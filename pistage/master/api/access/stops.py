@@ -54,7 +54,8 @@ class StopHandlers(ClientHandlers, kw_only=False):
             shown += map(stop_view, found)
             if self.expiries is not None:
                 shown += [expiry_view(one, now) for one in await self.expiries.load(snapshot, project, caller)]
-            rest = sorted((one for one in shown if _cursor_of(one) > request.query.get("cursor", "")), key=_cursor_of)
+            after = request.query.get("cursor", "")
+            rest = sorted((one for one in shown if _cursor_of(one) > after), key=_cursor_of)
             cursor = _cursor_of(rest[limit - 1]) if len(rest) > limit else None
             return await page(snapshot, rest[:limit], cursor)
 
@@ -98,6 +99,7 @@ class StopHandlers(ClientHandlers, kw_only=False):
 
 
 def _cursor_of(stop: OwnedStop) -> str:
-    # A Git provider can have several expiries.
+    """Return a stop's sort key, which is also the cursor of the page that follows it."""
+    # A Git provider can have several expiries, which only their messages tell apart.
     detail = stop["message"] if stop["cause"] == "expiry" else ""
     return f"{stop['cause']} {stop['kind']} {stop['name']} {detail}"

@@ -1,4 +1,7 @@
-"""Builds the single sign-on client from the Git provider that has a login, for masters without the setting `sso`."""
+"""Builds the single sign-on client for masters without the setting `sso`.
+
+Users then log in through the Git provider whose stored settings have a `login`, if there is one.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_CONFIRM_S: Final = 10.0  # forwarding a login to the leader times out after a minute
+# The time allowed for confirming organizations. It must stay well below a minute, after which a login that was
+# forwarded to the leader times out.
+_CONFIRM_S: Final = 10.0
 _LABELS: Final = {ForgeKind.GITEA: "Gitea", ForgeKind.GITHUB: "GitHub", ForgeKind.GITLAB: "GitLab"}
 
 
@@ -35,7 +40,7 @@ class StoredSso:
         self._replica = replica
         self._remotes = remotes
         self._public_url = public_url
-        self._source: tuple[str, RegisteredForge] | None = None
+        self._source: tuple[str, RegisteredForge] | None = None  # the project and Git provider behind `_provider`
         self._provider: IdentityProvider | None = None
 
     async def close(self) -> None:
@@ -53,21 +58,26 @@ class StoredSso:
             log.error("cannot offer the login with the Git provider: %s", error)
             return None
         if source != self._source:
-            former, self._source, self._provider = self._provider, source, source and self._client_of(*source)
+            former = self._provider
+            self._provider = None if source is None else self._client_of(*source)
+            self._source = source
             if former is not None:
                 await former.close()
         return self._provider
 
     async def with_confirmed_groups(self, provider: IdentityProvider, user: ProviderUser) -> ProviderUser:
-        """Keep only a user's groups in the login's organizations, and only if each name still has its stored ID."""
+        """Keep only a user's groups in the login's organizations, and only if each name still has its stored ID.
+
+        Otherwise, whoever takes the name of a renamed or deleted organization would get its roles.
+        """
         if self._source is not None and (login := self._source[1].settings.login):
             api = self._source[1].api
             ids = login.organization_ids
             try:
                 async with asyncio.timeout(_CONFIRM_S):
                     claimed = ids.keys() & map(organization_of, user.groups)
-                    same = {name for name in sorted(claimed) if await _has_id(api, name, ids[name])}
-                user = replace(user, groups=tuple(one for one in user.groups if organization_of(one) in same))
+                    confirmed = {name for name in sorted(claimed) if await _has_id(api, name, ids[name])}
+                user = replace(user, groups=tuple(one for one in user.groups if organization_of(one) in confirmed))
             except (PistageError, TimeoutError) as error:
                 log.warning("cannot confirm the organizations of a login: %s", str(error) or "timeout")
                 user = replace(user, groups=(), why_no_groups="the Git provider did not confirm their organizations")
@@ -79,7 +89,8 @@ class StoredSso:
         from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - most masters have none
         from pistage.master.sso import github, provider  # noqa: PLC0415 - as above
 
-        if (forge := registered.settings).login is None:
+        forge = registered.settings
+        if forge.login is None:
             return None
         settings = SingleSignOn(
             kind="github" if forge.kind is ForgeKind.GITHUB else "oidc",
@@ -104,7 +115,8 @@ async def _has_id(api: ForgeApi, organization: str, stored_id: str) -> bool:
         if await api.fetch_group_id(organization) == stored_id:
             return True
     except ForgeRefusalError as refusal:
-        if refusal.status >= 400 and refusal.status != 404:  # Gitea redirects from a former name
+        # 404 means that the name is gone, and so does a redirect, which Gitea sends for a former name.
+        if refusal.status >= 400 and refusal.status != 404:
             raise
     log.warning("the groups of %s grant nothing: the organization was renamed, deleted or hidden", organization)
     return False
@@ -112,4 +124,6 @@ async def _has_id(api: ForgeApi, organization: str, stored_id: str) -> bool:
 
 async def provider_in_use(configured: IdentityProvider | None, stored: StoredSso | None) -> IdentityProvider | None:
     """Return the provider of the setting `sso`, or else the Git provider that has a login, if any."""
-    return configured or (await stored.load() if stored else None)
+    if configured:
+        return configured
+    return await stored.load() if stored else None

@@ -149,6 +149,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     @summary("Confirm a login code, so that its terminal gets a token for this user. Needs a user's browser session.")
     async def confirm(self, request: web.Request) -> web.Response:
         waiting = self._waiting_for(request)
+        # Claim the code before the wait, so that it cannot be confirmed twice. A failure releases it again.
         waiting.is_taken = True
         try:
             waiting.token = await self._make_token(self.callers.owner_of(request), waiting.project)

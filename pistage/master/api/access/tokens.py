@@ -61,12 +61,15 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         after_user, _, after_id = request.query.get("cursor", "").partition("/")
         async with self.replica.reader.snapshot() as snapshot:
             rows = await account_queries.tokens(snapshot, caller, user, (after_user, after_id), limit + 1)
-            items = [_shown(row) for row in rows]
+            items = [_token_view(row) for row in rows]
             is_accepted = self.callers.has_token and not self.gate.is_cluster_token_revoked
             is_first_page_of_all = user is None and not request.query.get("cursor")
             if is_accepted and caller.is_operator and is_first_page_of_all:
                 items.insert(0, _CLUSTER_TOKEN)
-            cursor = f"{items[limit - 1]['user'] or ''}/{items[limit - 1]['id']}" if len(items) > limit else None
+            cursor = None
+            if len(items) > limit:
+                last = items[limit - 1]
+                cursor = f"{last['user'] or ''}/{last['id']}"
             return await page(snapshot, items[:limit], cursor)
 
     @Route(
@@ -112,7 +115,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         if self.replica.command_version >= versions.OFFBOARDING_SINCE:
             others = tuple(name for name in caller.witnesses if name not in {command.owner, command.user})
             command = replace(command, known_by=others)
-        ends_at = int(str((await self.replica.propose(command)).value["ends_at"]))
+        outcome = await self.replica.propose(command)
+        ends_at = int(str(outcome.value["ends_at"]))
         made: NewToken = {
             "id": token_id,
             "name": command.name,
@@ -161,12 +165,16 @@ class TokenHandlers(ClientHandlers, kw_only=False):
                 hint="add a cluster administrator (pistage user add NAME --operator), and do this with their token",
             )
         agents = self.agent_credentials if http.is_set(request, "end_joins") else None
-        closed = "" if agents is None else agents.token_digest
-        await self.replica.propose(RevokeClusterToken(digest=self.gate.cluster_token_digest, agents_digest=closed))
+        agents_digest = "" if agents is None else agents.token_digest
+        await self.replica.propose(
+            RevokeClusterToken(digest=self.gate.cluster_token_digest, agents_digest=agents_digest)
+        )
 
 
 def _expiry(ends_at: int) -> str | None:
-    return None if ends_at > limits.TOKEN_NEVER_MS // 2 else rfc3339(ends_at)  # a clock correction shifts the end
+    """Format a token's expiry, or return None if it never expires."""
+    # "Never" is stored as `TOKEN_NEVER_MS`. A clock correction shifts stored times, so anything near it counts too.
+    return None if ends_at > limits.TOKEN_NEVER_MS // 2 else rfc3339(ends_at)
 
 
 def _scope_view(scope: TokenScope | None) -> ListedToken:
@@ -175,7 +183,7 @@ def _scope_view(scope: TokenScope | None) -> ListedToken:
     return {"scope": scope.kind, "agent_labels": dict(scope.labels), "agent_projects": list(scope.projects)}
 
 
-def _shown(row: Row) -> ListedToken:
+def _token_view(row: Row) -> ListedToken:
     shown: ListedToken = {
         "id": row["id"],
         "name": row["name"],

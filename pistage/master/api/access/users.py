@@ -196,7 +196,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         name = request.match_info["name"]
         sent = await bodies.read(request, LinkBody, expected=_LINK)
         provider, account_id = await self._account_in(sent)
-        if (await self._load(name))["subject"] is not None:  # only a login can carry the administrator's rights
+        row = await self._load(name)
+        if row["subject"] is not None:  # without single sign-on, the user could lose their login or their SSO groups
             self._refuse_lockout(request)
         await self.replica.propose(UnlinkAccount(user=name, provider=provider, account_id=account_id, login=sent.login))
         return http.answer(_shown(await self._load(name)))
@@ -252,11 +253,16 @@ class UserHandlers(ClientHandlers, kw_only=False):
         """Return the external account that a request wants to link to a user, as the URL of a Git or single sign-on
         provider and the account's id there.
         """
-        if bool(sent.forge) == bool(sent.subject) or (sent.subject and sent.account_id):
+        names_one_provider = bool(sent.forge) != bool(sent.subject)
+        has_two_ids = bool(sent.subject and sent.account_id)
+        if not names_one_provider or has_two_ids:
             raise PistageError(
                 Code.INVALID, f"expected {_LINK}", hint="`pistage forge ls` shows the URLs of Git providers"
             )
-        return (checked_url(sent.forge), sent.account_id) if sent.forge else ((await self._sso()).issuer, sent.subject)
+        if sent.forge:
+            return checked_url(sent.forge), sent.account_id
+        sso = await self._sso()
+        return sso.issuer, sent.subject
 
     async def _sso(self) -> SingleSignOn:
         if (provider := await provider_in_use(self.identity_provider, self.stored_sso)) is None:
@@ -285,14 +291,15 @@ class UserHandlers(ClientHandlers, kw_only=False):
 
 
 def _shown(row: Row) -> User:
-    given = sorted(json.loads(row["roles"]), key=lambda one: (one[0], Role(one[1]).rank))
+    # Pairs of a project and a role, sorted by project and then from the lowest role to the highest.
+    roles = sorted(json.loads(row["roles"]), key=lambda pair: (pair[0], Role(pair[1]).rank))
     return {
         "name": row["name"],
         "kind": row["kind"],
         "is_operator": bool(row["is_operator"] or row["is_operator_by_group"]),
         "is_operator_by_group": bool(row["is_operator_by_group"]),
         "has_password": bool(row["has_password"]),
-        "roles": dict(given),  # with two roles in one project, the higher one wins
+        "roles": dict(roles),  # with two roles in one project, the higher one wins
         "groups": json.loads(row["groups"]),
         "former_names": sorted(json.loads(row["former_names"])),
         "accounts": accounts_in(row),
@@ -302,14 +309,21 @@ def _shown(row: Row) -> User:
 
 
 def accounts_in(row: Row) -> list[LinkedAccount]:
-    """Return the linked accounts in a row of `account_queries.user`."""
+    """Return the linked accounts in a row of `account_queries.user`.
+
+    An account is a pair of a provider and an id there. It comes from the single sign-on `subject`, which is
+    "ISSUER ID", or from `links`, a JSON list of [provider, id, login, is_self]. One account can have several logins.
+    """
     issuer, _, sub = (row["subject"] or "").partition(" ")
     of_sso = (provider_of(issuer), sub)
     logins: dict[tuple[str, str], list[str]] = {of_sso: []} if sub else {}
     links = json.loads(row["links"])
     own = {(provider, account_id) for provider, account_id, _, is_self in links if is_self}
-    for provider, account_id, login in sorted({tuple(one[:3]) for one in links}):
-        logins.setdefault((provider, account_id), []).extend([login] if login else [])
+    distinct_links = {(provider, account_id, login) for provider, account_id, login, _ in links}
+    for provider, account_id, login in sorted(distinct_links):
+        of_account = logins.setdefault((provider, account_id), [])
+        if login:
+            of_account.append(login)
     return [
         {"provider": key[0], "account_id": key[1], "logins": names, "is_sso": key == of_sso, "is_self": key in own}
         for key, names in logins.items()

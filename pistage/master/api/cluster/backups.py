@@ -123,7 +123,8 @@ class BackupHandlers(Mutable, kw_only=False):
     With ?new_environments=true, the first deployment to a new environment no longer needs an admin.""")
     async def confirm(self, request: web.Request) -> web.Response:
         is_new = await unconfirmed_restore(self.replica.reader) is not None
-        if (knows_environments := http.is_set(request, "new_environments")) or is_new:
+        knows_environments = http.is_set(request, "new_environments")
+        if knows_environments or is_new:
             await self.replica.propose(ConfirmRestore(knows_environments=knows_environments))
             self.retention.wake()
             self.cleanup.wake()

@@ -28,7 +28,8 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     """
     root = without_spare_events(root, conversion)
     if events_in(root.get("on")).keys() == {"workflow_call"}:
-        conversion.is_dropped = conversion.is_only_called = True
+        conversion.is_dropped = True
+        conversion.is_only_called = True
         return {}
     jobs = as_mapping(root.get("jobs"))
     has_work = without_housekeeping(jobs, conversion).entries or not jobs.entries
@@ -38,7 +39,7 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
         return {}
     if not draft.get("on"):
         draft["retry"] = 0  # no automatic retry, as in a file that has `on`
-    if not (draft.get("on") or draft.keys() & {"schedule", "todo"}):
+    if not draft.get("on") and "schedule" not in draft and "todo" not in draft:
         conversion.todo(draft, root, "no event starts this workflow: write 'on'")
     return draft
 
@@ -51,17 +52,16 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
     contexts = WorkflowContexts(at=root, workflow=f".github/workflows/{conversion.origin.rpartition('/')[2]}")
     contexts = call.contexts if call else contexts
     scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=draft)
-    # The token and `vars` are resolved for each task.
-    is_env_by_task = re.search(
-        r"(?i)\.(?:github_)?token\b|\bvars\.", repr(text_values(root.get("env") or as_mapping(None)))
-    )
+    is_env_by_task = _is_env_by_task(root)
     shared = root if is_env_by_task else root.without("env")
     if call and call.permissions and not root.get("permissions"):
         shared = replace(shared, entries=shared.entries | {"permissions": call.permissions})
-    made = WorkflowJobs(conversion=conversion, contexts=contexts, defaults={}, convert_called=_converted, call=call)
-    made.workflow = shared
-    made.taken = set(jobs.entries)
-    made.uploads = call.uploads if call else []
+    converter = WorkflowJobs(
+        conversion=conversion, contexts=contexts, defaults={}, convert_called=_converted, call=call
+    )
+    converter.workflow = shared
+    converter.taken = set(jobs.entries)
+    converter.uploads = call.uploads if call else []
 
     def set_name(node: Node) -> None:
         draft["name"] = shortened(as_text(node), 100)
@@ -69,16 +69,15 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
 
     def set_tasks(_: Node) -> None:
         if call:
-            call.jobs = made.convert(jobs, JobCondition(events=call.events))
+            call.jobs = converter.convert(jobs, JobCondition(events=call.events))
         else:
-            made.convert(
-                jobs, _start_of(frozenset(events_in(root.get("on")).keys() - {"workflow_call"}), contexts, made)
-            )
-        draft["tasks"] = made.tasks
+            events = frozenset(events_in(root.get("on")).keys() - {"workflow_call"})
+            converter.convert(jobs, _start_of(events, contexts, converter))
+        draft["tasks"] = converter.tasks
 
     rules: dict[str, KeyRule] = {
         "permissions": None,
-        "defaults": lambda node: made.defaults.update(defaults_in(node)),
+        "defaults": lambda node: converter.defaults.update(defaults_in(node)),
         "name": set_name,
         "run-name": "it only names runs; see 'title'",
         "on": lambda node: set_events(node, scope, contexts),
@@ -96,12 +95,23 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
     if not any(map(needs_its_secrets, draft.get("tasks", {}).values())):
         make_secrets_optional(draft)
     note_shared_secrets(draft, root.get("env") or root, conversion)
-    if f": '{TOKEN}'" not in repr(draft):
+    if f": '{TOKEN}'" not in repr(draft):  # no value anywhere in the draft names this secret
         conversion.secrets.pop(TOKEN, None)
+    _note_trailing_zeros(root, conversion)
+    return draft
+
+
+def _is_env_by_task(root: MapNode) -> bool:
+    """Return whether the top-level `env` reads GitHub's token or `vars`, which must be resolved for each task."""
+    env_text = repr(text_values(root.get("env") or as_mapping(None)))
+    return re.search(r"(?i)\.(?:github_)?token\b|\bvars\.", env_text) is not None
+
+
+def _note_trailing_zeros(root: MapNode, conversion: Conversion) -> None:
+    """Report each number such as 3.10, which GitHub reads as 3.1."""
     for one in walk_nodes(root):
         if isinstance(one, ScalarNode) and one.kind is ScalarKind.FLOAT and one.text.endswith("0"):
             conversion.change(one, f"{one.text} is kept as written; GitHub reads it as a number and drops the last 0")
-    return draft
 
 
 def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
@@ -110,7 +120,11 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
 
 
 def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: WorkflowJobs) -> JobCondition:
-    """Return the condition of all jobs, for the events that start fewer runs than their equivalents do."""
+    """Return the condition that all jobs share, for GitHub events that occur less often than their Pistage equivalents.
+
+    `merge_group` alone must not run for ordinary pull requests. `release` must not run for every tag, so it gets an
+    approval task that the jobs wait for.
+    """
     only: tuple[str, ...] = ()
     if "merge_group" in events and "pull_request" not in events:
         only = (f".git.event != 'pull_request' or {IS_QUEUED}",)
@@ -131,14 +145,16 @@ def _declare_variables(draft: Draft, contexts: WorkflowContexts, conversion: Con
         conversion.spend(len(repr(draft)) // 100)
         message = f"'vars.{name}': copy its value from GitHub's settings to 'with' at the top, and delete this todo"
         for one in (*draft.get("tasks", {}).values(), draft):
-            if re.search(rf"\.vars\.{name}\b", repr(one | {"tasks": None})):
+            own_keys = one | {"tasks": None}  # the pipeline's top level must not match because of its tasks
+            if re.search(rf"\.vars\.{name}\b", repr(own_keys)):
                 conversion.todo(one, at, message)
 
 
 def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
-    said = as_mapping(node, "group", "cancel-in-progress") if isinstance(node, MapNode) else None
-    source = as_text(said.get("group") if said else node)
-    cancels = scope.term(as_text(said.get("cancel-in-progress")) if said else "")
+    """Convert a workflow's `concurrency`, which is a group name or a mapping."""
+    options = as_mapping(node, "group", "cancel-in-progress") if isinstance(node, MapNode) else None
+    source = as_text(options.get("group") if options else node)
+    cancels = scope.term(as_text(options.get("cancel-in-progress")) if options else "")
     # In a group name, these values only serve to distinguish runs and pull requests, so a substitute will do.
     plain = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
     if plain != source:

@@ -62,7 +62,8 @@ def _merged(far: MapNode, near: MapNode, conversion: Conversion) -> MapNode:
 
 
 def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: tuple[str, ...]) -> MapNode:
-    made = as_mapping(None)
+    """Merge a file over the files that it includes. `chain` holds the paths that are being included, to stop cycles."""
+    merged = as_mapping(None)
     for item in as_items(root.get("include")):
         with conversion.attempt(draft, item, "include"):
             path = _local_path(item)
@@ -72,11 +73,10 @@ def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: t
                 named = " ".join(one.text for one in walk_nodes(item) if isinstance(one, ScalarNode))
                 raise NotConvertedError(f"only plain local files are read: copy the jobs of {shortened(named)} here")
             conversion.spend(len(text) // 5 + 1_000)
-            other = _with_includes(
-                as_mapping(_placed(read_gitlab(text, conversion, item), item)), conversion, draft, (*chain, path)
-            )
-            made = _merged(made, other, conversion)
-    return _merged(made, root.without("include"), conversion)
+            included = as_mapping(_placed(read_gitlab(text, conversion, item), item))
+            other = _with_includes(included, conversion, draft, (*chain, path))
+            merged = _merged(merged, other, conversion)
+    return _merged(merged, root.without("include"), conversion)
 
 
 def _local_path(item: Node) -> str:
@@ -100,15 +100,17 @@ def _placed(node: Node, at: Node) -> Node:
 
 
 def _extended(job: Node, root: MapNode, conversion: Conversion, level: int) -> Node:
+    """Merge a job over the jobs that it `extends`. `level` counts the nested `extends` so far."""
     if not isinstance(job, MapNode) or job.get("extends") is None:
         return job
-    made = as_mapping(None)
+    merged = as_mapping(None)
     for name in as_texts(job.get("extends")):
-        if level >= _LEVELS_MAX or not isinstance(base := root.get(name), MapNode):
+        base = root.get(name)
+        if level >= _LEVELS_MAX or not isinstance(base, MapNode):
             raise NotConvertedError(f"it extends '{shortened(name)}', which does not exist or extends itself")
         conversion.spend(10)
-        made = _merged(made, as_mapping(_extended(base, root, conversion, level + 1)), conversion)
-    return _merged(made, job.without("extends"), conversion)
+        merged = _merged(merged, as_mapping(_extended(base, root, conversion, level + 1)), conversion)
+    return _merged(merged, job.without("extends"), conversion)
 
 
 def _referred(node: Node, root: MapNode, conversion: Conversion, depth: int) -> Node:
@@ -125,6 +127,8 @@ def _referred(node: Node, root: MapNode, conversion: Conversion, depth: int) -> 
     if not node.is_unknown:
         conversion.spend(len(node.text) // 100)
         return node
+    # The parser turns a tag into an unknown scalar. For `!reference [.job, script]`, `rows` is (".job", "script"), and
+    # for any other tag it is empty.
     found: Node | None = root if node.rows else None
     for key in node.rows:
         found = found.get(key) if isinstance(found, MapNode) else None

@@ -1,4 +1,11 @@
-"""Converts a GitLab CI job to a task, whose steps are the job's scripts."""
+"""Converts a GitLab CI job to a task, whose steps are the job's scripts.
+
+The conversion has two passes. `jobs_of` reads what other jobs depend on, such as the stage, rules and outputs. After
+`pipeline` has connected the jobs, `convert_job` reads the rest. Both fill `job.task`, the draft of the task.
+
+A `NotConvertedError` within `conversion.attempt` becomes a `todo` in the task. `conversion.change` and
+`conversion.drop` tell the user of a difference, and `conversion.spend` charges estimated work to the import's budget.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +56,9 @@ _HINTS: Final = {
     "resource_group": "write 'concurrency' with this group in the task, or 'deploys'",
 }
 CANCELS: Final = "a new commit cancels the older runs of its pull request"
+#: The task's `when` for each `when` of a job. "" means that the task needs none.
 _STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
+#: Tags that select no particular machine, and so become no agent label.
 _ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
 _UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
 #: Variables that connect a job to its `dind` service.
@@ -90,8 +99,9 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
         with conversion.attempt(job.task, node, "parallel"):
             _set_matrix(job)
         with conversion.attempt(job.task, node.keys.get("rules", node), "rules" if node.get("rules") else "only"):
-            if (said := node.get("rules")) and as_items(said):
-                rules = rules_of(said, job.variables, usual=as_text(node.get("when")) or "on_success")
+            rules_node = node.get("rules")
+            if rules_node and as_items(rules_node):
+                rules = rules_of(rules_node, job.variables, usual=as_text(node.get("when")) or "on_success")
             else:
                 rules = [refs_rule_of(node, job.variables, has_workflow=not has_merges)]
         with conversion.attempt(job.task, node, "dotenv"):
@@ -164,11 +174,16 @@ def _with_defaults(job: MapNode, root: MapNode) -> MapNode:
 
 
 def _inherits(job: MapNode, kind: str, name: str) -> bool:
-    said = as_mapping(job.get("inherit"), "default", "variables").get(kind)
-    return said is None or not {"true", name}.isdisjoint(as_texts(said))
+    """Return whether a job inherits the default or variable `name`. `inherit.KIND` is a boolean or a list of names."""
+    setting = as_mapping(job.get("inherit"), "default", "variables").get(kind)
+    if setting is None:
+        return True
+    words = as_texts(setting)
+    return "true" in words or name in words
 
 
 def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
+    """Set a job's stage and variables: the predefined ones that it uses, then the inherited ones, then its own."""
     node = job.node
     variables = job.variables
     stages = [".pre", *(as_texts(root.get("stages")) or ("build", "test", "deploy")), ".post"]
@@ -181,8 +196,10 @@ def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
     given = {
         name: one for name, one in variables.given.items() if name in OF_REGISTRY or _inherits(node, "variables", name)
     }
-    said = node.get("environment")
-    place: Mapping[str, Node | None] = said.entries if isinstance(said, MapNode) else {"name": said}
+    environment = node.get("environment")
+    place: Mapping[str, Node | None] = (
+        environment.entries if isinstance(environment, MapNode) else {"name": environment}
+    )
     predefined = {f"CI_ENVIRONMENT_{key.upper()}": as_text(place[key]) for key in ("name", "url") if place.get(key)}
     predefined |= {"CI_JOB_STAGE": stage, "CI_BUILD_REF": "$CI_COMMIT_SHA", "CI_BUILD_REF_NAME": "$CI_COMMIT_REF_NAME"}
     texts = " ".join((texts_in(node), *inherited.values()))
@@ -192,10 +209,12 @@ def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
 
 
 def _set_rule(job: GitLabJob, rule: JobRule) -> None:
+    """Convert one outcome of a job's rules to the task's `when`, `approve`, `may_fail` and `changed`."""
     conversion = job.variables.conversion
     job.variables = job.variables.overridden(dict(rule.variables))
     own = as_text(job.node.get("when"))
-    if (when := rule.when or own) not in _STATES:
+    when = rule.when or own
+    if when not in _STATES:
         raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
     allowed = job.node.get("allow_failure")
     if isinstance(allowed, MapNode):
@@ -203,15 +222,19 @@ def _set_rule(job: GitLabJob, rule: JobRule) -> None:
     may_fail = rule.allow_failure == "true" if rule.allow_failure else as_boolean(allowed, default=own == "manual")
     job.is_optional = when == "manual" and may_fail
     if job.is_optional:
-        said = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
-        conversion.change(job.node, said)
+        message = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
+        conversion.change(job.node, message)
     if rule.condition == "false":
         hint = "if a variable or an API call switched it on at GitLab, declare an input and test it in 'when'"
         conversion.change(
             job.node, f"'{shortened(job.name)}' can never run, because none of its rules can match: {hint}"
         )
-    condition = {"true": None, "false": False}.get(rule.condition, rule.condition)
-    job.task["when"] = _STATES[when] if _STATES[when] and condition is not False else condition
+    if rule.condition == "false":
+        job.task["when"] = False
+    elif _STATES[when]:
+        job.task["when"] = _STATES[when]  # `convert_job` moves any condition to the step
+    else:
+        job.task["when"] = None if rule.condition == "true" else rule.condition
     job.task |= {"approve": {"self": True} if when == "manual" else None, "may_fail": may_fail or None}
     files = changed_files(rule, conversion)
     job.task["changed"] = {"files": files, "unless": rule.unless} if files and rule.unless != "false" else files
@@ -220,14 +243,17 @@ def _set_rule(job: GitLabJob, rule: JobRule) -> None:
 def _set_outputs(job: GitLabJob) -> None:
     """Declare the variables of the job's dotenv reports as outputs."""
     lines = [line for key in ("before_script", "script", "after_script") for line in as_texts(job.node.get(key))]
-    for file in as_texts(as_mapping(as_mapping(job.node.get("artifacts")).get("reports")).get("dotenv")):
+    reports = as_mapping(as_mapping(job.node.get("artifacts")).get("reports"))
+    for file in as_texts(reports.get("dotenv")):
         if job.task.get("matrix"):
             raise NotConvertedError("a matrix has several values for each variable: write them as 'outputs'")
         job.task.setdefault("outputs", {}).update({name: {"default": ""} for name in dotenv_names(lines, file)})
 
 
 def _set_matrix(job: GitLabJob) -> None:
-    if (node := job.node.get("parallel")) is None:
+    """Convert `parallel`, a number or a matrix, to a matrix whose values the steps get as variables."""
+    node = job.node.get("parallel")
+    if node is None:
         return
     rows: list[dict[str, str]] = []
     items = as_items(as_mapping(node, "matrix").get("matrix")) if isinstance(node, MapNode) else ()
@@ -251,6 +277,10 @@ def _set_matrix(job: GitLabJob) -> None:
 
 
 def _set_variables(job: GitLabJob) -> None:
+    """Convert a job's variables to `env`, or to `checkout` for those that configure GitLab's runner.
+
+    A value that refers to variables that only exist at run time needs a shell, so it goes to `job.exports`.
+    """
     checkout: Draft = {}
     given = {name: one for name, one in job.variables.given.items() if name not in job.variables.matrix}
     job.task.setdefault("env", {}).update({name: f"{{{{ {one} }}}}" for name, one in given.items()})
@@ -268,9 +298,14 @@ def _set_variables(job: GitLabJob) -> None:
             job.task["env"][name] = escaped(value)
         else:
             parts = job.variables.parts(job.variables.written[name], (name,))
-            word = "".join(re.sub(r'[\\$`"]', r"\\\g<0>", plain) + (one and f"${{{one}}}") for plain, one in parts)
+            word = ""
+            for plain, variable in parts:
+                word += re.sub(r'[\\$`"]', r"\\\g<0>", plain)  # escaped for the shell's double quotes
+                if variable:
+                    word += f"${{{variable}}}"
             job.exports[name] = f'export {name}="{word}"'
-    job.task["checkout"] = job.variables.written.get("GIT_STRATEGY") not in {"none", "empty"} and checkout
+    needs_checkout = job.variables.written.get("GIT_STRATEGY") not in {"none", "empty"}
+    job.task["checkout"] = checkout if needs_checkout else False
 
 
 def _add_script(job: GitLabJob, node: Node) -> None:
@@ -279,10 +314,10 @@ def _add_script(job: GitLabJob, node: Node) -> None:
     is_alone = not (job.node.get("after_script") or job.node.get("cache") or job.task.get("outputs"))
     if is_alone and (build := kaniko_build([*before, *lines], job.variables.template)):
         job.task |= {"steps": [{"build": build}], "image": None, "pull": None}
-        said = (
+        message = (
             "kaniko became a 'build' step, without its login: store one with pistage registry login, or write 'login'"
         )
-        job.variables.conversion.change(node, said)
+        job.variables.conversion.change(node, message)
     else:
         _add_step(job, "script", before, lines)
 
@@ -305,16 +340,19 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
     if job.task.get("docker"):
         known.add("DOCKER_HOST")
     for variable, kind, at in list(unset_variables(commands, known)):
-        said = f"nothing in this file sets ${shortened(variable)}"
+        problem = f"nothing in this file sets ${shortened(variable)}"
         if kind is UnsetVariable.SECRET:
             step.setdefault("secrets", {})[variable] = conversion.secret(variable)
         elif kind is UnsetVariable.MISSING:
-            conversion.todo(job.task, job.node, f"{said}: give it a value in 'env' or 'secrets'")
+            conversion.todo(job.task, job.node, f"{problem}: give it a value in 'env' or 'secrets'")
         else:
             is_guarded = kind is UnsetVariable.DOUBTFUL
-            commands[at] = (f': "${{{variable}:?}}"\n' if is_guarded else "") + commands[at]
+            if is_guarded:  # `: "${NAME:?}"` fails the script if NAME is unset or empty
+                commands[at] = f': "${{{variable}:?}}"\n' + commands[at]
             effect = "the script fails without it" if is_guarded else "the script treats it as optional"
-            conversion.change(job.node, f"{said}, and {effect}: if the project set it, write it in 'env' or 'secrets'")
+            conversion.change(
+                job.node, f"{problem}, and {effect}: if the project set it, write it in 'env' or 'secrets'"
+            )
             conversion.variables[variable] = None
     first = len(exports)
     last = first + len(before)
@@ -324,6 +362,7 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
 
 
 def _check_programs(job: GitLabJob, script: str) -> None:
+    """Reject a script that needs its runner's machine. One that only publishes images gets a private Docker engine."""
     if has_command(script, "systemctl|snap"):
         raise NotConvertedError("containers have no systemd: use 'services'")
     if _has_remote_engine(job):
@@ -336,8 +375,8 @@ def _check_programs(job: GitLabJob, script: str) -> None:
         return
     if not has_word(script, "docker|docker-compose"):
         if job.variables.written.get("DOCKER_HOST"):
-            said = "DOCKER_HOST of jobs without 'dind': if they use the runner's engine, write docker: true"
-            job.variables.conversion.drop(job.node, said)
+            message = "DOCKER_HOST of jobs without 'dind': if they use the runner's engine, write docker: true"
+            job.variables.conversion.drop(job.node, message)
         return
     if not only_publishes_images(script):
         hint = "write docker: true if no image or container must outlast the task, and otherwise run it over SSH"
@@ -353,16 +392,18 @@ def _has_remote_engine(job: GitLabJob) -> bool:
     address = job.variables.constant("$DOCKER_HOST") or ""
     services = [texts_in(one) for one in as_items(job.node.get("services"))]
     words = re.split(r"[\s,:]", " ".join(one for one in services if "dind" in one))
+    # GitLab gives a service two host names from its image, with each `/` replaced by `-` and by `__`.
     hosts = {*_DIND_HOSTS, *(word.replace("/", slash) for word in words for slash in ("-", "__"))}
     found = re.fullmatch(r"tcp://([\w.-]+)(?::\d+)?/?", address)
-    return not (address.startswith("unix:") or (found and found[1] in hosts))
+    is_service = found is not None and found[1] in hosts
+    return not address.startswith("unix:") and not is_service
 
 
 def _set_image(job: GitLabJob, node: Node) -> None:
-    said = as_mapping(node, "name", "entrypoint", "pull_policy") if isinstance(node, MapNode) else None
-    if said and any(as_texts(said.get("entrypoint"))):
+    mapping = as_mapping(node, "name", "entrypoint", "pull_policy") if isinstance(node, MapNode) else None
+    if mapping and any(as_texts(mapping.get("entrypoint"))):
         raise NotConvertedError("scripts do not run through an entrypoint: call it in the script")
-    job.task["image"] = job.variables.template(as_text(said.get("name") if said else node))
+    job.task["image"] = job.variables.template(as_text(mapping.get("name") if mapping else node))
     if pull := _pull_of(node):
         job.task["pull"] = pull
 
@@ -374,7 +415,7 @@ def _pull_of(image: Node | None) -> str:
     default.
     """
     policies = as_texts(image.get("pull_policy")) if isinstance(image, MapNode) else []
-    if not _PULL_POLICIES.keys() >= set(policies):
+    if any(policy not in _PULL_POLICIES for policy in policies):
         raise NotConvertedError("'pull_policy' is always, if-not-present or never")
     has_fallback = len(set(policies)) > 1 and policies[0] == "always"
     return _PULL_POLICIES[policies[0]] if policies and not has_fallback else ""
@@ -384,26 +425,31 @@ def _add_services(job: GitLabJob, node: Node) -> None:
     for item in as_items(node):
         known = ("name", "alias", "command", "variables", "pull_policy")
         if re.search(r"\bdind\b", as_text(item.get("name") if isinstance(item, MapNode) else item)):
-            job.task["docker"] = not _has_remote_engine(job) or None
+            job.task["docker"] = None if _has_remote_engine(job) else True
             if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
                 job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
             continue
-        said = as_mapping(item, *known) if isinstance(item, MapNode) else None
-        image = job.variables.template(as_text(said.get("name") if said else item))
-        hosts = as_text(said and said.get("alias")).replace(",", " ").split()
-        hosts = hosts or [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
+        mapping = as_mapping(item, *known) if isinstance(item, MapNode) else None
+        image = job.variables.template(as_text(mapping.get("name") if mapping else item))
+        hosts = as_text(mapping and mapping.get("alias")).replace(",", " ").split()
+        if not hosts:  # the image without its tag or digest: tutum/wordpress:4 becomes tutum-wordpress
+            hosts = [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
         if len(hosts) > 1 or not hosts[0]:
             raise NotConvertedError("a service needs an image and a single name: choose one of its aliases")
         own = {
-            name: job.variables.template(text) for name, text in variables_in(said and said.get("variables")).items()
+            name: job.variables.template(text)
+            for name, text in variables_in(mapping and mapping.get("variables")).items()
         }
         variables = job.task.get("env", {})
+        # A service gets the job's variables, except outputs of other tasks and inputs that are free text.
         withheld = [name for name, text in variables.items() if ".needs" in text or name in job.variables.free]
         shared = {name: text for name, text in variables.items() if name not in withheld}
         service: Draft = {"image": image, "env": shared | own, "health": health_of(image)}
         # In GitLab, a service does not inherit the pull policy of its job's image, and defaults to `always`.
-        service["pull"] = _pull_of(item) or (_pull_of(job.node.get("image")) and "always")
-        service["command"] = [escaped(word) for word in as_texts(said and said.get("command"))]
+        service["pull"] = _pull_of(item)
+        if not service["pull"] and _pull_of(job.node.get("image")):
+            service["pull"] = "always"
+        service["command"] = [escaped(word) for word in as_texts(mapping and mapping.get("command"))]
         job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
         missing = ", ".join(name for name in (*job.exports, *withheld) if name not in own)
         if missing:
@@ -426,28 +472,29 @@ def _set_cache(job: GitLabJob, node: Node) -> None:
         if isinstance(key, MapNode):
             files += as_texts(as_mapping(key, "files", "prefix").get("files"))
     name = "-".join(as_text(key.get("prefix") if isinstance(key, MapNode) else key) for key in keys)
+    name = re.sub(r"\$\{?CI_JOB_NAME(?:_SLUG)?\}?", lambda _: job.name, name)
     # Remove the ref from the key, since Pistage already scopes caches by ref.
-    name = re.sub(
-        r"\$\{?CI_COMMIT_REF_(?:SLUG|NAME)\}?", "", re.sub(r"\$\{?CI_JOB_NAME(?:_SLUG)?\}?", lambda _: job.name, name)
-    )
+    name = re.sub(r"\$\{?CI_COMMIT_REF_(?:SLUG|NAME)\}?", "", name)
     name = name.replace("CI_COMMIT_SHORT_SHA", "CI_COMMIT_SHA")
     cache = {"paths": paths, "key": job.variables.template(name.strip("-")) or "default"}
     job.task["steps"][0]["cache"] = cache | ({"files": files} if files else {})
-    said = "it is saved after each success, and an older one is restored if no exact one exists"
-    job.variables.conversion.change(node, f"'cache': {said}")
+    message = "it is saved after each success, and an older one is restored if no exact one exists"
+    job.variables.conversion.change(node, f"'cache': {message}")
 
 
 def _set_artifacts(job: GitLabJob, node: Node) -> None:
-    said = as_mapping(node, "paths", "exclude", "when", "expire_in", "reports", "name", "expose_as")
-    keep = as_text(said.get("expire_in"))
-    when = as_text(said.get("when")).removeprefix("on_")
+    mapping = as_mapping(node, "paths", "exclude", "when", "expire_in", "reports", "name", "expose_as")
+    keep = as_text(mapping.get("expire_in"))
+    when = as_text(mapping.get("when")).removeprefix("on_")
     files: Draft = {
-        key: [job.variables.template(one) for one in as_texts(said.get(key))] for key in ("paths", "exclude")
+        key: [job.variables.template(one) for one in as_texts(mapping.get(key))] for key in ("paths", "exclude")
     }
-    files |= {"when": when.removesuffix("success"), "keep": keep and _duration(keep), "missing": "ignore"}
+    files["when"] = when.removesuffix("success")  # the default becomes "", and empty options are omitted
+    files["keep"] = _duration(keep) if keep else ""
+    files["missing"] = "ignore"
     options = {key: value for key, value in files.items() if value}
     job.task["artifacts"] = {"files": options} if files["paths"] else {}
-    for kind, report in as_mapping(said.get("reports")).entries.items():
+    for kind, report in as_mapping(mapping.get("reports")).entries.items():
         if kind == "dotenv":
             _add_outputs_step(job, [job.variables.template(file) for file in as_texts(report)])
         elif kind in {"junit", "coverage_report"}:
@@ -455,11 +502,12 @@ def _set_artifacts(job: GitLabJob, node: Node) -> None:
             job.task.setdefault("reports", {})[kind.removesuffix("_report")] = list(map(job.variables.template, paths))
         else:
             job.variables.conversion.drop(report, f"the report '{shortened(kind)}': it is only for display")
-    if said.entries.keys() & {"name", "expose_as"}:
+    if mapping.entries.keys() & {"name", "expose_as"}:
         job.variables.conversion.drop(node, "'name' and 'expose_as' of artifacts: they only name downloads")
 
 
 def _add_outputs_step(job: GitLabJob, files: list[str]) -> None:
+    """Add a step that copies the last value of each output from the dotenv `files` to $PISTAGE_OUTPUTS."""
     if names := job.task.get("outputs"):
         listed = " ".join(map(shlex.quote, files))
         copy = f'cat {listed} 2>/dev/null | sed -n "s/^$name=//p" | tail -n 1 >"$PISTAGE_OUTPUTS/$name" || true'
@@ -481,10 +529,10 @@ def _set_environment(job: GitLabJob, node: Node) -> None:
 
 
 def _set_retry(job: GitLabJob, node: Node) -> None:
-    said = as_mapping(node, "max", "when") if isinstance(node, MapNode) else None
-    count = as_text(said.get("max") if said else node)
-    causes = as_texts(said.get("when")) if said else []
-    if causes and {"always", "script_failure"}.isdisjoint(causes):
+    mapping = as_mapping(node, "max", "when") if isinstance(node, MapNode) else None
+    count = as_text(mapping.get("max") if mapping else node)
+    causes = as_texts(mapping.get("when")) if mapping else []
+    if causes and "always" not in causes and "script_failure" not in causes:
         job.variables.conversion.drop(node, "'retry' for failures of the runner: such tasks are retried anyway")
     else:
         job.task["retry"] = int(count) if re.fullmatch("[0-9]", count) else count
@@ -505,8 +553,12 @@ def _set_agent(job: GitLabJob, node: Node) -> None:
 
 
 def _duration(text: str) -> str:
+    """Convert a duration such as "1 hour and 30 min" to the largest exact unit: "90m". Keep any other text."""
+    if text == "never":
+        return "forever"
+    # Each part is a number and the start of its unit: "mo" for months, otherwise one letter, or "" for seconds.
     parts = re.findall(r"([0-9]{1,9}) *(?:(mo|[dhmswy])[a-z]*)?(?:[ ,]|and)*", text.lower())
-    if text == "never" or not parts or re.search(r"[^\w ,]", text):
-        return "forever" if text == "never" else text
+    if not parts or re.search(r"[^\w ,]", text):
+        return text
     seconds = sum(int(number) * _UNITS[unit or "s"] for number, unit in parts)
     return next(f"{seconds // _UNITS[unit]}{unit}" for unit in "dhms" if seconds % _UNITS[unit] == 0)

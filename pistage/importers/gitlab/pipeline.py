@@ -47,7 +47,8 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     texts = texts_in(root)
     if "merge_request" in texts.lower():
         draft["on"]["pull_request"] = True
-    if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts):  # a rule tells pushes from manual pipelines
+    # A rule that tells pushes from manual pipelines: `web` (but not a path such as web/), `pushes`, or `!= "push"`.
+    if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts):
         draft["on"]["manual"] = True
     variables = JobVariables(conversion=conversion, written={})
     with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
@@ -102,7 +103,10 @@ def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> Jo
     given = {}
     free = set()
     for name, node in as_mapping(root.get("variables")).entries.items():
-        if not isinstance(node, MapNode) or not node.entries.keys() & {"description", "options"}:
+        if not isinstance(node, MapNode):
+            continue
+        is_in_form = "description" in node.entries or "options" in node.entries
+        if not is_in_form:
             continue
         options = as_texts(node.get("options"))
         is_plain = "$" not in written[name] and name.isidentifier()
@@ -110,9 +114,9 @@ def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> Jo
             hint = "to choose it in a manual run, declare an input with 'options'"
             conversion.change(node, f"the form's variable {shortened(name)} always has its default: {hint}")
             continue
-        said = {"options": options, "description": as_text(node.get("description"))}
+        details = {"options": options, "description": as_text(node.get("description"))}
         draft.setdefault("inputs", {})[name] = {"default": written[name]} | {
-            key: one for key, one in said.items() if one
+            key: one for key, one in details.items() if one
         }
         draft["on"]["manual"] = True
         given[name] = f".{name}"
@@ -136,16 +140,17 @@ def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> J
     if files := changed_files(rules[0], variables.conversion):
         draft["on"]["changed"] = files
     condition = either(rule.condition for rule in rules)
-    draft["when"] = {"true": None, "false": False}.get(condition, condition)
+    draft["when"] = None if condition == "true" else condition
     if condition == "false":
+        draft["when"] = False
         variables.conversion.change(node or as_mapping(None), "the pipeline can never run: none of its rules can match")
     given = dict(variables.given)
     for rule in rules:
         for name, text in rule.variables:
-            usual = variables.written.get(name, "")
-            if "$" in text + usual or name in variables.given:
+            default = variables.written.get(name, "")
+            if "$" in text + default or name in variables.given:
                 raise NotConvertedError(f"{shortened(name)} depends on other variables: write it in 'env'")
-            given[name] = f"{literal(text)} if {atom(rule.condition)} else {given.get(name, literal(usual))}"
+            given[name] = f"{literal(text)} if {atom(rule.condition)} else {given.get(name, literal(default))}"
     return replace(variables, given=given)
 
 
@@ -164,17 +169,18 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
         ]
         named = {as_text(one.get("job") if isinstance(one, MapNode) else one): one for one in items}
         for name in sorted(named.keys() - {one.origin for one in jobs}):
-            if not _says(named[name], "optional", "true"):
+            if not _has_option(named[name], "optional", "true"):
                 job.variables.conversion.todo(job.task, job.node, f"'needs': there is no task '{shortened(name)}'")
         needed = [one for one in jobs if one.origin in named]
-        sources = [one for one in needed if not _says(named[one.origin], "artifacts", "false")]
+        sources = [one for one in needed if not _has_option(named[one.origin], "artifacts", "false")]
         for one in needed:
-            _check_need(job, one, is_optional=_says(named[one.origin], "optional", "true"))
+            _check_need(job, one, is_optional=_has_option(named[one.origin], "optional", "true"))
             if one.is_optional:
                 one.task["may_fail"] = None  # otherwise this job would run after a rejection
     if job.task.get("when") == "failure" and not needed:
         job.variables.conversion.change(job.node, f"'{shortened(job.name)}' can never run: no job before it can fail")
-    if (chosen := job.node.get("dependencies")) is not None:
+    chosen = job.node.get("dependencies")
+    if chosen is not None:
         sources = [one for one in sources if one.origin in as_texts(chosen)]
     with_outputs = [one for one in sources if "outputs" in one.task]
     job.task["needs"] = list(dict.fromkeys(one.name for one in (*needed, *with_outputs)))
@@ -202,10 +208,10 @@ def _take_outputs(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
         task = f".{source.name}" if source.name.isidentifier() else f"[{literal(source.name)}]"
         for name in source.task["outputs"]:
             output = f".needs{task}.outputs.{name}"
-            usual = job.variables.written.get(name, "")
-            if "$" in usual:
+            default = job.variables.written.get(name, "")
+            if "$" in default:
                 raise NotConvertedError(f"a dotenv report overrides {shortened(name)}, which has variables: rename one")
-            other = given.get(name, literal(usual) if usual else "")
+            other = given.get(name, literal(default) if default else "")
             given[name] = f"{output} if {output} != '' else {atom(other)}" if other else output
     job.variables = replace(job.variables, given=given)
 
@@ -219,6 +225,7 @@ def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None
     if needed.task.get("when") == "failure" and job.task.get("when") != "always":
         conversion.todo(job.task, job.node, f"'needs': '{name}' runs only after a failure: make both jobs one task")
     elif own and other and not is_optional:
+        # Stay silent if `needed` runs whenever `job` does. The last condition is that of a job without any rules.
         is_implied = other.condition in {"true", own.condition, ".git.event != 'pull_request'"}
         if not is_implied or other.paths not in {(), own.paths}:
             conversion.change(job.node, f"tasks that need '{name}' run even if it is skipped, which GitLab refuses")
@@ -239,5 +246,5 @@ def _waits_for_stages(job: GitLabJob) -> bool:
     return job.node.get("needs") is None and job.task.get("when") not in {"always", "failure"}
 
 
-def _says(node: Node, key: str, word: str) -> bool:
+def _has_option(node: Node, key: str, word: str) -> bool:
     return isinstance(node, MapNode) and as_text(node.get(key)) == word

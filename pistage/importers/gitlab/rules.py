@@ -1,4 +1,8 @@
-"""Converts the variables of a GitLab CI job, and the conditions that use them: `rules`, `only` and `except`."""
+"""Converts the variables of a GitLab CI job, and the conditions that use them: `rules`, `only` and `except`.
+
+Conditions are strings in Pistage's expression syntax, such as ".git.tag != ''". The strings "true" and "false" are the
+conditions that always and never hold.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,7 @@ _SOURCES: Final = {
     name: among(".git.event", [event for event, (_, of_gitlab) in EVENTS.items() if of_gitlab == name])
     for _, name in EVENTS.values()
 }
+#: A format string that limits an expression to pull requests. For other events the value is empty.
 _OF_MERGE: Final = f"{{}} if {_IS_MERGE} else ''"
 _REF: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
 #: The template expression for each predefined GitLab variable. It is empty where GitLab leaves the variable unset.
@@ -92,7 +97,8 @@ class JobVariables(Frozen):
     def overridden(self, own: Mapping[str, str]) -> JobVariables:
         """Return the variables with those of a job or rule, `own`, on top. A value from the form still wins."""
         given = {name: expression for name, expression in self.given.items() if name not in own}
-        for name in (name for name in own if self.given.get(name, "").startswith(f".{name}")):
+        overridden_inputs = (name for name in own if self.given.get(name, "").startswith(f".{name}"))
+        for name in overridden_inputs:
             if "$" in own[name]:
                 raise NotConvertedError(f"it overrides the input {shortened(name)} with other variables: rename one")
             given[name] = f".{name} if .git.event == 'manual' else {literal(own[name])}"
@@ -107,10 +113,15 @@ class JobVariables(Frozen):
         self.conversion.spend(5 * (1 + len(chain)) + len(text) // 100)
         at = 0
         for found in _REFERENCE.finditer(text):
-            name = found[2] or found[3] or ""
+            dollar, in_braces, bare = found.groups("")
+            name = in_braces or bare
             is_written = name in self.written and name not in (*chain, *self.matrix, *self.given) and len(chain) < 20
-            yield text[at : found.start()] + (found[1] or ""), "" if is_written else name
-            yield from self.parts(self.written[name], (*chain, name)) if is_written else ()
+            plain = text[at : found.start()] + dollar
+            if is_written:
+                yield plain, ""
+                yield from self.parts(self.written[name], (*chain, name))
+            else:
+                yield plain, name
             at = found.end()
         yield text[at:], ""
 
@@ -126,7 +137,8 @@ class JobVariables(Frozen):
 
         A path under `$CI_PROJECT_DIR` becomes relative to the workspace.
         """
-        if (constant := self.constant(text)) is not None:
+        constant = self.constant(text)
+        if constant is not None:
             return escaped(constant)
         parts = [(escaped(plain), name) for plain, name in self.parts(text)]
         for _, name in parts:
@@ -151,12 +163,16 @@ class JobVariables(Frozen):
                 f"${shortened(name)} has no value here: write the value literally, or make it an input"
             )
         if name.startswith("CI_PROJECT_"):
-            said = f"${name} comes from the repository's name in Pistage, and is empty in a local run"
-            self.conversion.change(as_mapping(None), said)
+            message = f"${name} comes from the repository's name in Pistage, and is empty in a local run"
+            self.conversion.change(as_mapping(None), message)
         return _FACTS[name]
 
     def condition(self, source: str) -> str:
-        """Convert a GitLab `rules:if` expression to a Pistage condition."""
+        """Convert a GitLab `rules:if` expression to a Pistage condition.
+
+        The parser's methods pop from `tokens`, a stack with the next token last and "" as the end marker. They raise
+        `IndexError` for a syntax error, as popping from an empty stack does.
+        """
         tokens = ["", *reversed(_TOKEN.findall(source[:2_000]))]
         if len(tokens) > 150 or len(source) > 2_000 or source.count("(") > 30:
             raise NotConvertedError("the condition is too long")
@@ -170,11 +186,12 @@ class JobVariables(Frozen):
 
     def never(self, source: str) -> str:
         """Report a pipeline source that has no equivalent, and return the condition that is never true."""
-        said = f"no run has the source '{shortened(source)}': to start its jobs by hand, test .git.event == 'manual'"
-        self.conversion.change(as_mapping(None), said)
+        message = f"no run has the source '{shortened(source)}': to start its jobs by hand, test .git.event == 'manual'"
+        self.conversion.change(as_mapping(None), message)
         return "false"
 
     def _any(self, tokens: list[str]) -> str:
+        """Parse tests joined by `&&` and `||`. Each of the `ways` is a list of tests that must all hold."""
         ways = [[self._test(tokens)]]
         while tokens[-1] in {"&&", "||"}:
             if tokens.pop() == "||":
@@ -183,6 +200,7 @@ class JobVariables(Frozen):
         return either(map(both, ways))
 
     def _test(self, tokens: list[str]) -> str:
+        """Parse a comparison, an expression in parentheses, or a lone operand, which holds if it is not empty."""
         left = tokens.pop()
         if left == "(":
             inner = self._any(tokens)
@@ -196,7 +214,7 @@ class JobVariables(Frozen):
         operator = tokens.pop()
         right = tokens.pop()
         if operator in {"=~", "!~"}:
-            variable = right[1:]
+            variable = right[1:]  # the pattern may be in a variable, as in `$REF =~ $PATTERN`
             pattern = right if variable in self.given else self.written.get(variable, right)
             holds = matching(self._operand(left), pattern)
         elif right.startswith("$") and not left.startswith("$"):  # put the variable first
@@ -210,7 +228,7 @@ class JobVariables(Frozen):
             return _SOURCES.get(right[1:-1]) or self.never(right[1:-1])
         one = self._operand(left)
         other = self._operand(right)
-        if one[0] in "'\"" and other[0] in "'\"":
+        if one[0] in "'\"" and other[0] in "'\"":  # two literals can be compared now
             return str(one == other and right != "null").lower()
         is_set = left[1:] in self.written or left[1:] in self.matrix
         is_unset = left.startswith("$") and not is_set
@@ -222,6 +240,7 @@ class JobVariables(Frozen):
         return f"{atom(one)} == {atom(other)}"
 
     def _operand(self, token: str) -> str:
+        """Convert `null`, a string or a variable to a Pistage expression. A variable with a fixed value is inlined."""
         if token == "null" or (len(token) > 1 and token[0] in "'\""):
             return literal("" if token == "null" else token[1:-1])
         if not re.fullmatch(r"\$\w+", token):
@@ -251,9 +270,10 @@ def variables_in(node: Node | None) -> dict[str, str]:
     """Return the unexpanded values of a `variables` key."""
     found = {}
     for name, value in as_mapping(node).entries.items():
-        said = as_mapping(value, "value", "description", "options", "expand") if isinstance(value, MapNode) else None
-        text = as_text(said.get("value") if said else value)
-        found[name] = text if not said or as_boolean(said.get("expand"), default=True) else text.replace("$", "$$")
+        mapping = as_mapping(value, "value", "description", "options", "expand") if isinstance(value, MapNode) else None
+        text = as_text(mapping.get("value") if mapping else value)
+        is_expanded = not mapping or as_boolean(mapping.get("expand"), default=True)
+        found[name] = text if is_expanded else text.replace("$", "$$")
     return found
 
 
@@ -263,8 +283,8 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
     `usual` is the default for a rule that has no `when` key. In GitLab, the first matching rule wins. The condition
     for each rule therefore also requires that no earlier rule with another outcome matches.
     """
-    earlier: list[tuple[JobRule, str, tuple[str, ...]]] = []
-    ways: dict[JobRule, list[tuple[str, tuple[str, ...]]]] = {}
+    earlier: list[tuple[JobRule, str, tuple[str, ...]]] = []  # the outcome, condition and paths of each rule so far
+    ways: dict[JobRule, list[tuple[str, tuple[str, ...]]]] = {}  # the conditions and paths that lead to each outcome
     for item in as_items(node):
         rule = as_mapping(item, "if", "when", "allow_failure", "changes", "exists", "variables")
         condition = variables.condition(as_text(rule.get("if"))) if rule.get("if") else "true"
@@ -298,7 +318,8 @@ def _joined(outcome: JobRule, ways: list[tuple[str, tuple[str, ...]]]) -> JobRul
     for condition, paths in ways:
         if paths:
             by_condition.setdefault(condition, set()).update(paths)
-    if len(set(map(frozenset, by_condition.values()))) > 1:
+    distinct_paths = {frozenset(group) for group in by_condition.values()}
+    if len(distinct_paths) > 1:
         raise NotConvertedError("its rules differ in both 'if' and 'changes': write a task for each")
     condition = either(one for one, _ in ways)
     unless = either(one for one, paths in ways if not paths)
@@ -315,8 +336,10 @@ def _exists(node: Node | None, variables: JobVariables) -> bool:
     if any(re.search(r"[*?[{$]|/$", path) for path in paths):
         raise NotConvertedError("'exists' has a pattern or a directory: remove the rule, or test it in the script")
     is_found = any(variables.conversion.read(path) is not None for path in paths)
-    said = f"'exists' of {shortened(', '.join(paths))} was evaluated once, by the import: it is {str(is_found).lower()}"
-    variables.conversion.change(node, said)
+    message = (
+        f"'exists' of {shortened(', '.join(paths))} was evaluated once, by the import: it is {str(is_found).lower()}"
+    )
+    variables.conversion.change(node, message)
     return is_found
 
 
@@ -330,9 +353,9 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
     for key in ("only", "except"):
         node = job.get(key)
         known = ("refs", "variables", "changes") if key == "only" else ("refs", "variables")
-        said = as_mapping(node, *known) if isinstance(node, MapNode) else None
-        refs = as_texts(said.get("refs") if said else node)
-        tests = as_texts(said and said.get("variables"))
+        mapping = as_mapping(node, *known) if isinstance(node, MapNode) else None
+        refs = as_texts(mapping.get("refs") if mapping else node)
+        tests = as_texts(mapping and mapping.get("variables"))
         parts[key] = [either(_ref(name, variables) for name in refs)] if refs else []
         has_default_refs = not refs and (node is not None or not has_workflow)
         if key == "only" and has_default_refs:
@@ -345,11 +368,13 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
 
 
 def _ref(text: str, variables: JobVariables) -> str:
+    """Convert an item of `only` or `except`: a keyword, a ref or a /pattern/, optionally followed by `@PROJECT`."""
     name, _, project = text.partition("@")
     if name in _OTHER_REFS:
         return variables.never(name)
-    if name.startswith("/"):  # a merge request has no branch or tag that could match
+    if name.startswith("/"):
         test = matching(".git.branch ~ .git.tag", name)
+        # A merge request has neither branch nor tag, and a regular expression could match that empty string.
         test = both([negated(_IS_MERGE), test]) if "matches(" in test else test
     else:
         test = _REFS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
@@ -365,7 +390,8 @@ def _changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
         if path is None or path.startswith(("!", "/", "./")):
             raise NotConvertedError("'changes' has a variable, or a pattern that matches nothing: write 'changed'")
         variables.conversion.spend(100)
-        if found := re.search(r"\{([^{}]*)\}", path):
+        found = re.search(r"\{([^{}]*)\}", path)
+        if found:  # `*.{js,ts}` becomes `*.js` and `*.ts`, which are processed next
             waiting[:0] = (path[: found.start()] + one + path[found.end() :] for one in found[1].split(","))
         else:  # in GitLab, `**` spans directories only as a whole name before a slash
             paths.append(re.sub(r"(?<=[^/])\*\*+|\*\*+(?![/*])", "*", path))
@@ -375,13 +401,16 @@ def _changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
 def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
     """Return the patterns for `changed` that select the same files as the rule's `paths` do in GitLab.
 
-    There, a pattern that matches a directory does not select its files. Each such pattern is followed by an exclusion,
-    and they come first, by depth, so that no exclusion hides what another pattern selects.
+    In GitLab, a pattern that matches a directory does not select its files, but in Pistage it does. Such a pattern
+    therefore gets an exclusion: `src/*` is followed by `!src/*/*`. These pairs come first, ordered by depth, so that no
+    exclusion hides what another pattern selects.
     """
     shallow = {path: path.rstrip("/") for path in rule.paths if _may_be_directory(path, conversion)}
     if rule.paths:
-        said = "'changes': a new branch is compared with the default branch; at GitLab, all its files count as changed"
-        conversion.change(as_mapping(None), said)
+        message = (
+            "'changes': a new branch is compared with the default branch; at GitLab, all its files count as changed"
+        )
+        conversion.change(as_mapping(None), message)
     first = sorted(shallow.values(), key=lambda path: path.count("/"))
     return [
         *(one for path in first for one in (path, f"!{path}/*")),
@@ -405,8 +434,9 @@ def matching(expression: str, pattern: str) -> str:
     if found is None:
         raise NotConvertedError(f"{shortened(pattern)} is not a regular expression: write the condition with 'matches'")
     source = found[1]
+    ignores_case = bool(found[2])
     subject = atom(expression)
-    if found[2]:
+    if ignores_case:  # lowercase both sides, but not escapes such as \S
         source = re.sub(r"(?<!\\)[A-Z]", lambda one: one[0].lower(), source)
         subject = f"({subject} | lower)"
     group = re.fullmatch(r"(\^?)\((?:\?:)?([^()]*)\)(\$?)", source)
@@ -419,7 +449,7 @@ def matching(expression: str, pattern: str) -> str:
         text = way.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
         if not text or not _PLAIN.fullmatch(text):
             try:
-                whole = InputPattern(("(?i)" if found[2] else "") + found[1].replace("\\/", "/"))
+                whole = InputPattern(("(?i)" if ignores_case else "") + found[1].replace("\\/", "/"))
             except PatternError as error:
                 raise NotConvertedError(f"{shortened(pattern)} {error.message}: rewrite the condition") from None
             return f"{atom(expression)} | matches({literal(whole.text)})"

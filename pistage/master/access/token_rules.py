@@ -75,13 +75,14 @@ def grant_for(
     account = _account_for(asked.user, caller, accounts)
     scope = _scope_for(asked, account, caller, projects)
     project = _project_for(asked, account, caller, configured)
-    if not (caller.is_operator or caller.name == account.name or _is_administered(account, project, caller)):
-        raise _not_theirs()
+    may_create = caller.is_operator or caller.name == account.name or _is_administered(account, project, caller)
+    if not may_create:
+        raise _may_not_create()
     if project is not None and project not in {one.name for one in visible_projects(caller, projects)}:
         raise no_project(project, caller, projects)
     role = None if asked.role is None else Role(asked.role)
     held = _highest_role(account, project)
-    if role is not None and not (held and held.includes(role)):
+    if role is not None and (held is None or not held.includes(role)):
         has = "no role" if held is None else f"the role {held}"
         where = f" in project {project!r}" if project else ""
         message = f"{account.name} has {has}{where}, so a token cannot have the role {role}"
@@ -97,15 +98,16 @@ def grant_for(
     if parent is not None and parent.user == account.name:  # a token cannot create a stronger one for its user
         role = role or parent.role
         ends_at = min(ends_at, parent.ends_at)
-        _refuse_wider(parent, project, role)
+        _refuse_wider_than_parent(parent, project, role)
     return Grant(
         account=account, project=project, role=role, ends_at=ends_at, is_shortened=ends_at < wanted_end, scope=scope
     )
 
 
 def refuse_outside_pool(asked: InvitationBody, scope: TokenScope | None) -> None:
-    """Raise PistageError `forbidden` if an autoscaler asks for more than one machine of its own pool needs.
+    """Raise PistageError `forbidden` if an autoscaler asks for a join token that its `scope` does not allow.
 
+    It may only ask for a short-lived token for a single one-task agent, with exactly the scope's labels and projects.
     Labels and projects decide which tasks and secrets an agent gets. Even omitting one can attract other tasks.
     """
     if scope is None:
@@ -145,7 +147,7 @@ def _account_for(name: str | None, caller: Caller, accounts: Mapping[str, Accoun
         raise PistageError(Code.INVALID, f"a token belongs to a user, and {caller.name!r} is not a user", hint=hint)
     name = caller.name if name is None else name
     if name not in accounts:
-        raise no_user(name) if caller.is_operator else _not_theirs()
+        raise no_user(name) if caller.is_operator else _may_not_create()
     return accounts[name]
 
 
@@ -173,13 +175,19 @@ def _scope_for(
 
 
 def _project_for(asked: TokenBody, account: Account, caller: Caller, configured: str | None) -> str | None:
+    """Return the project that the new token is limited to, or None for all projects.
+
+    If the request does not choose, a cluster administrator's new token inherits the limit of the caller's token. Any
+    other account's token is limited to one project.
+    """
     if asked.project is not None or asked.all_projects:
         return asked.project
-    bound = None if caller.token is None else caller.token.project
+    parent_project = None if caller.token is None else caller.token.project
     if account.is_operator:
-        return bound
-    only = next(iter(account.roles)) if len(account.roles) == 1 else None
-    return next(one for one in (configured, bound, only, DEFAULT_PROJECT) if one is not None)
+        return parent_project
+    only_project = next(iter(account.roles)) if len(account.roles) == 1 else None
+    by_precedence = (configured, parent_project, only_project, DEFAULT_PROJECT)
+    return next(project for project in by_precedence if project is not None)
 
 
 def _is_administered(account: Account, project: str | None, caller: Caller) -> bool:
@@ -194,13 +202,15 @@ def _is_administered(account: Account, project: str | None, caller: Caller) -> b
 
 
 def _highest_role(account: Account, project: str | None) -> Role | None:
+    """Return the account's role in `project`, or its highest role in any project if `project` is None."""
     if project is not None or account.is_operator:
         return account.role_in(project or DEFAULT_PROJECT)
     return max(account.roles.values(), key=lambda role: role.rank, default=None)
 
 
-def _refuse_wider(parent: Token, project: str | None, role: Role | None) -> None:
-    if parent.project not in {None, project}:
+def _refuse_wider_than_parent(parent: Token, project: str | None, role: Role | None) -> None:
+    """Raise PistageError `forbidden` if the new token would allow more than `parent`, the token that creates it."""
+    if parent.project is not None and parent.project != project:
         limit = f"is limited to project {parent.project!r}"
     elif parent.role and role and not parent.role.includes(role):
         limit = f"is limited to the role {parent.role}"
@@ -213,7 +223,7 @@ def _refuse_wider(parent: Token, project: str | None, role: Role | None) -> None
     )
 
 
-def _not_theirs() -> PistageError:
+def _may_not_create() -> PistageError:
     """Return the error for a token that the caller may not create. It does not reveal whether the user exists."""
     return PistageError(
         Code.FORBIDDEN,

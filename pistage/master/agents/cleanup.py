@@ -20,9 +20,11 @@ from pistage.master.state.queries.retention_queries import Pipeline
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 60.0
-_HELD_PER_CHECK = 500  # a pipeline skips one check for every this many runs that are due but still needed
+# Runs that are due for removal but still needed are read again by every check. To limit that cost, a pipeline skips
+# one check per 500 such runs.
+_NEEDED_PER_SKIP = 500
 _OWNER = "retention"
-_SEEN_EVERY_MS = 86_400_000
+_REFRESH_EVERY_MS = 86_400_000  # a registered agent's credential is marked as still in use once a day
 
 
 class Cleanup:
@@ -85,6 +87,7 @@ class Cleanup:
                 log.info("agent=%s removed", agent_id)
 
     async def _refresh_credentials(self) -> None:
+        """Mark the credentials of registered agents as still in use, and delete obsolete ones, in batches."""
         if await unconfirmed_restore(self._replica.reader):
             return
         if self._replica.command_version < versions.SINCE[RefreshCredentials]:
@@ -92,7 +95,9 @@ class Cleanup:
         while True:
             now = self._earliest_ms()
             async with self._replica.reader.single() as snapshot:
-                rows = await invitation_queries.credentials_to_refresh(snapshot, now, seen_before=now - _SEEN_EVERY_MS)
+                rows = await invitation_queries.credentials_to_refresh(
+                    snapshot, now, seen_before=now - _REFRESH_EVERY_MS
+                )
             if not rows:
                 return
             known = tuple(row["digest"] for row in rows if row["is_known"] == 1)
@@ -113,15 +118,19 @@ class Cleanup:
             due = await retention_queries.exceeding(snapshot, settings, self._earliest_ms(), is_history=True)
         for pipeline, is_untrusted in due:
             bounds = settings.of(pipeline).history
-            if bounds is not None and self._skip_until.get((pipeline, is_untrusted), 0.0) <= time.monotonic():
-                held = await self._remove_runs_of(pipeline, bounds, is_untrusted=is_untrusted)
-                if skipped := held // _HELD_PER_CHECK:
-                    self._skip_until[pipeline, is_untrusted] = time.monotonic() + skipped * _CHECK_EVERY_S
+            if bounds is None:
+                continue
+            if time.monotonic() < self._skip_until.get((pipeline, is_untrusted), 0.0):
+                continue
+            still_needed = await self._remove_runs_of(pipeline, bounds, is_untrusted=is_untrusted)
+            checks_to_skip = still_needed // _NEEDED_PER_SKIP
+            if checks_to_skip:
+                self._skip_until[pipeline, is_untrusted] = time.monotonic() + checks_to_skip * _CHECK_EVERY_S
 
     async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention, *, is_untrusted: bool) -> int:
         """Remove the runs that exceed `bounds`, and return how many runs were passed over because they are needed."""
-        held = 0
-        last = ""
+        still_needed = 0
+        after_run_id = ""  # the pagination cursor; "" starts at the oldest run
         kept = RetainedTotals(runs=0, output_bytes=0)
         now = self._earliest_ms()
         if bounds.runs_max is not None:
@@ -130,14 +139,16 @@ class Cleanup:
         while True:
             async with self._replica.reader.single() as snapshot:
                 runs = await retention_queries.oldest_runs(
-                    snapshot, pipeline, last, REMOVALS_MAX, now=now, is_untrusted=is_untrusted
+                    snapshot, pipeline, after_run_id, REMOVALS_MAX, now=now, is_untrusted=is_untrusted
                 )
             decision = decide(bounds, runs, kept, now)
-            held += kept.runs - decision.kept.runs - len(decision.drops)
+            # `decide` subtracts every run that exceeds the bounds from `kept`, but drops only those that nothing needs.
+            exceeding = kept.runs - decision.kept.runs
+            still_needed += exceeding - len(decision.drops)
             if decision.drops:
                 outcome = await self._replica.propose(RemoveRuns(removals=decision.drops, owner=_OWNER))
                 log.info("removed %d runs of %s", len(outcome.dropped), pipeline[1])
             if decision.is_all or len(runs) < REMOVALS_MAX:
-                return held
+                return still_needed
             kept = decision.kept
-            last = runs[-1].run_id
+            after_run_id = runs[-1].run_id

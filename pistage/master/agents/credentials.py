@@ -22,7 +22,7 @@ from pistage.wire.invitations import digest_of, proof_of
 
 log = logging.getLogger(__name__)
 
-_LOOK_EVERY_S: Final = 60.0
+_CHECK_EVERY_S: Final = 60.0
 
 
 class TakenIdError(PistageError):
@@ -73,7 +73,7 @@ class AgentCredentials:
                     await replica.propose(AdoptAdmissions(token=self.token_digest))
             except PistageError as refusal:  # leadership was lost, or the disk is full
                 log.info("join token maintenance failed; will retry: %s", refusal)
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_CHECK_EVERY_S)
 
     async def described(self, request: web.Request, claimed: AgentInfo) -> AgentInfo:
         """Check what a connecting agent claims about itself, and return the description to register for it.
@@ -85,12 +85,15 @@ class AgentCredentials:
         retired cluster token. Raises `TakenIdError` if its id belongs to an agent that used a join token.
         """
         refuse_other_agent(request, claimed.id)
-        if (invited := invited_in(request)) is not None:
+        invited = invited_in(request)
+        if invited is not None:
             return await self._grants.described(claimed, invited.credential)
         async with self._replica.reader.single() as snapshot:
             credential = next(iter(await invitation_queries.credentials_of(snapshot, claimed.id)), None)
-            is_shut_out = await invitation_queries.is_enrollment_closed(snapshot, claimed.id, self.token_digest)
-        if credential is None and is_shut_out:
+            is_enrollment_closed = await invitation_queries.is_enrollment_closed(
+                snapshot, claimed.id, self.token_digest
+            )
+        if credential is None and is_enrollment_closed:
             hint = "join with a token from `pistage agent token`"
             raise PistageError(Code.FORBIDDEN, "the cluster token was retired, and admits no new agent", hint=hint)
         if credential is None:
@@ -108,7 +111,8 @@ class AgentCredentials:
         """
         digest = digest_of(secret)
         # The agent may have just joined, and this master may be lagging.
-        if (agent_id := await self._read(digest)) is None:
+        agent_id = await self._read(digest)
+        if agent_id is None:
             await until_fresh(self._replica)
             agent_id = await self._read(digest)
         return agent_id
@@ -146,9 +150,11 @@ def invited_in(request: web.Request) -> InvitedAgent | None:
 
     An agent obtains such a secret with a join token. Returns None for an agent that uses the shared cluster token.
     """
-    if (agent_id := request.get(AGENT)) is None:
+    agent_id = request.get(AGENT)
+    if agent_id is None:
         return None
-    return InvitedAgent(agent_id, digest_of(request.headers["Authorization"].partition(" ")[2].strip()))
+    _scheme, _, secret = request.headers["Authorization"].partition(" ")
+    return InvitedAgent(agent_id, digest_of(secret.strip()))
 
 
 def refuse_other_agent(request: web.Request, agent_id: str) -> None:

@@ -55,13 +55,13 @@ class Dispatcher:
         self._replica = replica
         self._sessions = sessions
         self._store = store
-        self._outcomes: deque[Outcome] = deque()
+        self._outcomes: deque[Outcome] = deque()  # results of applied Raft commands, still to add to the view
         # Effects of applied Raft commands, such as sending an assignment, still to carry out.
         self._effects: list[Effect] = []
         self._wake_up = asyncio.Event()
-        self._has_unplaced = asyncio.Event()
-        self._view: View | None = None
-        self._explainer: tuple[float, Explainer] | None = None
+        self._has_unplaced = asyncio.Event()  # wakes `_recall`: an agent cannot start an attempt yet
+        self._view: View | None = None  # the scheduler's model of tasks and agents; None unless `serve` is running
+        self._explainer: tuple[float, Explainer] | None = None  # cached, with the monotonic time of its creation
         self._have_sessions_changed = False
         self._is_assigning = False
         self._hints = hint_queries.HintLoader()
@@ -145,6 +145,7 @@ class Dispatcher:
                 await self._load_history(view)
             wake_in_s = self._decide(view, group)
             has_no_deadline = wake_in_s > 0 and view.next_at is None
+            # A band's `lines` hold its waiting tasks. With no deadline and no such task, only a change needs a round.
             is_idle = has_no_deadline and not any(band.lines for band in view.bands.values())
             await wait_at_most(self._wake_up, None if is_idle else min(wake_in_s, _CHECK_EVERY_S))
 
@@ -163,17 +164,17 @@ class Dispatcher:
         if not self._outcomes and not self._have_sessions_changed:
             return
         now = self._replica.now_ms()
-        has_other_agents = self._have_sessions_changed
+        have_agents_changed = self._have_sessions_changed
         while self._outcomes:
             outcome = self._outcomes.popleft()
             self._effects.extend(outcome.effects)
             for change in outcome.changes:
                 view.take(scheduler_queries.schedulable(change), now)
-                has_other_agents |= isinstance(change, AgentChanged)
-        if has_other_agents:
+                have_agents_changed |= isinstance(change, AgentChanged)
+        if have_agents_changed:
             self._have_sessions_changed = False
             for agent_id in view.fleet.agents:
-                refusal = self._sessions.refusal_of(agent_id)
+                refusal = self._sessions.refusal_of(agent_id)  # why the agent cannot take tasks now, if it cannot
                 view.fleet.set_present(agent_id, is_present=not refusal, refusal=refusal)
 
     # --- effects ------------------------------------------------------------------------------------------------
@@ -213,6 +214,7 @@ class Dispatcher:
                 log.error("could not close the logs of %d runs: %s", len(released), error)
 
     async def _send_assignments(self, effects: Iterable[SendAssignment]) -> None:
+        """Send the assignments whose agents are connected, and record the result of each attempt that cannot start."""
         agent_of = {one.attempt_id: one.agent_id for one in effects if self._sessions.is_connected(one.agent_id)}
         if not agent_of:
             return
@@ -229,7 +231,10 @@ class Dispatcher:
     # --- decisions ----------------------------------------------------------------------------------------------
 
     async def _load_history(self, view: View) -> None:
-        """Give the scheduler the hints for the next few runs. It does not wait for those of the remaining runs."""
+        """Load scheduling hints, which come from earlier runs of the same pipeline, for the next few runs.
+
+        Only one batch is loaded per round, so that a long backlog of runs does not delay scheduling.
+        """
         async with self._replica.reader.single() as snapshot:
             found = await self._hints.load(snapshot, list(islice(view.wants_history, scheduler.PLACED_AT_ONCE_MAX)))
         for run_id, history in found.items():
@@ -256,7 +261,8 @@ class Dispatcher:
         return _CHECK_EVERY_S if decision.wake_at is None else max(0.0, (decision.wake_at - now) / 1000)
 
     async def _assign(self, view: View, placements: Sequence[Placement]) -> None:
-        made = {wire.new_id(): placement for placement in placements}
+        """Propose a new attempt for each placement, and return the tasks of rejected placements to the queue."""
+        by_attempt = {wire.new_id(): placement for placement in placements}
         assignments = tuple(
             Assignment(
                 attempt_id=attempt_id,
@@ -265,22 +271,23 @@ class Dispatcher:
                 agent_id=one.agent_id,
                 agent_epoch=one.agent_epoch,
             )
-            for attempt_id, one in made.items()
+            for attempt_id, one in by_attempt.items()
         )
         refused: dict[str, str]
         try:
             outcome = await self._replica.propose(AssignTasks(assignments=assignments))
             refused = outcome.value["refused"]  # type: ignore[assignment]
         except PistageError as error:
-            refused = dict.fromkeys(made, str(error))
+            refused = dict.fromkeys(by_attempt, str(error))
         self._is_assigning = False
         self._wake_up.set()
         if refused:
             await asyncio.sleep(_REFUSED_WAIT_S)
         for attempt_id, reason in refused.items():
             # The state changed after the view was updated. The next scheduling decision takes that into account.
-            log.info("run=%s task=%s not assigned: %s", made[attempt_id].run_id, made[attempt_id].task, reason)
-            view.give_back((made[attempt_id].run_id, made[attempt_id].position))
+            placement = by_attempt[attempt_id]
+            log.info("run=%s task=%s not assigned: %s", placement.run_id, placement.task, reason)
+            view.give_back((placement.run_id, placement.position))
         self._wake_up.set()
 
     async def _recall(self, view: View) -> None:
@@ -296,7 +303,10 @@ class Dispatcher:
                 movable = await placement_queries.movable_attempts(snapshot) if has_any else []
             for one in to_recall(view, movable, self._replica.now_ms()):
                 self._sessions.send(one.agent_id, wire.Recall(attempt_id=one.attempt_id))
-            await (asyncio.sleep(_RECALL_EVERY_S) if has_any else self._has_unplaced.wait())
+            if has_any:
+                await asyncio.sleep(_RECALL_EVERY_S)
+            else:
+                await self._has_unplaced.wait()
 
     async def _expire(self, view: View, task: TaskId) -> None:
         try:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 
 from pistage import wire
 from pistage.core.commands import AdvanceDrains, CancelRun, LoseAgent, PauseLosses, versions
@@ -24,8 +25,8 @@ _ACCEPT_MS = 60_000
 _MARGIN_S = 1.0
 #: If at least this many agents, and more than this fraction of all agents, are silent at once, the masters themselves
 #: are probably partitioned from the network.
-_MANY = 3
-_MANY_OF_ALL = 0.1
+_PARTITION_AGENTS_MIN = 3
+_PARTITION_FRACTION = 0.1
 # After a pause in declaring agents lost, no new pause starts for this many multiples of `patience_s`.
 _PAUSES_APART = 3
 
@@ -66,23 +67,31 @@ class FailureDetector:
         async with self._replica.reader.snapshot() as snapshot:
             up = await agent_queries.agents_up(snapshot)
             paused_until = await cluster_queries.losses_paused_until(snapshot)
-            overdue = await attempt_queries.attempts_to_evict(snapshot, self._replica.now_ms(), _ACCEPT_MS)
-            cleaning = await attempt_queries.overdue_cleanups(snapshot, self._replica.now_ms())
+            to_evict = await attempt_queries.attempts_to_evict(snapshot, self._replica.now_ms(), _ACCEPT_MS)
+            overdue_cleanups = await attempt_queries.overdue_cleanups(snapshot, self._replica.now_ms())
             has_due_drains = await agent_queries.has_due_drains(snapshot, self._replica.now_ms())
         if has_due_drains and self._replica.command_version >= versions.VOLUME_CHECKS_SINCE:
             await self._replica.propose(AdvanceDrains())
-        for attempt_id, agent_id, is_unaccepted in overdue:
+        for attempt_id, agent_id, is_unaccepted in to_evict:
             reason = "its agent did not accept it in time" if is_unaccepted else "its agent was drained"
             self._sessions.send(agent_id, wire.Evict(attempt_id=attempt_id, reason=reason))
-        for run_id in cleaning:
+        for run_id in overdue_cleanups:
             reason = "it was cancelled, and its cleanup timed out"
             await self._replica.propose(CancelRun(run_id=run_id, owner="", reason=reason, is_final=True))
+        await self._handle_silent_agents(up, paused_until)
+
+    async def _handle_silent_agents(self, up: Sequence[agent_queries.AgentUp], paused_until: int) -> None:
+        """Declare the silent agents among `up` lost, unless there are so many that this master may be partitioned.
+
+        No agent is declared lost before `paused_until` (ms UTC), the end of the latest pause after such a suspicion.
+        """
         silent = [agent for agent in up if self._is_silent(agent)]
         now = self._replica.now_ms()
         if not silent or now < paused_until:
             return
-        was_paused = now < paused_until + _PAUSES_APART * self._patience_s * 1000
-        if len(silent) >= _MANY and len(silent) > _MANY_OF_ALL * len(up) and not was_paused:
+        was_paused_recently = now < paused_until + _PAUSES_APART * self._patience_s * 1000
+        are_many_silent = len(silent) >= _PARTITION_AGENTS_MIN and len(silent) > _PARTITION_FRACTION * len(up)
+        if are_many_silent and not was_paused_recently:
             await self._suspect_this_master(len(silent), len(up))
             return
         for agent in silent:

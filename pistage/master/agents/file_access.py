@@ -1,7 +1,11 @@
 """Access control for artifact and cache blocks, for agents that used a join token.
 
 Such an agent may access only the files that its running tasks start with, and the files that it uploaded itself.
-The masters accept a bundle from the agent only if it has upload receipts for all its blocks.
+
+A bundle is one stored set of files, such as an artifact or cache. It consists of blocks, and is named by the hex digest
+of its root block. An upload receipt records that an agent has sent a block, and so knows its contents. The masters
+accept a new bundle from the agent only if it has receipts for all its blocks. Otherwise, an agent that learned a digest
+could claim another task's files as its own artifact, and then download them.
 """
 
 from __future__ import annotations
@@ -83,9 +87,16 @@ class AgentFileAccess:
             raise PistageError(Code.FORBIDDEN, "no step of this task has a cache with this key")
 
     def layer_scope(self, task: Task, secrets: str) -> str:
-        """Return the start of the `files_hash` of a build's layers. `secrets` is the agent's hash of their values."""
+        """Return the prefix of the `files_hash` under which an image build's layers are cached.
+
+        `secrets` is the agent's hash of the values of the build's secrets, or "". Layers can contain secrets, so builds
+        with different values get different prefixes.
+        """
         prefix = layers_prefix(task)
-        return prefix + (secrets and hmac.digest(self._key, f"{prefix} {secrets}".encode(), "sha256").hex()[:32])
+        if not secrets:
+            return prefix
+        keyed_hash = hmac.digest(self._key, f"{prefix} {secrets}".encode(), "sha256").hex()
+        return prefix + keyed_hash[:32]
 
     async def let_read(self, attempt_id: str, bundle: str) -> None:
         """Allow an attempt to download all data of one artifact or cache, identified by the digest `bundle`.
@@ -110,7 +121,8 @@ class AgentFileAccess:
         """Evict the least recently used attempts until the digests fit their limit. The newest attempt always stays."""
         excess = sum(len(one.digests) for one in self._readable.values()) - _DIGESTS_KEPT
         while excess > 0 and len(self._readable) > 1:
-            excess -= len(self._readable.popitem(last=False)[1].digests)
+            _, evicted = self._readable.popitem(last=False)
+            excess -= len(evicted.digests)
 
     async def _may_read(self, agent: InvitedAgent, digest: bytes) -> bool:
         attempts = await self._running(agent)
@@ -138,7 +150,9 @@ class AgentFileAccess:
         async with self._replica.reader.single() as snapshot:
             if assignment_queries.uses_built_images(task):
                 bundles += (await image_queries.images_of_run(snapshot, attempt["run_id"])).values()
-            bundles += filter(None, [await checkout_queries.stored_bundle(snapshot, attempt["id"], task)])
+            checkout = await checkout_queries.stored_bundle(snapshot, attempt["id"], task)
+            if checkout:
+                bundles.append(checkout)
             with suppress(PistageError):  # a finished attempt, or missing files, must not block other attempts
                 bundles += await _caches_of(snapshot, attempt, task)
                 named = replace(task, name=attempt["name"])
@@ -193,13 +207,15 @@ class AgentFileAccess:
         what others have stored.
         """
         sent = await self._receipts.issued(agent.credential, digests)
-        for attempt in await self._running(agent):  # a build stores the layers that it was given without a transfer
-            given = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
-            task = await self._task_of(attempt["id"]) if given else None
+        # An image build stores layers again that it may already download. It gets their receipts without an upload.
+        for attempt in await self._running(agent):
+            readable = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
+            task = await self._task_of(attempt["id"]) if readable else None
             if task is not None and task.has_build:
-                for digest in given:
+                for digest in readable:
                     await self.note_sent(agent, digest)
-                sent |= given
+                sent |= readable
+        # A receipt does not help if the masters no longer have the block.
         sent.difference_update(await self.blocks.missing(sent))
         return [digest for digest in dict.fromkeys(digests) if digest not in sent]
 
@@ -236,22 +252,26 @@ class AgentFileAccess:
         return Finished(at=event.at, attempt_id=event.attempt_id, fence=event.fence, result=result)
 
     async def _is_own(self, agent: InvitedAgent, attempt: Row, event: ArtifactStored | CacheStored) -> bool:
+        """Return whether the task declares the event's files, and the agent either uploaded them or may read them."""
         task = await self._task_of(event.attempt_id)
         if task is None or not await self._is_declared(attempt, task, event):
             return False
         async with self._replica.reader.single() as snapshot:
             credential = await invitation_queries.credential(snapshot, agent.credential)
         granted_from = None if credential is None else credential["granted_from"]
-        # The agent may have uploaded these files to masters of an older version, which stored no upload receipts.
+        # `granted_from` and `fence` are Raft log indexes. An attempt that was assigned before `granted_from` may have
+        # uploaded its files to masters of an older version, which stored no upload receipts.
         if granted_from is None or attempt["fence"] < granted_from:
             return True
         digests = await self._digests_in(event.bundle)
         if digests and await self._receipts.has_all(agent.credential, digests):
             return True
-        given = self._readable.get(event.attempt_id, _Readable()).bundles
-        return event.bundle in given or event.bundle in await self._bundles_of(attempt)  # an unchanged cache
+        # A bundle that the attempt may download, such as an unchanged cache, needs no receipts.
+        readable = self._readable.get(event.attempt_id, _Readable()).bundles
+        return event.bundle in readable or event.bundle in await self._bundles_of(attempt)
 
     async def _is_declared(self, attempt: Row, task: Task, event: ArtifactStored | CacheStored) -> bool:
+        """Return whether the task is meant to store a cache with the event's key, or an artifact with its name."""
         if isinstance(event, CacheStored):
             if event.files_hash.startswith(LAYERS_KEY):
                 return task.has_build and event.key == LAYERS_KEY and event.files_hash.startswith(layers_prefix(task))

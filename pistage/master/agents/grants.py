@@ -42,24 +42,29 @@ class Grants:
             if grant is None:
                 known = await invitation_queries.credential(snapshot, credential)
                 raise revoked_agent(is_once=known is not None and known["once"] is not None)
-        name = grant["name"] or await self._named(claimed, credential, grant["granted_name"])
-        found = {key: value for key, value in claimed.labels.items() if key in FOUND_LABELS}
+        name = grant["name"]
+        if not name:  # this is the agent's first connection
+            name = await self._named(claimed, credential, grant["granted_name"])
+        detected = {key: value for key, value in claimed.labels.items() if key in FOUND_LABELS}
         is_ephemeral = claimed.is_ephemeral or grant["once"] is not None
-        return replace(claimed, name=name, labels=found | json.loads(grant["labels"]), is_ephemeral=is_ephemeral)
+        return replace(claimed, name=name, labels=detected | json.loads(grant["labels"]), is_ephemeral=is_ephemeral)
 
     async def _named(self, claimed: AgentInfo, credential: str, granted: str | None) -> str:
-        """Choose an agent's name on its first connection. If the name is taken, append the end of the agent's id."""
+        """Choose and record an agent's name on its first connection.
+
+        `granted` is the name that its join token specifies, if any. If the wanted name is taken, the end of the agent's
+        id is appended. If that name is taken too, the id itself is the name.
+        """
         wanted = granted or claimed.name
         async with self._naming:
             now = self._replica.now_ms()
             async with self._replica.reader.single() as snapshot:
                 for name in (wanted, f"{wanted}-{claimed.id[-_ID_END_CHARS:]}", claimed.id):
-                    is_promised = name != granted and await invitation_queries.is_name_reserved(snapshot, name, now)
-                    if (
-                        name
-                        and not is_promised
-                        and not await invitation_queries.is_name_of_other_agent(snapshot, name, claimed.id)
-                    ):
+                    # The granted name is reserved too, but for this very agent.
+                    is_reserved = name != granted and await invitation_queries.is_name_reserved(snapshot, name, now)
+                    if not name or is_reserved:
+                        continue
+                    if not await invitation_queries.is_name_of_other_agent(snapshot, name, claimed.id):
                         break
             if self._replica.command_version >= versions.SINCE[NameAgent]:
                 await self._replica.propose(NameAgent(digest=credential, name=name))

@@ -58,7 +58,7 @@ class Heartbeats:
 
     async def _is_confirmed(self) -> bool:
         term = self._replica.term
-        has_led = self._replica.is_leading
+        was_leading = self._replica.is_leading
         try:
             async with asyncio.timeout(CONFIRM_WAIT_S):
                 await self._replica.confirm_leadership()
@@ -68,4 +68,4 @@ class Heartbeats:
             )
             return False
         # The confirmation also succeeds on a follower, but only the leader itself may renew leases.
-        return has_led and self._replica.is_leading and self._replica.term == term
+        return was_leading and self._replica.is_leading and self._replica.term == term

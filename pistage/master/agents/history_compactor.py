@@ -23,7 +23,8 @@ _PAUSE_MAX_S = 300.0
 # The size of one command, during which masters apply nothing else. A larger run gets a command of its own.
 _RUNS_AT_ONCE = 20
 _BYTES_AT_ONCE = 512 * limits.KIB
-_REST_FACTOR: Final = 3  # compacting a backlog takes at most a quarter of the time
+# After a batch, rest three times as long as it took, so that a backlog takes at most a quarter of the masters' time.
+_REST_FACTOR: Final = 3
 
 
 class HistoryCompactor:
@@ -61,6 +62,7 @@ class HistoryCompactor:
             await asyncio.sleep(_REST_FACTOR * (time.monotonic() - began_s))
 
     async def _due_before(self) -> int:
+        """Return the time (ms UTC) before which a run must have finished to be compacted."""
         before = self._replica.now_ms() - round(self._after_s * 1000)
         if not self._is_traced:
             return before
@@ -70,5 +72,8 @@ class HistoryCompactor:
 
 
 def _first_batch(due: Sequence[Row]) -> tuple[str, ...]:
-    totals = accumulate(run["size"] for run in due)
-    return tuple(run["id"] for run in due[: max(1, sum(total <= _BYTES_AT_ONCE for total in totals))])
+    """Return the ids of the first runs that together fit into `_BYTES_AT_ONCE`, and at least of the first run."""
+    running_totals = accumulate(run["size"] for run in due)
+    fitting = sum(total <= _BYTES_AT_ONCE for total in running_totals)
+    batch = due[: max(1, fitting)]
+    return tuple(run["id"] for run in batch)

@@ -1,6 +1,7 @@
-"""Checks a task's files on the leader, for agents up to 0.5.0.
+"""Checks the artifacts that a task receives, on behalf of agents up to version 0.5.0, which cannot do so themselves.
 
-Those would let the last of several matrix jobs win, and would silently omit an artifact's outer links and file times.
+If several matrix jobs stored different contents at one path, such an agent silently keeps the last job's file. It also
+silently omits an artifact's file times, and its links that point outside the artifact. The leader detects both cases.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class JobFileCheck:
 
     async def refusal_of(self, files: Sequence[StoredFiles]) -> Result | None:
         """Return the result of an attempt that must not start with these files, or None."""
-        counts: dict[str, int] = {}
+        counts: dict[str, int] = {}  # the number of entries read so far, by bundle
 
         async def read_index(bundle: str) -> tuple[BundleRoot, list[BundleEntry]]:
             root = await self._reader.root(bundle)
@@ -44,7 +45,7 @@ class JobFileCheck:
         try:
             async with self._turn:
                 reason = await find_conflict(files, read_index, lambda name: self._blocks.get(bytes.fromhex(name)))
-        except (PistageError, ValueError) as error:  # an agent has reported the names of the bundles
+        except (PistageError, ValueError) as error:  # bundle digests come from agents, so they may be malformed
             reason = f"the files of the matrix jobs cannot be compared: {error}"
             if isinstance(error, PistageError) and error.code in TRANSIENT_CODES:
                 return Result(state=State.LOST, failure=FailureClass.LOST, reason=reason)
@@ -57,9 +58,10 @@ class JobFileCheck:
         found = []
         for one in files:
             root = await self._reader.root(one.bundle)
-            name = one.source or one.directory or "a checkpoint"
+            artifact = one.source or one.directory  # a checkpoint has neither
+            name = artifact or "a checkpoint"
             if root.outer_links:
                 found.append(f"omits the links that point outside {name}")
-            if root.keeps_times and (one.source or one.directory):
+            if root.keeps_times and artifact:
                 found.append(f"ignores `touch: false` of {name}")
         return list(dict.fromkeys(found))

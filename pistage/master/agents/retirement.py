@@ -35,19 +35,27 @@ class Retirement(Mutable, kw_only=False):
         """Retire the agents that are no longer needed."""
         index = self.replica.applied_index
         idle = self.sessions.idle()
-        if (index, idle) == self._checked or self.replica.command_version < versions.RETURNS_SINCE:
+        is_unchanged = (index, idle) == self._checked
+        if is_unchanged or self.replica.command_version < versions.RETURNS_SINCE:  # older masters lack `keeps_gangs`
             return
         async with self.replica.reader.snapshot() as snapshot:
             due = await placement_queries.agents_to_retire(snapshot, idle)
         async with asyncio.TaskGroup() as group:
             for agent_id, epoch, is_up in due:
-                reason = (
-                    "it was idle for longer than exit_when_idle" if agent_id in idle else "its one task has finished"
-                )
-                group.create_task(self._retire(agent_id, epoch, reason if is_up else "it was lost", is_up=is_up))
+                if not is_up:
+                    reason = "it was lost"
+                elif agent_id in idle:
+                    reason = "it was idle for longer than exit_when_idle"
+                else:
+                    reason = "its one task has finished"
+                group.create_task(self._retire(agent_id, epoch, reason, is_up=is_up))
         self._checked = None if due else (index, idle)
 
     async def _retire(self, agent_id: str, epoch: int, reason: str, *, is_up: bool) -> None:
+        """Remove an agent from the cluster, and then ask it to exit.
+
+        If the agent is up, `keeps_gangs` makes the removal fail while unfinished tasks need its networks or volumes.
+        """
         try:
             await self.replica.propose(RemoveAgent(agent_id=agent_id, epoch=epoch, keeps_gangs=is_up))
         except PistageError as refusal:

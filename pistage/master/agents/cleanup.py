@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 _CHECK_EVERY_S = 60.0
 # Runs that are due for removal but still needed are read again by every check. To limit that cost, a pipeline skips
 # one check per 500 such runs.
-_NEEDED_PER_SKIP = 500
+_HELD_PER_CHECK = 500
 _OWNER = "retention"
 _REFRESH_EVERY_MS = 86_400_000  # a registered agent's credential is marked as still in use once a day
 
@@ -123,7 +123,7 @@ class Cleanup:
             if time.monotonic() < self._skip_until.get((pipeline, is_untrusted), 0.0):
                 continue
             still_needed = await self._remove_runs_of(pipeline, bounds, is_untrusted=is_untrusted)
-            checks_to_skip = still_needed // _NEEDED_PER_SKIP
+            checks_to_skip = still_needed // _HELD_PER_CHECK
             if checks_to_skip:
                 self._skip_until[pipeline, is_untrusted] = time.monotonic() + checks_to_skip * _CHECK_EVERY_S
 

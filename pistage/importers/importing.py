@@ -32,7 +32,8 @@ from pistage.importers.writer import yaml_of
 from pistage.value import Frozen, replace
 
 _CRON_LINES_MAX: Final = 1_000
-_ACTION: Final = re.compile(r"'((?:docker:/|[\w.-]+)/[^'@ ]+)")  # the label of a `todo` about an action
+#: The quoted name that starts a `todo` about an action. It captures `owner/name` in `'owner/name@v1'`.
+_ACTION: Final = re.compile(r"'((?:docker:/|[\w.-]+)/[^'@ ]+)")
 
 
 class ImportedFile(Frozen):
@@ -68,8 +69,9 @@ def import_foreign_file(
 ) -> list[ImportedFile]:
     """Convert `text`, the content of the file `origin`. Raise PistageError `invalid` if its format is unsupported.
 
-    `image` replaces GitHub's hosted runners. The files that the first result calls follow it. `is_free` says whether
-    such a file can have its name, because no other content has that name.
+    A crontab gives one file per entry. Otherwise the converted file comes first, followed by the workflows that it
+    calls. `is_free` returns False if the name of such a called file is already used for other content, and the name
+    then gets a number. `image` replaces GitHub's hosted runners.
     """
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
@@ -88,7 +90,8 @@ def import_foreign_file(
     conversion = Conversion(read, origin=origin, image=image)
     try:
         root = read_gitlab(text, conversion)
-        if (tool := tool_of(root)) is OtherTool.GITHUB:  # GitHub refuses repeated keys
+        tool = tool_of(root)
+        if tool is OtherTool.GITHUB:  # read it again by stricter rules, because GitHub refuses repeated keys
             root = read_foreign(text)
     except NotConvertedError as error:
         raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
@@ -112,14 +115,21 @@ def _with_calls(
     called: dict[str, ImportedFile],
     is_free: Callable[[ImportedFile], bool],
 ) -> ImportedFile:
-    """Turn a converted workflow into a file. Add the files that it calls to `called`, once for each content."""
-    for task, (inner, its) in conversion.called.items():
-        stem = re.sub(r"[^\w.-]", "-", its.origin.rpartition("/")[2].rpartition(".")[0], flags=re.ASCII)
-        file = replace(_with_calls(f"{CALLED}/{stem}", inner, its, called, is_free), source=its.origin)
+    """Turn a converted workflow into a file. Add the files that it calls to `called`, once for each content.
+
+    `name` is empty for the top-level workflow, and `lib/STEM` for a called one. A `call` is relative to the calling
+    file, so it is `./lib/STEM.yaml` in the top-level workflow and `./STEM.yaml` in a called one.
+    """
+    for task, (callee_draft, callee) in conversion.called.items():
+        file_name = callee.origin.rpartition("/")[2]
+        stem = re.sub(r"[^\w.-]", "-", file_name.rpartition(".")[0], flags=re.ASCII)
+        file = replace(_with_calls(f"{CALLED}/{stem}", callee_draft, callee, called, is_free), source=callee.origin)
         file = _with_free_name(file, called, is_free)
         called[file.name] = file
         if task in draft.get("tasks", ()):
-            draft["tasks"][task]["call"] = f"./{file.name.removeprefix(f'{CALLED}/' if name else '')}.yaml"
+            relative_name = file.name.removeprefix(f"{CALLED}/") if name else file.name
+            draft["tasks"][task]["call"] = f"./{relative_name}.yaml"
+    # The linter looks called files up in a commit, so make one up. This file gets a placeholder path in its directory.
     files = {f".pistage/{one.name}.yaml": one.text.encode() for one in called.values()}
     git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=f".pistage/{name}-.yaml")
     commit = Commit(git=git, files=files) if name or files else None

@@ -75,18 +75,22 @@ class MatrixRows:
     def template(self, texts: ByJob) -> str:
         """Build one template that renders to a different string in each matrix job, by reading `.matrix`.
 
-        `texts` maps each job to its wanted string.
+        `texts` maps each job to its wanted string. The form that suits the most jobs, such as `node:{{ .matrix.v }}`,
+        is the default. The other jobs get branches: `{% if … %}alpine{% else %}node:{{ .matrix.v }}{% endif %}`.
         """
         if len(set(texts.values())) == 1:
             return escaped(next(iter(texts.values())))
         name = self.name_of(texts) or self._deciding(texts)[0]
         forms = {job: self._forms(text, name, self.rows[job][name]) for job, text in texts.items()}
-        usual = Counter(form for some in forms.values() for form in some).most_common(1)[0][0]
+        form_counts = Counter(form for of_job in forms.values() for form in of_job)
+        default_form, _ = form_counts.most_common(1)[0]
         others: dict[str, list[int]] = {}
-        for job in (job for job in texts if usual not in forms[job]):
-            others.setdefault(escaped(texts[job]), []).append(job)
+        for job in texts:
+            if default_form not in forms[job]:
+                others.setdefault(escaped(texts[job]), []).append(job)
+        # Each branch starts with `if`, so the separator turns all but the first into `elif`.
         branches = "el".join(f"if {self.condition(jobs, texts)} %}}{text}{{% " for text, jobs in others.items())
-        return f"{{% {branches}else %}}{usual}{{% endif %}}" if others else usual
+        return f"{{% {branches}else %}}{default_form}{{% endif %}}" if others else default_form
 
     def _forms(self, text: str, name: str, value: str) -> list[str]:
         """Return candidate templates that render to `text` in a job whose matrix variable `name` is `value`.
@@ -94,6 +98,7 @@ class MatrixRows:
         The best candidate comes first. Templates that read the matrix variable are preferred to the literal text,
         because they still work when a user extends the matrix.
         """
+        # The second expression covers a version such as `18.x` that appears in the text as `18`.
         parts = {f".matrix.{name}": value, f".matrix.{name} | replace('.x', '')": value.replace(".x", "")}
         forms = []
         for expression, part in parts.items():
@@ -114,13 +119,17 @@ class MatrixRows:
         """
 
         def decide(names: Sequence[str]) -> bool:
-            seen: dict[tuple[str, ...], str] = {}
-            return all(
-                seen.setdefault(tuple(self.rows[j][n] for n in names), text) == text for j, text in texts.items()
-            )
+            """Return whether jobs with equal values of these variables always have the same string."""
+            text_by_values: dict[tuple[str, ...], str] = {}
+            for job, text in texts.items():
+                values = tuple(self.rows[job][name] for name in names)
+                if text_by_values.setdefault(values, text) != text:
+                    return False
+            return True
 
         if not decide(self.names):
             raise NotConvertedError("it differs between matrix jobs that have the same values here")
+        # Start with a single variable if one suffices, otherwise with all. Then drop each that is not needed.
         names = next(([name] for name in self.names if decide([name])), self.names)
         for name in names[::-1]:
             fewer = [one for one in names if one != name]

@@ -1,4 +1,8 @@
-"""Writes an imported pipeline as readable YAML: a fixed key order, short collections inline, and scripts as blocks."""
+"""Writes an imported pipeline as readable YAML: a fixed key order, short collections inline, and scripts as blocks.
+
+As in the YAML specification, *block* style puts one item on each line, and *flow* style is `[a, b]` or `{a: b}`.
+`is_inside` is True for a value within a flow collection, where more characters need quotes.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from pistage.value import Frozen
 
 #: The draft key that holds the original source of a `todo`. It is written as a comment.
 ORIGINAL: Final = "#"
+#: The order in which keys are written. `#` is `ORIGINAL`, and `x-` stands for every key that defines an anchor.
 _ORDER: Final = """name description todo # on schedule inputs dep call with concurrency needs when changed paths deploys
     approve may_fail matrix fail_fast max_parallel agent image user tools pull docker compat shell checkout workspace
     timeout retry services workdir env secrets provider_token files cache build run steps x- tasks outputs artifacts
@@ -20,11 +25,14 @@ _ORDER: Final = """name description todo # on schedule inputs dep call with conc
 _WIDTH: Final = 100
 #: A string that may need no quotes: it starts like a word or a path, and does not end with a space or a colon.
 _PLAIN: Final = re.compile(r"(?:[^\W\d]|[./]\w|\./|~/)[^\n]*(?<![\s:])")
-_OF_OLD_YAML: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans
+_YAML_1_1_BOOLEAN: Final = re.compile(r"y|n|yes|no|on|off", re.IGNORECASE)  # editors treat these as booleans
 
 
 class Anchored(Frozen, kw_only=False):
-    """A step that several tasks share. The draft's key `x-NAME` defines a YAML anchor; equal steps become aliases."""
+    """A value that is written once, as a YAML anchor under the draft's key `x-NAME`, and elsewhere as an alias.
+
+    A step that equals `value` also becomes an alias.
+    """
 
     name: str
     value: Any
@@ -65,6 +73,7 @@ def _written_step(step: Draft, anchors: list[Anchored]) -> Draft | Anchored:
 
 
 def _ordered(draft: Draft) -> Draft:
+    """Sort the keys and drop those with empty values. Also trim `run`, and unwrap a `todo` list with one item."""
     if isinstance(draft.get("run"), str):  # blank lines around a script have no effect, and would require quoting
         script = draft["run"].strip("\n")
         draft = draft | {"run": f"{script}\n" if "\n" in script else script}
@@ -95,7 +104,7 @@ def _block(value: Any) -> Iterator[str]:
             yield from (f"- {first}", *_indented(rest))
         return
     for key, item in value.items():
-        name = "on" if key == "on" else _scalar(key, is_inside=True)
+        name = "on" if key == "on" else _scalar(key, is_inside=True)  # `_scalar` would quote `on` as a boolean
         name = f"{name}:"
         if isinstance(item, Anchored) and key == f"x-{item.name}":
             name, item = f"{name} &{item.name}", item.value  # noqa: PLW2901 - the definition is written like any value
@@ -118,16 +127,22 @@ def _is_always_block(key: str, value: Any) -> bool:
 
 
 def _indented(lines: Iterator[str] | list[str]) -> Iterator[str]:
-    return (line and f"  {line}" for line in lines)
+    return (f"  {line}" if line else line for line in lines)
 
 
 def _is_long(value: Any) -> bool:
+    """Return whether a value needs block style: it is a task or step, or too wide to follow its key on one line."""
     if isinstance(value, Mapping) and value.keys() & {"steps", "run", "build", "dep", "todo"}:
         return True
     return isinstance(value, Mapping | list) and len(_flow(value)) > _WIDTH - 20
 
 
 def _fits_block(text: str) -> bool:
+    """Return whether to write a string as a literal block (`|`).
+
+    That helps if it has several lines, or is long and has both kinds of quote. It is avoided if the string has
+    unprintable characters, starts with whitespace or ends in a blank line, because a plain `|` may not preserve those.
+    """
     is_clean = text.replace("\n", "").replace("\t", "").isprintable() and not re.search(r"\n[ \t]+\n?\Z", text)
     has_both_quotes = "'" in text and '"' in text
     is_worth_it = "\n" in text.strip() or (len(text) > 40 and has_both_quotes)
@@ -147,11 +162,13 @@ def _flow(value: Any, *, is_inside: bool = True) -> str:
 
 
 def _scalar(text: str, *, is_inside: bool) -> str:
+    """Write a string without quotes if YAML reads it back unchanged, and otherwise in the quotes that suit it best."""
     if not text.isprintable():
         return '"' + "".join(map(_double_quoted, text)) + '"'
-    has_signs = re.search(r"[][{},:?#]" if is_inside else r": | #", text) or _OF_OLD_YAML.fullmatch(text)
+    has_yaml_syntax = re.search(r"[][{},:?#]" if is_inside else r": | #", text) or _YAML_1_1_BOOLEAN.fullmatch(text)
+    # The second pattern matches durations such as `30s`. It leaves out e, o and x, which occur in YAML's numbers.
     is_word = _PLAIN.fullmatch(text) or re.fullmatch(r"\d+[a-df-np-wyz]", text)
-    if is_word and kind_of(text) is ScalarKind.TEXT and not has_signs:
+    if is_word and kind_of(text) is ScalarKind.TEXT and not has_yaml_syntax:
         return text
     is_double = "'" in text and not re.search(r'["\\]', text)
     return f'"{text}"' if is_double else "'" + text.replace("'", "''") + "'"

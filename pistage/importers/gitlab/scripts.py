@@ -1,4 +1,10 @@
-"""Reads the scripts of a GitLab CI job: the variables that they need and write, and how they use Docker or kaniko."""
+"""Reads the scripts of a GitLab CI job: the variables that they need and write, and how they use Docker or kaniko.
+
+The shell code is matched with regular expressions, not parsed, so the results are estimates. A script is a sequence of
+`lines`, each of which is one item of the job's script and may contain newlines. A *read* is a use of a variable, such
+as `$A`. A *setting* is a command that gives it a value, such as `A=1` or `read A`. In `echo $A; B=1; echo $B`, only `A`
+is read before its first setting, so only `A` must come from outside the script.
+"""
 
 from __future__ import annotations
 
@@ -14,21 +20,24 @@ from pistage.core.plans.plan import Compat
 from pistage.core.values.nodes import shortened
 from pistage.importers.conversion import SECRET_LIKE, Draft, NotConvertedError, local_commands
 
-#: The value of an assignment: any sequence of command substitutions, quoted strings and plain text.
+#: The value of an assignment: any sequence of command substitutions, quoted strings and plain text. The alternatives
+#: are, in order: `$(…`, backquotes, double quotes, single quotes, and plain text up to a space or an operator.
 _VALUE: Final = r"""(?>(?:\$\([^)]*|`[^`]*`?|"(?:\\.|[^"\\])*"?|'[^']*'?|[^\s;&|][^\s;&|$`"']*)*)"""
+#: `NAME=value` or `NAME+=value`. Group 1 is the name and group 2 the value.
 _ASSIGNMENT: Final = re.compile(rf"([A-Za-z_]\w{{0,99}})\+?=({_VALUE})")
 #: Ends where a command starts: at the start of a line, after an operator or a keyword, or before `for`.
 _COMMAND: Final = re.compile(
     r"(?m)(?:^|[;&|(){`]|(?<![\w./-])(?:(?:if|while|until|then|do|else|let|export|readonly) |(?=for )))[ \t]*+(?=\w)"
 )
 #: How a command sets variables: its assignments, and then the names that it declares. An argument that looks like an
-#: assignment, as in `make NAME=1`, sets nothing.
+#: assignment, as in `make NAME=1`, sets nothing. In `IFS=, read A B`, `assigned` is `IFS=, ` and `declared` the rest.
 _SETTING: Final = re.compile(
     rf"(?P<assigned>(?:(?:(?:local|declare)(?: -\w+)? )?[A-Za-z_]\w{{0,99}}\+?={_VALUE}[ \t]*)*)"
     r"(?P<declared>for +\w+ +in\b|(?:read|local|declare|getopts|mapfile|readarray) [^\n;&|<=]{0,200})?"
 )
 _SETTING_CHARS_MAX: Final = 500
-_DEFERS: Final = re.compile(r"\w ?\(\)\s{0,20}\{|\b(?:function|trap) ")  # code that runs later than it is written
+#: The start of code that runs later than it is written: `name() {`, `function name` or `trap`.
+_FUNCTION_OR_TRAP: Final = re.compile(r"\w ?\(\)\s{0,20}\{|\b(?:function|trap) ")
 _DOCKER_COMMAND: Final = re.compile(r"\bdocker[ -][^\n;&|]*")
 #: An option of Docker with only a name after it, which passes on the variable of that name.
 _PASSED_ON: Final = re.compile(r"( (?:-e|--env|--build-arg)[ =])(?=[A-Z][A-Z0-9_]*(?!\S))")
@@ -49,13 +58,14 @@ _QUOTED: Final = re.compile(r"""(\\.|"(?:\\.|[^"\\])*")|'[^']*'""", re.DOTALL)
 #: A command that may set any variable: `source`, `.`, `eval` or `export $(…)`.
 _SOURCES: Final = re.compile(r"(?m)(?:^|[;&])[ \t]{0,200}(?:source|\.|eval|export +\$\(\w+) ")
 #: Names that an image may set as well as a project.
-_DOUBTFUL: Final = re.compile(r".*[a-z].*|\w*PATH|\w+_(?:HOME|VERSION)|USER|TMPDIR|CC|CXX|GOROOT")
+_MAY_COME_FROM_IMAGE: Final = re.compile(r".*[a-z].*|\w*PATH|\w+_(?:HOME|VERSION)|USER|TMPDIR|CC|CXX|GOROOT")
 #: Names that say where and as whom to log in. GitLab projects keep them beside the password.
-_OF_ACCESS: Final = re.compile(
+_LOGIN_SETTING: Final = re.compile(
     r"(?:\w+_)?(?:USER|USERNAME|LOGIN|HOSTS?|SERVER|IP|AUTH|CERT|KUBE_?CONFIG|KEY_ID|CLIENT_ID|ACCOUNT_ID|PRIVATE_KEY\w+)"
 )
-_OF_REGISTRY: Final = frozenset({"CI_REGISTRY_USER", "CI_REGISTRY_PASSWORD", "CI_DEPLOY_USER", "CI_DEPLOY_PASSWORD"})
-_ONLY_IMAGES: Final = (
+_REGISTRY_LOGIN: Final = frozenset({"CI_REGISTRY_USER", "CI_REGISTRY_PASSWORD", "CI_DEPLOY_USER", "CI_DEPLOY_PASSWORD"})
+#: The subcommands of `docker` that create no container, network or volume, as alternatives of a regular expression.
+_IMAGE_SUBCOMMANDS: Final = (
     "build|buildx|push|pull|login|logout|tag|info|version|--version|images|rmi|manifest|inspect|save|load"
 )
 
@@ -95,18 +105,21 @@ def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[tuple[int, str
     script = "\n".join(lines)
     start = 0
     settings = _first_settings(script)
-    deferral = _DEFERS.search(script)
+    deferral = _FUNCTION_OR_TRAP.search(script)
     deferred_at = deferral.start() if deferral else len(script)
     reads: dict[str, list[tuple[int, str]]] = {}
     for at, line in enumerate(lines):
+        # The variables that the line reads outside single quotes.
         expanded = {one["braced"] or one["bare"] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
         for read in _READ.finditer(line):
             name = read["braced"] or read["bare"]
             position = start + read.start()
-            value = settings.get(name)
-            if value is not None and (position >= value.stop or deferred_at < position < value.start):
-                continue
-            is_extended = value is not None and position in value and _extends(name, script[value.start : value.stop])
+            span = settings.get(name)
+            if span is not None and position >= span.stop:
+                continue  # the script has already set the variable
+            if span is not None and deferred_at < position < span.start:
+                continue  # the read may be in a function or trap that runs after the setting
+            is_extended = span is not None and position in span and _extends(name, script[span.start : span.stop])
             # A name in single quotes may still be expanded, as in `sh -c`. A lowercase one is usually just text.
             if name.isupper() or name in expanded:
                 handling = read["test"] or read["operator"] or ""
@@ -129,11 +142,16 @@ def _is_for_one_command(setting: re.Match[str]) -> bool:
     text = setting[0]
     is_declaration = script.endswith(("export ", "readonly ", "let "), 0, setting.start()) or setting["declared"]
     is_plain = not text.startswith(("local ", "declare ")) and "(" not in text and text.endswith((" ", "\t"))
-    return is_plain and not is_declaration and re.match(r"[\w./]", script[setting.end() :][:1]) is not None
+    next_char = script[setting.end() : setting.end() + 1]
+    is_command_next = re.match(r"[\w./]", next_char) is not None
+    return is_plain and not is_declaration and is_command_next
 
 
 def _first_settings(script: str) -> dict[str, range]:
-    """Return, for each variable that a script sets, where the first value stands."""
+    """Return, for each variable that a script sets, the range of positions in `script` of its first value.
+
+    A variable that is declared without a value, as by `read` or `for`, gets an empty range at the declaration's end.
+    """
     found: dict[str, range] = {}
     starts = (one.end() for one in _COMMAND.finditer(script))
     for command in filter(None, (_SETTING.match(script, at, at + _SETTING_CHARS_MAX) for at in starts)):
@@ -149,11 +167,18 @@ def _first_settings(script: str) -> dict[str, range]:
 def _extends(name: str, value: str) -> bool:
     """Return whether `value` adds to the list in the variable `name`, as `"$CFLAGS -O2"` does."""
     items = re.split("[: ]" if name.endswith("PATH") else " ", value.strip('"'))
-    return len(items) > 1 and not re.search(r"\$\(|`", value) and bool({f"${name}", f"${{{name}}}"} & {*items})
+    has_substitution = re.search(r"\$\(|`", value) is not None
+    has_old_value = f"${name}" in items or f"${{{name}}}" in items
+    return len(items) > 1 and not has_substitution and has_old_value
 
 
 def _kind_of(name: str, *, is_handled: bool, is_sourced: bool, is_login: bool) -> UnsetVariable:
-    if name in _OF_REGISTRY or (name in {"CI_JOB_TOKEN", "CI_BUILD_TOKEN"} and is_login):
+    """Classify an unset variable by its name and by how the script uses it.
+
+    `is_handled` means that the script copes with its absence, `is_sourced` that a command such as `source` precedes its
+    first read, and `is_login` that only `login` commands read it.
+    """
+    if name in _REGISTRY_LOGIN or (name in {"CI_JOB_TOKEN", "CI_BUILD_TOKEN"} and is_login):
         return UnsetVariable.SECRET
     is_gitlab_secret = name.startswith("GITLAB_") and SECRET_LIKE.search(name)
     if name.startswith(("CI_", "GITLAB_")) and not is_gitlab_secret:
@@ -162,13 +187,16 @@ def _kind_of(name: str, *, is_handled: bool, is_sourced: bool, is_login: bool) -
         return UnsetVariable.SECRET
     if is_handled:
         return UnsetVariable.OPTIONAL
-    if is_sourced or _DOUBTFUL.fullmatch(name):
+    if is_sourced or _MAY_COME_FROM_IMAGE.fullmatch(name):
         return UnsetVariable.DOUBTFUL
-    return UnsetVariable.SECRET if _OF_ACCESS.fullmatch(name) else UnsetVariable.MISSING
+    return UnsetVariable.SECRET if _LOGIN_SETTING.fullmatch(name) else UnsetVariable.MISSING
 
 
 def dotenv_names(lines: Sequence[str], file: str) -> list[str]:
-    """Return the variables that the commands `lines` write to the dotenv report `file`."""
+    """Return the variables that the commands `lines` write to the dotenv report `file`.
+
+    Raises NotConvertedError unless there are writes, and each has a form like `echo NAME=value >> file`.
+    """
     base = re.escape(file.rpartition("/")[2])
     writes = [line for line in "\n".join(lines).splitlines() if re.search(rf"(?:>|\btee\b).{{0,200}}{base}", line)]
     names = [re.findall(r"""\b(?:echo|printf) +["']?([A-Za-z_]\w*)=""", line) for line in writes]
@@ -183,7 +211,8 @@ def dotenv_names(lines: Sequence[str], file: str) -> list[str]:
 def only_publishes_images(script: str) -> bool:
     """Return whether a script pushes images, and leaves nothing else in its Docker engine that could matter later."""
     commands = local_commands(script)
-    others = re.search(rf"(?<![\w./$-])docker(?:-compose\b| +(?! |(?:{_ONLY_IMAGES})\b))", commands)
+    # Find a call of `docker-compose`, or of `docker` with any other subcommand, such as `run`.
+    others = re.search(rf"(?<![\w./$-])docker(?:-compose\b| +(?! |(?:{_IMAGE_SUBCOMMANDS})\b))", commands)
     return others is None and re.search(r"docker push |--push\b", commands) is not None
 
 
@@ -198,16 +227,18 @@ def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft 
     # The command must be simple: no operator, single quote, escape, glob, command substitution or `${NAME:-…}`.
     if len(commands) != 1 or re.search(r"[;&|`'\\<>*]|\$\(|\$\{\w+[^\w}]", commands[0]):
         return None
+    key_of_repeatable_option = {"--destination": "tags", "--build-arg": "args", "--label": "labels"}
     build: Draft = {"push": True}
     try:
-        program, *words = shlex.split(re.sub(r"(?<!\S)(--[\w-]+)=", r"\1 ", commands[0]))
+        command = re.sub(r"(?<!\S)(--[\w-]+)=", r"\1 ", commands[0])  # `--option=value` becomes `--option value`
+        program, *words = shlex.split(command)
         if program != "/kaniko/executor":
             return None
         while words:
             option = words.pop(0)
             value = template(words.pop(0)) if words and not words[0].startswith("-") else "true"
-            if key := {"--destination": "tags", "--build-arg": "args", "--label": "labels"}.get(option):
-                build.setdefault(key, []).append(value)
+            if option in key_of_repeatable_option:
+                build.setdefault(key_of_repeatable_option[option], []).append(value)
             elif option in {"--context", "--dockerfile", "--target"} and "://" not in value:
                 build[option[2:]] = "." if value in {"/workspace", ""} else value
             elif option == "--no-push":

@@ -21,6 +21,7 @@ def share_repeated(draft: Draft) -> None:
     list with aliases.
     """
     tasks = [task for task in draft["tasks"].values() if task.get("steps")]
+    # Move the settings that the tasks have in common to the top level of the pipeline.
     draft["env"] = _lifted([task.setdefault("env", {}) for task in tasks])
     draft |= _lifted([task for task in tasks if "build" not in task["steps"][0]], "image")
     draft |= _lifted(tasks, "docker", "agent")
@@ -31,6 +32,7 @@ def share_repeated(draft: Draft) -> None:
     for key in ("variables", "before_script", "script", "after_script"):
         _anchor(draft, [step["run"] for step in scripts], key)
     for step in scripts:
+        # Join the parts into one script, unless one of them has become an alias.
         parts = list(step["run"].values())
         if len(parts) > 1 and all(isinstance(part, str) for part in parts):
             parts = ["".join(part if part.endswith("\n") else f"{part}\n" for part in parts)]
@@ -42,9 +44,12 @@ def share_repeated(draft: Draft) -> None:
 
 
 def _lifted(owners: list[Draft], *keys: str) -> Draft:
-    """Return the most common value of each key that all `owners` have, and remove it from them.
+    """Remove shared values from the mappings `owners`, and return them by key for the top level of the pipeline.
 
-    Without `keys`, all keys are considered. Only `image` and variables may differ, since a task overrides those.
+    Without `keys`, all keys are considered. A key is lifted only if every owner sets it, since the others would inherit
+    it. Its most common value is lifted, and owners with another value keep theirs as an override: of the images
+    `a`, `a` and `b`, `a` is returned and `b` stays. `agent` is lifted only if all owners agree. A value that reads
+    `.matrix` or `.needs` depends on its task, and always stays.
     """
     common = {}
     for key in keys or list(owners[0] if owners else ()):
@@ -52,7 +57,8 @@ def _lifted(owners: list[Draft], *keys: str) -> Draft:
             ((text, count),) = Counter(repr(one[key]) for one in owners).most_common(1)
             is_enough = count == len(owners) or (count > 1 and key != "agent")
             if is_enough and ".matrix" not in text and ".needs" not in text:
-                for one in [one for one in owners if repr(one[key]) == text]:
+                with_common_value = [one for one in owners if repr(one[key]) == text]
+                for one in with_common_value:
                     common[key] = one.pop(key)
     return common
 

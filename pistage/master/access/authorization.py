@@ -35,7 +35,7 @@ from pistage.master.web.http import Handler
 from pistage.master.web.permissions import LEAST_ROLE, Permission, refuse_unless_permitted
 from pistage.value import Mutable
 
-_EXPIRY_LOOK_S: Final = 30.0  # how long a stream may stay open after its credential expires
+_RECHECK_INTERVAL_S: Final = 30.0  # how long a stream may stay open after its credential expires
 _SESSION_ID_CHARS: Final = 12
 _LOG_IN: Final = "log in again: pistage login"
 
@@ -128,7 +128,7 @@ class ClientGate:
         A client is disconnected if its credential has expired or cannot be checked. Runs until cancelled.
         """
         while True:
-            await asyncio.sleep(_EXPIRY_LOOK_S)
+            await asyncio.sleep(_RECHECK_INTERVAL_S)
             self._hang_up_on_refused()
 
     def caller_of(self, credential: Credential) -> Caller:
@@ -162,9 +162,9 @@ class ClientGate:
         roles = account.roles
         if token.is_narrowed:
             projects = self._directory.projects if token.project is None else (token.project,)
-            left = {project: token.narrow(project, account.role_in(project)) for project in projects}
+            narrowed = {project: token.narrow(project, account.role_in(project)) for project in projects}
             is_operator = False
-            roles = {project: role for project, role in left.items() if role is not None}
+            roles = {project: role for project, role in narrowed.items() if role is not None}
         return Caller(
             name=token.user,
             credential=f"token {token.id}",
@@ -228,11 +228,13 @@ class ClientGate:
         admission.changes = self._directory.changes
 
     async def _confirm(self, admission: _Admission) -> None:
+        """Authorize the request again if the directory has changed since the last check. Handlers get it as CONFIRM."""
         await self._directory.until_current()
         if admission.changes != self._directory.changes:
             self._check(admission)
 
     def _note_use(self, token: Token | None) -> None:
+        """Record that an API token was used, unless its recorded time of use is recent enough."""
         if token is not None and (token.used_at or 0) < self._now_ms() - limits.LOGIN_USE_KNOWN_MS:
             self._logins.note_used([token.digest])
 
@@ -250,17 +252,19 @@ class ClientGate:
             except PistageError:
                 is_allowed = False
             else:
-                is_allowed = not _has_less(request[CALLER], before, project_named(request, before))
+                is_allowed = not _has_lost_rights(request[CALLER], before, project_named(request, before))
             if not is_allowed:
                 self._readers.discard(admission)
-                if (withdrawn := request.get(WITHDRAWN)) is not None:
+                withdrawn = request.get(WITHDRAWN)  # a handler stores this event to be notified instead of disconnected
+                if withdrawn is not None:
                     withdrawn.set()
                 else:
                     request.protocol.force_close()
 
 
-def _has_less(now: Caller, before: Caller, project: str) -> bool:
+def _has_lost_rights(now: Caller, before: Caller, project: str) -> bool:
     role = now.role_in(project)
     former = before.role_in(project)
     is_lowered = former is not None and (role is None or not role.includes(former))
-    return is_lowered or before.is_operator > now.is_operator
+    is_no_longer_operator = before.is_operator and not now.is_operator
+    return is_lowered or is_no_longer_operator

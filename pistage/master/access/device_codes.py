@@ -32,7 +32,7 @@ class DeviceCode(Mutable):
     code: str  # shown to the user, such as BCDF-GHJK
     digest: bytes  # hash of the secret that only the terminal knows
     address: str
-    origin: str
+    origin: str  # the key under which `address` is rate limited; see `origin_of`
     project: str | None
     made_s: float
     is_taken: bool = False  # a user has confirmed the code, or is confirming it
@@ -52,7 +52,7 @@ class DeviceCodes:
         Raises PistageError `conflict` if this address already has too many codes.
         """
         origin = origin_of(address)
-        counts = Counter(one.origin for one in self._current().values())
+        counts = Counter(one.origin for one in self._unexpired().values())
         if counts[origin] >= PER_ORIGIN_MAX:
             raise PistageError(
                 Code.CONFLICT,
@@ -60,7 +60,8 @@ class DeviceCodes:
                 hint="try again later, or use `pistage login --user NAME`",
             )
         if len(self._codes) >= CODES_MAX:
-            del self._codes[max(self._codes.values(), key=lambda one: counts[one.origin]).digest]
+            evicted = max(self._codes.values(), key=lambda one: counts[one.origin])  # of a tie, the first is the oldest
+            del self._codes[evicted.digest]
         secret = secrets.token_urlsafe(_SECRET_BYTES)
         made = DeviceCode(
             code=self._unused_code(),
@@ -78,8 +79,8 @@ class DeviceCodes:
 
         Raises PistageError `not_found` if there is no such code.
         """
-        code = _spelt(re.sub(r"[\s-]", "", typed).upper())
-        found = next((one for one in self._current().values() if one.code == code and not one.is_taken), None)
+        code = _with_dash(re.sub(r"[\s-]", "", typed).upper())
+        found = next((one for one in self._unexpired().values() if one.code == code and not one.is_taken), None)
         if found is None:
             raise PistageError(
                 Code.NOT_FOUND,
@@ -93,7 +94,7 @@ class DeviceCodes:
 
         Raises PistageError `not_found` if it has expired or is unknown.
         """
-        if (found := self._current().get(_digest_of(secret))) is None:
+        if (found := self._unexpired().get(_digest_of(secret))) is None:
             raise PistageError(
                 Code.NOT_FOUND,
                 f"the code has expired: {AGE_S // 60} minutes have passed, or the leader has changed",
@@ -104,19 +105,25 @@ class DeviceCodes:
     def age_s(self, code: DeviceCode) -> int:
         return int(self._now_s() - code.made_s)
 
-    def _current(self) -> dict[bytes, DeviceCode]:
-        while (oldest := next(iter(self._codes.values()), None)) and self.age_s(oldest) >= AGE_S:
+    def _unexpired(self) -> dict[bytes, DeviceCode]:
+        """Delete the expired codes, and return the others by digest."""
+        while self._codes:
+            oldest = next(iter(self._codes.values()))
+            if self.age_s(oldest) < AGE_S:
+                break
             del self._codes[oldest.digest]
         return self._codes
 
     def _unused_code(self) -> str:
         used = {one.code for one in self._codes.values()}
-        while (code := _spelt("".join(secrets.choice(_LETTERS) for _ in range(2 * _HALF_CHARS)))) in used:
-            pass
-        return code
+        while True:
+            letters = "".join(secrets.choice(_LETTERS) for _ in range(2 * _HALF_CHARS))
+            code = _with_dash(letters)
+            if code not in used:
+                return code
 
 
-def _spelt(letters: str) -> str:
+def _with_dash(letters: str) -> str:
     return f"{letters[:_HALF_CHARS]}-{letters[_HALF_CHARS:]}"
 
 

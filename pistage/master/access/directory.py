@@ -34,13 +34,14 @@ class Directory:
         self.revoked_token = ""  # digest of the cluster token, if it has been revoked
         self.changes = 0  # number of changes applied so far
         self._replica = replica
-        self._index = 0
+        self._index = 0  # the last Raft log index that the cache includes
         self._has_default_run = False
-        self._held: list[Outcome] | None = []  # outcomes buffered while the state is being loaded
-        self._is_replaced = asyncio.Event()
-        self._advanced: asyncio.Event | None = None
+        # Outcomes are buffered here until the state is loaded. After that it is None, and they are applied at once.
+        self._held: list[Outcome] | None = []
+        self._is_replaced = asyncio.Event()  # a Raft snapshot has replaced the state, so the cache must be reloaded
+        self._advanced: asyncio.Event | None = None  # created by a waiter, and set by the next `_advance`
         self._listeners: list[Callable[[], None]] = []
-        replica.on_applied(self._take)
+        replica.on_applied(self._on_applied)
         replica.on_installed(self._note_snapshot)
 
     def on_change(self, listener: Callable[[], None]) -> None:
@@ -64,7 +65,7 @@ class Directory:
         index = self._replica.applied_index
         async with self._replica.reader.single():  # prevents a Raft snapshot from replacing the file
             everything, has_default_run = await asyncio.to_thread(_read, self._replica.reader.path)
-        if self._is_replaced.is_set():
+        if self._is_replaced.is_set():  # what was read may be out of date, and `serve` will load again
             return
         self._has_default_run |= has_default_run
         self.accounts.clear()
@@ -107,7 +108,7 @@ class Directory:
         self._held = []
         self._is_replaced.set()
 
-    def _take(self, outcome: Outcome) -> None:
+    def _on_applied(self, outcome: Outcome) -> None:
         if not self._has_default_run:
             self._has_default_run = any(
                 isinstance(one, TaskQueued) and one.task.project == DEFAULT_PROJECT for one in outcome.changes
@@ -140,7 +141,9 @@ class Directory:
             "session": self.sessions,
             "project": self.projects,
         }
-        value = change.value or (self._configured.get(change.key) if change.kind == "project" else None)
+        value = change.value
+        if value is None and change.kind == "project":
+            value = self._configured.get(change.key)  # a configured project exists even without a stored row
         if value is None:
             known[change.kind].pop(change.key, None)
         else:

@@ -16,11 +16,13 @@ WAIT_MAX_S: Final = 900.0
 KEPT_S: Final = 6 * 3600.0  # how long a counter is retained after the last wrong password
 # Maximum number of counters. Above it, the oldest are evicted, but never before their wait has expired.
 KEPT_MAX: Final = 10_000
-_ANY_USER: Final = None
+_ANY_USER: Final = None  # replaces the user name in the key of an origin's counter for all names together
 _IPV6_BITS: Final = 64  # one machine can use every address of a /64 network
 
 
 class _Count(NamedTuple):
+    """The number of wrong passwords, and the time of the last one."""
+
     wrong: int
     at_s: float
 
@@ -28,7 +30,9 @@ class _Count(NamedTuple):
         """Return the seconds until the next attempt is allowed; zero or less if it is allowed already."""
         if self.wrong < FREE_TRIES:
             return 0
-        return math.ceil(self.at_s + min(2.0 ** min(self.wrong - FREE_TRIES, 30), WAIT_MAX_S) - now_s)
+        doublings = min(self.wrong - FREE_TRIES, 30)  # the cap keeps the power from overflowing
+        wait_s = min(2.0**doublings, WAIT_MAX_S)
+        return math.ceil(self.at_s + wait_s - now_s)
 
 
 class LoginThrottle:
@@ -72,9 +76,11 @@ class LoginThrottle:
         self._add(user, origin, now_s)
 
     def note_right(self, user: str, origin: str) -> None:
+        """Reset the counter of this name and origin after a correct password."""
         self._forget(user, origin)
 
     def note_wrong(self, origin: str, now_s: float) -> None:
+        """Add a wrong password to the origin's total. `begin` has already counted it for the user name."""
         self._add(_ANY_USER, origin, now_s)
 
     def wrong_from(self, origin: str, now_s: float) -> int:
@@ -91,9 +97,14 @@ class LoginThrottle:
         self._counts[user, origin] = _Count(wrong, now_s)
         if len(self._counts) > KEPT_MAX:
             oldest = next(iter(self._counts))
-            if (count := self._counts.pop(oldest)).left_s(now_s) > 0:
+            count = self._counts.pop(oldest)
+            if count.left_s(now_s) > 0:
                 self._waiting[oldest] = count
-        while self._waiting and self._waiting[first := next(iter(self._waiting))].left_s(now_s) <= 0:
+        # Drop evicted counters, oldest first, up to the first whose wait is still running.
+        while self._waiting:
+            first = next(iter(self._waiting))
+            if self._waiting[first].left_s(now_s) > 0:
+                break
             del self._waiting[first]
 
     def _forget(self, user: str | None, origin: str) -> None:

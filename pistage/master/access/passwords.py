@@ -20,7 +20,7 @@ from pistage.errors import Code, PistageError
 from pistage.master.access.login_throttle import LoginThrottle, origin_of
 from pistage.value import Frozen
 
-AT_ONCE: Final = 2
+AT_ONCE: Final = 2  # the most hashes that are computed concurrently
 WAITING_MAX: Final = 64  # above this, the last request in the queue is rejected
 _MEMORY_KIB: Final = 19 * 1024
 _ITERATIONS: Final = 2
@@ -29,6 +29,8 @@ _HASH_BYTES: Final = 32
 
 
 class _Waiter(Frozen, kw_only=False, eq=False):
+    """A queued request. The lowest `rank` goes first. `turn` resolves when it may start, and fails if it is evicted."""
+
     origin: str
     rank: int
     turn: asyncio.Future[None]
@@ -44,7 +46,7 @@ class Passwords:
 
     def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
         self._now_s = now_s
-        self._guesses = LoginThrottle()
+        self._throttle = LoginThrottle()
         self._waiting: list[_Waiter] = []  # in the order in which they will be served
         self._working = 0
 
@@ -62,19 +64,20 @@ class Passwords:
         Raises PistageError `forbidden` after too many wrong passwords for this user from this address.
         """
         origin = origin_of(address)
-        self._guesses.refuse_if_slowed(user, origin, self._now_s())
+        self._throttle.refuse_if_slowed(user, origin, self._now_s())
         async with self._turn(origin):
-            self._guesses.begin(user, origin, self._now_s())
+            self._throttle.begin(user, origin, self._now_s())
             is_right = await run_in_thread(verify_password, password, stored)
         if is_right:
-            self._guesses.note_right(user, origin)
+            self._throttle.note_right(user, origin)
         else:
-            self._guesses.note_wrong(origin, self._now_s())
+            self._throttle.note_wrong(origin, self._now_s())
         return is_right
 
     @asynccontextmanager
     async def _turn(self, origin: str) -> AsyncIterator[None]:
-        rank = self._guesses.wrong_from(origin, self._now_s()) + sum(one.origin == origin for one in self._waiting)
+        """Wait in the queue for one of the `AT_ONCE` slots, and hold it during the block."""
+        rank = self._throttle.wrong_from(origin, self._now_s()) + sum(one.origin == origin for one in self._waiting)
         waiter = _Waiter(origin, rank, asyncio.get_running_loop().create_future())
         self._waiting = sorted([*self._waiting, waiter], key=lambda one: one.rank)
         self._give_turns()
@@ -82,9 +85,9 @@ class Passwords:
             await asyncio.shield(waiter.turn)
             yield
         finally:
-            if not waiter.turn.done():
+            if not waiter.turn.done():  # cancelled while queued; the shield has kept the future pending
                 self._waiting.remove(waiter)
-            elif waiter.turn.exception() is None:
+            elif waiter.turn.exception() is None:  # it was given a slot, not evicted
                 self._working -= 1
                 self._give_turns()
 

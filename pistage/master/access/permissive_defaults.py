@@ -52,12 +52,14 @@ async def load_warnings(snapshot: Snapshot, project: str) -> list[str]:
     return found
 
 
-def _of_secrets(rules: Mapping[str, SecretRule], users: Mapping[str, Collection[str]]) -> Iterator[OpenDefault]:
+def _of_secrets(rules: Mapping[str, SecretRule], repositories: Mapping[str, Collection[str]]) -> Iterator[OpenDefault]:
+    """Yield the secrets that are not bound to a repository. `repositories` lists those that use each secret."""
     for key, rule in rules.items():
         name = name_of_value(key)
         if not rule.needs_repository:
             effect = "runs of repositories do not get it; no recent run requested it"
-            if using := sorted(users.get(name, ())):
+            using = sorted(repositories.get(name, ()))
+            if using:
                 options = shlex.join(word for one in using for word in ("--repo", one))
                 effect = f"runs of {', '.join(using)} fail until you run `pistage secret set {name} {options}`"
             yield OpenDefault(kind="secret", name=name, risk="any branch of any repository can use it", effect=effect)
@@ -81,6 +83,7 @@ def _of_files(rows: Sequence[Row]) -> Iterator[OpenDefault]:
             effect = "its runs fail until you correct the expressions that `pistage lint` lists"
             risk = "${{ … }} gives a wrong string"
             yield OpenDefault(kind="file", name=f"{repository}/{file}", risk=risk, effect=effect)
+        # A warning with `action` is about an action or file that the pipeline calls, not about the pipeline's own file.
         if any(one["code"] in IGNORED_KEY_CODES and not one.get("action") for one in json.loads(warnings)):
             effect = "its runs fail until you correct the unknown keys that `pistage lint` lists"
             yield OpenDefault(kind="file", name=f"{repository}/{file}", risk="unknown keys are ignored", effect=effect)

@@ -50,7 +50,9 @@ _HOP_BY_HOP: Final = frozenset(
         "upgrade",
     }
 )
-_OF_HANDSHAKE: Final = frozenset(f"sec-websocket-{name}" for name in ("extensions", "key", "protocol", "version"))
+_WEBSOCKET_HANDSHAKE_HEADERS: Final = frozenset(
+    f"sec-websocket-{name}" for name in ("extensions", "key", "protocol", "version")
+)
 
 
 def proxy_to_leader(context: Masters, handler: Handler, *, bytes_max: int = limits.REQUEST_BODY_BYTES_MAX) -> Handler:
@@ -149,18 +151,19 @@ async def _forward_to_leader(context: Masters, request: web.Request, url: str, b
 
     If the connection cannot be established, retry with the next leader, which may be this master.
     """
-    until = time.monotonic() + _LEADER_WAIT_S
+    deadline = time.monotonic() + _LEADER_WAIT_S
     while True:
         try:
             async with running(raise_once_deposed(context, url)):
                 answer = await _send(context, request, url, body)
             return await _relay(request, answer, url)
         except aiohttp.ClientConnectorError as error:
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise _unreachable(url, error) from None
         except _NO_ANSWER as error:
             raise _unreachable(url, error) from None
         await asyncio.sleep(_RETRY_S)
+        # `leader_url` returns None if this master has become the leader. It then sends the request to its own URL.
         url = await leader_url(context) or context.peers.hello().url
 
 
@@ -193,10 +196,10 @@ async def fetch_from_leader(context: Masters, request: web.Request) -> Any:
 async def fetch_from_master(context: Masters, request: web.Request, url: str) -> Any:
     """Repeat the request on the master at `url` and return its JSON response, or None on error or timeout."""
     try:
-        unconditional = _HOP_BY_HOP | {"if-none-match"}
+        left_out = _HOP_BY_HOP | {"if-none-match"}  # a 304 response would have no body
         async with (
             asyncio.timeout(_DETAIL_WAIT_S),
-            await _send(context, request, url, b"", left_out=unconditional) as answer,
+            await _send(context, request, url, b"", left_out=left_out) as answer,
         ):
             return await answer.json() if answer.status == 200 else None
     except (aiohttp.ClientError, TimeoutError, ValueError):
@@ -211,16 +214,17 @@ async def post_to_leader(
     If `headers` come from a client's request, the leader attributes the request to that client. Raises PistageError
     `unavailable` if the leader does not respond.
     """
-    given = {}
+    forwarded_headers = {}
     if headers is not None:
-        given = {key: value for key, value in headers.items() if key.lower() not in _HOP_BY_HOP}
-        given |= {FORWARDED: context.replica.node_id, "Authorization": ""}
+        forwarded_headers = {key: value for key, value in headers.items() if key.lower() not in _HOP_BY_HOP}
+        # The empty Authorization header stops the HTTP session from adding the masters' own credential.
+        forwarded_headers |= {FORWARDED: context.replica.node_id, "Authorization": ""}
     timeout = aiohttp.ClientTimeout(total=None, sock_connect=1.0, sock_read=_ANSWER_S)
     try:
         async with (
             running(raise_once_deposed(context, url)),
             context.peers.http.post(
-                url + path, data=BytesIO(body), headers=given, timeout=timeout, allow_redirects=False
+                url + path, data=BytesIO(body), headers=forwarded_headers, timeout=timeout, allow_redirects=False
             ) as answer,
         ):
             return answer.status, await answer.json(content_type=None)
@@ -250,7 +254,7 @@ async def forward_socket(
 
     Raises PistageError `unavailable` if the connection fails.
     """
-    headers = _headers_for_leader(context, request, _HOP_BY_HOP | _OF_HANDSHAKE)
+    headers = _headers_for_leader(context, request, _HOP_BY_HOP | _WEBSOCKET_HANDSHAKE_HEADERS)
     try:
         async with asyncio.timeout(_ANSWER_S), running(raise_once_deposed(context, url)):
             return await context.peers.http.ws_connect(

@@ -16,12 +16,13 @@ def attachment(parts: Iterable[str], ending: str = ".log") -> str:
 
     See https://www.rfc-editor.org/rfc/rfc6266: clients that support `filename*` ignore the ASCII fallback name.
     """
-    kept = ["".join(map(_kept, part)).strip(" .-") for part in parts]
-    name = "-".join(filter(None, kept))[:_CHARS_MAX].rstrip(" .-") or "output"
-    plain = re.sub(r"[^A-Za-z0-9._]+", "-", name).strip("-") or "output"
-    return f"attachment; filename=\"{plain}{ending}\"; filename*=UTF-8''{quote(name, safe='')}{ending}"
+    safe_parts = ["".join(map(_safe_character, part)).strip(" .-") for part in parts]
+    joined = "-".join(part for part in safe_parts if part)
+    name = joined[:_CHARS_MAX].rstrip(" .-") or "output"
+    ascii_name = re.sub(r"[^A-Za-z0-9._]+", "-", name).strip("-") or "output"
+    return f"attachment; filename=\"{ascii_name}{ending}\"; filename*=UTF-8''{quote(name, safe='')}{ending}"
 
 
-def _kept(character: str) -> str:
+def _safe_character(character: str) -> str:
     # Bidirectional control characters also count as unprintable. They could disguise the file extension.
     return character if character.isprintable() and character not in _NOT_IN_NAMES else "-"

@@ -71,6 +71,8 @@ def encode_events(json_format: JsonFormat, item: OutputPiece, data: bytes) -> It
     """Split a log chunk into server-sent events of limited size.
 
     For each event, yield its id, the offset within the chunk at which it ends, and its JSON data.
+
+    The id tells a reconnecting client's position: "7.8192" is the first 8,192 bytes of chunk 7, and "7" is all of it.
     """
     at = 0
     size = _PART_BYTES
@@ -81,9 +83,11 @@ def encode_events(json_format: JsonFormat, item: OutputPiece, data: bytes) -> It
             part = part[: whole_characters(part)]
         encoded = json_format.piece(replace(item, skip=item.skip + at), part)
         if len(encoded) > SLICE_BYTES and len(part) > 1:
-            size = max(1, len(part) // 2)
+            size = max(1, len(part) // 2)  # JSON escapes made the event too large, so retry with half the bytes
             continue
         at += len(part)
-        yield (str(item.id) if is_last else f"{item.id}.{item.skip + at}"), item.skip + at, encoded
+        end_offset = item.skip + at
+        event_id = str(item.id) if is_last else f"{item.id}.{end_offset}"
+        yield event_id, end_offset, encoded
         if is_last:
             return

@@ -28,7 +28,7 @@ _PAGE_RECORDS: Final = 64
 _PAGES_LOADED_AT_ONCE: Final = 8
 _PAGES_BYTES_MAX: Final = 16 * limits.MIB  # total for all runs; clients that fall further behind read from disk
 _FEW_FOLLOWERS: Final = 50
-_PAUSE_OF_EACH_S = 0.001
+_PAUSE_PER_FOLLOWER_S = 0.001
 _PAUSE_MAX_S = 1.0
 T = TypeVar("T")
 
@@ -41,11 +41,11 @@ class EventPage(Mutable, kw_only=False):
     so far.
     """
 
-    start: int
+    start: int  # the number of the first record
     items: Sequence[OutputPiece]
-    data: Sequence[bytes]
-    size: int
-    events: dict[int, Sequence[Event]] = field(default_factory=dict)
+    data: Sequence[bytes]  # the bytes of each item
+    size: int  # estimated memory use in bytes
+    events: dict[int, Sequence[Event]] = field(default_factory=dict)  # by record number
 
     @property
     def end(self) -> int:
@@ -86,8 +86,9 @@ class EventCache:
 
     def store(self, source: str, page: EventPage) -> None:
         """Add a page to the cache, evicting the least recently used pages if the cache is full."""
-        if (known := self._pages.pop((source, page.start), None)) is not None:  # an older, shorter page
-            self._size -= known.size
+        replaced = self._pages.pop((source, page.start), None)  # an older, shorter page
+        if replaced is not None:
+            self._size -= replaced.size
         self._pages[source, page.start] = page
         self._size += page.size
         while self._size > _PAGES_BYTES_MAX and len(self._pages) > 1:
@@ -127,9 +128,9 @@ class RunEvents:
 
         `source` is the index of the run whose logs are read.
         """
-        return self._cache.page(self._name_of(source), start)
+        return self._cache.page(self._cache_key_of(source), start)
 
-    def _name_of(self, source: int) -> str:
+    def _cache_key_of(self, source: int) -> str:
         """Return the key under which the encoded logs of one run are cached.
 
         A log stream can include the logs of earlier runs, and `source` is the index of a run in the stream. The encoded
@@ -158,7 +159,8 @@ class RunEvents:
 
     async def _load(self, source: int, start: int, live: LiveRuns, count: int | None) -> EventPage | None:
         run_id = self.selection.sources[source]
-        left = (await live.readable(run_id) if count is None else count) - start
+        readable_count = await live.readable(run_id) if count is None else count
+        left = readable_count - start
         if left <= 0:
             return None
         directory = self._cache.files.of(run_id)
@@ -181,8 +183,9 @@ class RunEvents:
         if any(item.record.attempt_id not in known and not item.record.is_barrier for item in items):
             await live.update_attempts(self.selection)
         # The size is an estimate that includes the events, which are encoded later.
-        page = EventPage(start, items, data, 4096 + 3 * sum(map(len, data)) + 1024 * len(items))
-        self._cache.store(self._name_of(source), page)
+        estimated_bytes = 4096 + 3 * sum(map(len, data)) + 1024 * len(items)
+        page = EventPage(start, items, data, estimated_bytes)
+        self._cache.store(self._cache_key_of(source), page)
         return page
 
     async def share(self, key: object, make: Callable[[], Awaitable[T]]) -> T:
@@ -192,7 +195,8 @@ class RunEvents:
                 return cast(T, await asyncio.shield(pending))
             except asyncio.CancelledError:
                 task = asyncio.current_task()
-                if not pending.cancelled() or (task is not None and task.cancelling()):
+                is_this_caller_cancelled = task is not None and task.cancelling() > 0
+                if is_this_caller_cancelled or not pending.cancelled():
                     raise
                 # The caller that ran `make` was cancelled, so another caller takes over.
         pending = self._pending[key] = asyncio.get_running_loop().create_future()
@@ -258,6 +262,8 @@ class RunEvents:
         The asyncio event `news` signals new output. If many clients follow the same run, only one client waits on that
         event, and the other clients are then woken in turns. Waking a thousand asyncio tasks at once for each log line
         would block the event loop.
+
+        On return, the caller holds a turn of `FairShare`.
         """
         turns = self._cache.turns
         if self._has_watcher and not news.is_set():
@@ -271,7 +277,7 @@ class RunEvents:
                     await news.wait()
                 # With many followers, batch the lines. Sending each line immediately would dominate the master's load.
                 if len(self._waiting) > _FEW_FOLLOWERS:
-                    await asyncio.sleep(min(_PAUSE_MAX_S, len(self._waiting) * _PAUSE_OF_EACH_S))
+                    await asyncio.sleep(min(_PAUSE_MAX_S, len(self._waiting) * _PAUSE_PER_FOLLOWER_S))
             except TimeoutError:
                 pass
             finally:

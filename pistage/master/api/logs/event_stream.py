@@ -24,6 +24,9 @@ class EventStream:
 
     So that thousands of clients can be served, they take turns on the event loop, and each turn sends only a small
     amount. A waiting stream holds no log data in memory.
+
+    The stream's position has three parts: `_source` is the index of a run in `selection.sources`, `_record_number` is
+    the next record of that run, and `_chunk_offset` is how many bytes of that record's chunk the client already has.
     """
 
     def __init__(
@@ -42,8 +45,8 @@ class EventStream:
         self._live = live
         self._sender = sender
         self._source = start.source
-        self._at = start.record
-        self._part = start.skip
+        self._record_number = start.record
+        self._chunk_offset = start.skip
         self._sent_at = time.monotonic()
 
     async def write(self) -> None:
@@ -52,7 +55,7 @@ class EventStream:
         """
         while self._source < len(self._selection.sources):
             self._run_events.include(self._selection)
-            begins_at = self._at
+            begins_at = self._record_number
             if begins_at == 0:
                 await self._write_gaps("dropped", 0)
             if self._live.is_read(self._selection, self._source):
@@ -61,8 +64,8 @@ class EventStream:
             if self._selection.is_growing(self._source):
                 await self._live.update_sources(self._selection)
             self._source = self._source + 1
-            self._at = 0
-            self._part = 0
+            self._record_number = 0
+            self._chunk_offset = 0
         await self._sender.end_events()
 
     async def _write_source(self) -> None:
@@ -70,6 +73,8 @@ class EventStream:
 
         A response can consist of the logs of several runs: the requested run, and earlier runs whose task results it
         uses. Each call handles one of these runs. For the requested run, new output is sent until that run finishes.
+
+        Each iteration of the loop starts with a turn held. The turn ends in `_send_slice`, or before a page is loaded.
         """
         run_id = self._selection.sources[self._source]
         is_growing = self._selection.is_growing(self._source)
@@ -78,10 +83,11 @@ class EventStream:
         await self._turns.take()
         while True:
             news = self._live.news(run_id)
-            if (page := self._run_events.cached_page(self._source, self._at)) is None:
+            page = self._run_events.cached_page(self._source, self._record_number)
+            if page is None:
                 self._turns.done()
                 async with self._run_events.loading:  # limits how many pages are in memory outside the cache
-                    page = await self._run_events.page(self._source, self._at, self._live, news, count)
+                    page = await self._run_events.page(self._source, self._record_number, self._live, news, count)
                     if page is not None:
                         await self._turns.take()
                         await self._send_slice(page)
@@ -121,20 +127,20 @@ class EventStream:
         """
         events: list[bytes] = []
         size = 0
-        while self._at < page.end:
-            record = page.items[self._at - page.start].record
+        while self._record_number < page.end:
+            record = page.items[self._record_number - page.start].record
             if not self._is_selected(record):
-                self._at = self._at + 1
-                self._part = 0
+                self._record_number = self._record_number + 1
+                self._chunk_offset = 0
                 continue
             for end, event in self._events(page, record):
                 if events and size + len(event) > SLICE_BYTES:
                     return events
                 events.append(event)
                 size += len(event)
-                self._part = end
-            self._at = self._at + 1
-            self._part = 0
+                self._chunk_offset = end
+            self._record_number = self._record_number + 1
+            self._chunk_offset = 0
         return events
 
     def _is_selected(self, record: FrameRecord) -> bool:
@@ -151,14 +157,21 @@ class EventStream:
 
         If the client already has the start of the chunk, those bytes are omitted.
         """
-        events = self._run_events.events(page, self._at)
-        if not self._part:
+        events = self._run_events.events(page, self._record_number)
+        if not self._chunk_offset:
             return events
-        left = [(end, event) for end, event in events if end > self._part]
-        if len(left) == len(events) or events[-len(left) - 1][0] == self._part:
-            return left
-        data = page.data[self._at - page.start][self._part :]
-        return self._run_events.encode(OutputPiece(self._source, self._at, record, 0, self._part, len(data)), data)
+        unsent = [(end, event) for end, event in events if end > self._chunk_offset]
+        sent_count = len(events) - len(unsent)
+        if sent_count == 0:
+            return unsent
+        last_sent_end, _ = events[sent_count - 1]
+        if last_sent_end == self._chunk_offset:
+            return unsent
+        # The client's position is not at a boundary between cached events, so encode the rest of the chunk anew.
+        data = page.data[self._record_number - page.start][self._chunk_offset :]
+        return self._run_events.encode(
+            OutputPiece(self._source, self._record_number, record, 0, self._chunk_offset, len(data)), data
+        )
 
     async def _write_gaps(self, what: str, first: int) -> None:
         """Send the client one event for each gap in the logs that is not already marked by a log record.
@@ -166,6 +179,8 @@ class EventStream:
         `what` selects the kind of gap: "dropped" for deleted output, or "lost" for lost output. Events with a number
         below `first` are skipped.
         """
+        # These gaps have no record number of their own. Deleted output is numbered from 0, in place of the records.
+        # Lost output is numbered above any real record, so that event ids keep increasing.
         number = 0 if what == "dropped" else SOURCE_RECORDS_MAX // 2
         for record, missing in await self._run_events.gaps(what, self._source, self._live):
             if number >= first and self._includes_gap(record):
@@ -176,10 +191,12 @@ class EventStream:
             number += 1
 
     def _includes_gap(self, gap: FrameRecord) -> bool:
-        if gap.step and not (
-            self._selection.includes(self._source, gap.key) and self._selection.query.includes_time(gap.at)
-        ):
-            return False
+        """Return whether the client's query selects the gap. A gap without a step covers a whole attempt."""
+        if gap.step:
+            if not self._selection.includes(self._source, gap.key):
+                return False
+            if not self._selection.query.includes_time(gap.at):
+                return False
         return self._selection.origin(gap.attempt_id).is_of(self._selection.query.task)
 
     async def _send_heartbeat(self) -> None:

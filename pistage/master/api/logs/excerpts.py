@@ -21,8 +21,8 @@ _BYTES_MAX: Final = 1 << 20
 async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, task: FailedTask) -> list[str]:
     """Return the relevant lines of the task's failed step. Raises PistageError.
 
-    Return none if any step has printed `::add-mask::` nearby or later. The log does not mask the value before that
-    line, and a comment may be public.
+    Only the last `_BYTES_MAX` bytes of the attempt's logs are read. Return an empty list if any step printed
+    `::add-mask::` in them: the log does not mask the value before that line, and a comment may be public.
     """
     query = OutputQuery(task=task["task"], attempt=str(task["attempt"]))
     live = LiveRunStatus(context=context, files=files, is_stale=False, includes_kept=True, has_gaps=False)
@@ -31,12 +31,13 @@ async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, 
     layout = await live.layout(selection)
     start, _ = await files.do(partial(layout.find_from_end, OutputUnit.BYTE, _BYTES_MAX))
     lines = list[bytes]()
-    unfinished = defaultdict[tuple[str, int], bytes](bytes)
+    unfinished = defaultdict[tuple[str, int], bytes](bytes)  # the bytes after the last newline, by step and stream
     async with aclosing(RecordWalk(files, selection, live, layout.counts).batches(start)) as batches:
         async for pieces in with_data(files, selection, batches, _BYTES_MAX):
             for piece, data in pieces:
                 stream = (piece.record.step, piece.record.stream)
-                if b"::add-mask" in (text := unfinished[stream] + data).lower():
+                text = unfinished[stream] + data
+                if b"::add-mask" in text.lower():
                     return []
                 *whole, unfinished[stream] = text.split(b"\n")
                 if piece.record.step == task["step"]:

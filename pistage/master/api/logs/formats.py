@@ -17,7 +17,7 @@ from pistage.master.logs.run_index import FrameRecord, StreamKey
 from pistage.master.state.timestamps import rfc3339
 
 STREAM_NAMES: Final = {1: "stdout", 2: "stderr"}
-_PAIRS_AT_ONCE = 4096
+_CACHED_ORIGINS_MAX = 4096
 
 
 class JsonFormat:
@@ -40,7 +40,7 @@ class JsonFormat:
         record = item.record
         return (
             f'{{"kind": "output", "number": {item.id}, {self._origin(record)}, '
-            f'"offset": {record.offset + item.skip}, "at": {_at(record.at)}, {content}}}'
+            f'"offset": {record.offset + item.skip}, "at": {_json_time(record.at)}, {content}}}'
         )
 
     def gap(self, item: OutputPiece, missing: MissingOutput) -> str:
@@ -48,8 +48,8 @@ class JsonFormat:
         record = item.record
         return (
             f'{{"kind": "gap", "number": {item.id}, {self._origin(record)}, "offset": {record.offset}, '
-            f'"at": {_at(record.at)}, "missing": {json.dumps(missing.count)}, "reason": {quoted(missing.reason)}, '
-            f'"text": {quoted(missing.text)}}}'
+            f'"at": {_json_time(record.at)}, "missing": {json.dumps(missing.count)}, '
+            f'"reason": {quoted(missing.reason)}, "text": {quoted(missing.text)}}}'
         )
 
     def line(self, line: LineSpan, data: bytes, *, is_cut: bool) -> str:
@@ -61,10 +61,11 @@ class JsonFormat:
         marks = (', "is_cut": true' if is_cut else "") + (', "is_open": true' if line.is_open else "")
         return (
             f'{{"kind": "line", {self._more}"line": {line.number}, {self._origin(record)}, '
-            f'"at": {_at(record.at)}, "text": {quoted(data.decode("utf-8", "replace"))}{marks}}}'
+            f'"at": {_json_time(record.at)}, "text": {quoted(data.decode("utf-8", "replace"))}{marks}}}'
         )
 
     def _origin(self, record: FrameRecord) -> str:
+        """Return the JSON members that name the record's task, attempt, step and stream."""
         origin = self._origins.get(record.key)
         if origin is None:
             task, attempt, *_ = self._selection.origin(record.attempt_id)
@@ -72,7 +73,7 @@ class JsonFormat:
                 f'"task": {quoted(task)}, "attempt": {attempt}, "attempt_id": {quoted(record.attempt_id)}, '
                 f'"step": {quoted(record.step)}, "stream": {quoted(STREAM_NAMES.get(record.stream, ""))}'
             )
-            if len(self._origins) >= _PAIRS_AT_ONCE:
+            if len(self._origins) >= _CACHED_ORIGINS_MAX:
                 self._origins.clear()
             self._origins[record.key] = origin
         return origin
@@ -104,7 +105,8 @@ class TextFormat:
         """
         stream = self._streams.pop(record.key, None)
         rest = "" if stream is None else self._note_line_end(stream.feed(b"", is_last=True))
-        return rest + self._note_line_end(f"{'' if self._is_at_start else chr(10)}[{missing.text}]\n")
+        line_break = "" if self._is_at_start else "\n"
+        return rest + self._note_line_end(f"{line_break}[{missing.text}]\n")
 
     def rest(self) -> str:
         """Return the text that is still buffered for any log stream, and empty the buffers."""
@@ -112,6 +114,7 @@ class TextFormat:
         return "".join(self._note_line_end(stream.feed(b"", is_last=True)) for stream in streams.values())
 
     def _note_line_end(self, text: str) -> str:
+        """Record whether `text` ends with a newline, and return it unchanged."""
         if text:
             self._is_at_start = text.endswith("\n")
         return text
@@ -130,7 +133,7 @@ class LineFormat:
 
         `is_cut` means that `data` is only part of a long line, and that the rest follows.
         """
-        head = f"{_time(line.record.at)} " if self._has_times and self._line is None else ""
+        head = f"{_text_time(line.record.at)} " if self._has_times and self._line is None else ""
         if self._line is None and not is_cut:
             text = data.decode("utf-8", "replace")
             if not self._has_controls and not text.isprintable():
@@ -142,18 +145,21 @@ class LineFormat:
         if is_cut:
             return head + text
         self._line = None
-        return f"{head}{text if self._has_controls else text.removesuffix(chr(10))}\n"
+        if not self._has_controls:
+            text = text.removesuffix("\n")
+        return f"{head}{text}\n"
 
     def gap(self, record: FrameRecord, missing: MissingOutput) -> str:
         """Return a line of text, in brackets, that notifies the reader of missing log output."""
-        return f"{f'{_time(record.at)} ' if self._has_times else ''}[{missing.text}]\n"
+        head = f"{_text_time(record.at)} " if self._has_times else ""
+        return f"{head}[{missing.text}]\n"
 
 
 @lru_cache(maxsize=4096)
-def _at(ms: int) -> str:
+def _json_time(ms: int) -> str:
     return json.dumps(rfc3339(ms))
 
 
 @lru_cache(maxsize=4096)
-def _time(ms: int) -> str:
+def _text_time(ms: int) -> str:
     return str(rfc3339(ms))

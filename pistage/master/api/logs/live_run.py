@@ -42,8 +42,8 @@ class LiveRunStatus(Frozen):
 
     context: OutputContext
     files: OutputFiles
-    is_stale: bool
-    includes_kept: bool
+    is_stale: bool  # whether the client accepts stale data
+    includes_kept: bool  # whether to include the logs of earlier runs whose task results this run reuses
     has_gaps: bool  # whether the response format can report gaps
     sender: SlicedResponse | None = None
 
@@ -83,12 +83,17 @@ class LiveRunStatus(Frozen):
         await self.sender.wait(news)
 
     async def lost(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
+        """Return a gap for each selected stream of a finished run that has fewer bytes stored than it should.
+
+        For example, if a step printed 100 bytes, 10 are already known to be missing and 60 are stored, the last 30
+        bytes are reported as lost.
+        """
         run_id = selection.sources[source]
         if not self.has_gaps or not self.is_read(selection, source) or not await self._has_ended(run_id):
             return ()
         async with self.context.replica.reader.snapshot() as snapshot:
             rows = await log_queries.ended_steps(snapshot, run_id)
-        ends = []
+        ends = []  # for each stream: an empty record at its final offset, and its count of bytes known to be missing
         for row in rows:
             for stream in (1, 2):  # stdout and stderr; `ended_steps` describes their columns
                 size = row[2 * stream]
@@ -98,13 +103,15 @@ class LiveRunStatus(Frozen):
                     ends.append((end, missing))
         if not ends:
             return ()
-        there = (await self.layout(selection)).sizes[source]
+        stored_bytes = (await self.layout(selection)).sizes[source]
         found = []
         for end, missing in ends:
-            count = end.offset - missing - there[end.key]
+            count = end.offset - missing - stored_bytes[end.key]
             if count > 0:
                 offset = end.offset - count
-                record = FrameRecord(*end.key, count, offset, end.at, place=there[end.key], kind=RecordKind.GAP_LOST)
+                record = FrameRecord(
+                    *end.key, count, offset, end.at, place=stored_bytes[end.key], kind=RecordKind.GAP_LOST
+                )
                 found.append((record, gaps.lost(count)))
         return [(record, missing) for record, missing in found if selection.query.includes_time(record.at)]
 
@@ -150,7 +157,8 @@ class LiveRunStatus(Frozen):
                 continue
             names = {row["name"], row["leg_of"], *calls_around(row["name"], callers)}
             if selection.query.task is None or selection.query.task in names:
-                found_gaps.append((FrameRecord(row["attempt_id"], "", 0, 0, 0, at), missing))
+                whole_attempt = FrameRecord(row["attempt_id"], step="", stream=0, length=0, offset=0, at=at)
+                found_gaps.append((whole_attempt, missing))
         return found_gaps
 
     def is_read(self, selection: StreamSelection, source: int) -> bool:

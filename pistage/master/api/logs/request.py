@@ -20,6 +20,7 @@ from pistage.value import Frozen, replace
 
 STREAMS: Final = {"stdout": 1, "stderr": 2}
 OFFSET_MAX: Final = http.LAST_EVENT  # in bytes, lines or records; larger than any log
+#: An event's number, optionally followed by a byte offset within that log chunk: "7" or "7.8192".
 _EVENT_ID = re.compile(r"(\d{1,19})(?:\.(\d{1,18}))?", re.ASCII)
 _RUN_EVENT_MAX: Final = (1 << 63) - 1  # the largest integer that SQLite stores
 WITHOUT_LIMIT: Final = 1 << 62
@@ -49,11 +50,11 @@ class LogRequestOptions(Frozen):
     offset: int
     limit: int
     part: int = 0
-    includes_kept: bool = False
+    includes_kept: bool = False  # include the logs of earlier runs whose task results this run reuses
     pattern: LinePattern | None = None  # return only matching lines; `limit` counts matches
     has_hits: bool = False  # return only the line numbers of matches; `limit` caps how many are listed
     before: int | None = None  # search only the lines below this number, and report the gaps among them
-    has_controls: bool = False
+    has_controls: bool = False  # keep ANSI control sequences
     has_times: bool = False
     is_by_time: bool = False
     is_followed: bool = False
@@ -93,11 +94,11 @@ def options_in(request: web.Request) -> LogRequestOptions:
     query = request.query
     # A download link cannot set the Accept header.
     form = LogResponseFormat.BYTES if http.is_set(request, "download") else _form(request.headers.get("Accept", ""))
-    usual = OutputUnit.BYTE if form in {LogResponseFormat.BYTES, LogResponseFormat.TEXT} else OutputUnit.PIECE
+    default_unit = OutputUnit.BYTE if form in {LogResponseFormat.BYTES, LogResponseFormat.TEXT} else OutputUnit.PIECE
     options = LogRequestOptions(
         form=form,
         query=query_in(request),
-        by=OutputUnit(_one_of(request, "by", [str(by) for by in OutputUnit], usual)),
+        by=OutputUnit(_one_of(request, "by", [str(by) for by in OutputUnit], default_unit)),
         offset=_offset(query.get("offset", "0")),
         limit=http.number_in(request, "limit", WITHOUT_LIMIT, least=1),
         includes_kept="kept" not in query or http.is_set(request, "kept"),
@@ -164,6 +165,7 @@ def _event_id_in(request: web.Request) -> re.Match[str] | None:
 
 
 def _event_options(request: web.Request, options: LogRequestOptions) -> LogRequestOptions:
+    """Adapt the options for an event stream, which always follows the log and resumes after the last event id."""
     if options.counts_lines or options.is_by_time:
         raise PistageError(
             Code.USAGE, "event streams send chunks in arrival order and do not support by=line, grep or order=time"
@@ -172,7 +174,7 @@ def _event_options(request: web.Request, options: LogRequestOptions) -> LogReque
     last = last_event(request)
     if last is None:
         return options
-    number, part = last
+    number, part = last  # a `part` of 0 means that the client has the whole chunk
     return replace(options, by=OutputUnit.PIECE, offset=number if part else number + 1, part=part)
 
 

@@ -24,4 +24,6 @@ class Masters(Frozen, kw_only=False):
     def leader_elsewhere(self) -> str:
         """Return the leader's URL, or "" if this master is the leader or the leader is unknown."""
         leader = self.replica.leader
-        return "" if leader in (None, self.replica.node_id) else self.url_of(leader) or ""
+        if leader is None or leader == self.replica.node_id:
+            return ""
+        return self.url_of(leader) or ""

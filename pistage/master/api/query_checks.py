@@ -63,11 +63,11 @@ def _hint_for(name: str, value: str, route: Route) -> str:
     known = ["project", *route.query.split()]  # clients send their project with every request
     if name in known:
         return ""
-    spelt = re.sub(r"[-_]", "", name).lower()
+    normalized = re.sub(r"[-_]", "", name).lower()
     near = closest_match(name, known)
-    if near and (len(near) > _SHORT_CHARS or spelt == near):
+    if near and (len(near) > _SHORT_CHARS or normalized == near):
         return f"did you mean ?{near}=?"
-    if spelt in _DRY_RUNS and value.lower() not in _DENIALS:
+    if normalized in _DRY_RUNS and value.lower() not in _DENIALS:
         return "omit it to make the change; POST /api/v1/plan shows what a pipeline would run"
     if name in route.not_in_query.split():
         return "send it in the JSON body"

@@ -55,7 +55,8 @@ def freshness(context: Masters) -> dict[str, str]:
     """
     contact_s = context.replica.leader_contact_s
     leader = context.url_of(context.replica.leader)
-    return ({LEADER: leader} if leader else {}) | {
+    leader_header = {LEADER: leader} if leader else {}
+    return leader_header | {
         APPLIED: str(context.replica.applied_index),
         AGE: "-1" if contact_s is None else str(round(contact_s * 1000)),
     }

@@ -1,4 +1,9 @@
-"""Produces the response to a log request: finds the start position, then reads, filters and encodes the logs."""
+"""Produces the response to a log request: finds the start position, then reads, filters and encodes the logs.
+
+A request's `offset` and `limit` count in the unit `by`: bytes, chunks ("pieces") or lines. A negative offset counts
+from the end. The `LogRequestOptions` also decide whether the response consists of chunks, of lines (`has_lines`), or
+only of the numbers of matching lines (`has_hits`).
+"""
 
 from __future__ import annotations
 
@@ -102,6 +107,7 @@ class LogResponse:
         self._start = OutputPosition()
         self._to_skip = 0  # bytes or lines to skip before the first requested one
         self._first_line = 0
+        # How many more lines may be sent. For hits, the limit applies only to the listed numbers, and all are counted.
         self._left = WITHOUT_LIMIT if options.has_hits else options.limit
         self.next_line = 0  # the first line that has not been searched yet
         self.total_lines = 0  # includes unfinished lines; set only if lines are counted
@@ -115,7 +121,8 @@ class LogResponse:
         """
         if self._options.is_simple_stream:  # fast path: a thousand such requests may arrive at once
             await self._live.readable(self._selection.run_id)
-            self._start = OutputPosition(*divmod(self._options.offset, SOURCE_RECORDS_MAX), self._options.part)
+            source, record = divmod(self._options.offset, SOURCE_RECORDS_MAX)  # a chunk's number encodes both
+            self._start = OutputPosition(source, record, self._options.part)
             return
         self._layout = await self._live.layout(self._selection)
         is_empty = not any(sizes.total() for sizes in self._layout.sizes)
@@ -134,9 +141,8 @@ class LogResponse:
         layout = self._layout
         if options.offset < 0:
             self._start, self._first_line = layout.find_from_end(options.by, -options.offset)
-            if (
-                options.by is OutputUnit.LINE and not options.has_lines
-            ):  # an unfinished line starts after the last newline
+            if options.by is OutputUnit.LINE and not options.has_lines:
+                # An unfinished line starts after the last newline.
                 self._start, _ = layout.find(OutputUnit.LINE, min(self._first_line, layout.lines))
         else:
             self._start, self._to_skip = layout.find(options.by, options.offset)
@@ -223,7 +229,7 @@ class LogResponse:
             if self._options.by is OutputUnit.LINE:
                 data = self._cut_to_lines(data)
             sending = self._sender.send(data)
-            del data
+            del data  # like `pieces.clear()`, this frees memory while a slow client is awaited
             await sending
             if not self._left:
                 return
@@ -236,14 +242,21 @@ class LogResponse:
         start, end = 0, len(data)
         while self._to_skip and start < len(data):
             newline = data.find(b"\n", start)
-            start = newline + 1 if newline >= 0 else len(data)
-            self._to_skip -= newline >= 0
+            if newline >= 0:
+                start = newline + 1
+                self._to_skip -= 1
+            else:
+                start = len(data)
         if self._left < WITHOUT_LIMIT:
             at = start
-            while self._left and (newline := data.find(b"\n", at)) >= 0:
+            while self._left:
+                newline = data.find(b"\n", at)
+                if newline < 0:
+                    break
                 at = newline + 1
                 self._left -= 1
-            end = end if self._left else at
+            if not self._left:
+                end = at
         return data[start:end]
 
     async def _write_text(self, batches: AsyncIterator[PieceBatch]) -> None:
@@ -327,7 +340,10 @@ class LogResponse:
             async with aclosing(found):
                 async for some in found:
                     self.next_line = search.number if search is not None else lines.number
-                    yield self._select(some if search is None or is_searched else await _filter_matching(search, some))
+                    if search is not None and not is_searched:
+                        yield self._select(await _filter_matching(search, some))
+                    else:
+                        yield self._select(some)
                     if not self._left:
                         return
         if search is not None and search.is_at_limit:
@@ -367,7 +383,8 @@ class LogResponse:
         options = self._options
         until = self._selection.query.until
         is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines
-        if is_counted or (self._start == OutputPosition() and until == FOREVER):
+        has_read_everything = self._start == OutputPosition() and until == FOREVER
+        if is_counted or has_read_everything:
             return open_lines(read.unfinished(), read.number)
         layout = await self._live.layout(self._selection) if options.is_followed else self._layout
         starts = await self._files.do(layout.open_lines)
@@ -377,7 +394,8 @@ class LogResponse:
         }
         if until < FOREVER:  # a line that was unfinished at that time may have ended since
             return open_lines(found, layout.lines)
-        return open_lines({key: found[key] for key in found.keys() - read.streams} | read.unfinished(), read.number)
+        of_unread_streams = {key: found[key] for key in found.keys() - read.streams}
+        return open_lines(of_unread_streams | read.unfinished(), read.number)
 
     def _select(self, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
         """Filter the log lines in `found` by the requested line range, time range and limit.
@@ -394,7 +412,8 @@ class LogResponse:
                     wanted.append(one)
             elif self._first_line <= one.number < before and times.includes_time(one.record.at):
                 wanted.append(one)
-                self._left -= self._options.counts_lines
+                if self._options.counts_lines:
+                    self._left -= 1
                 if not self._left:
                     break
         return wanted

@@ -80,8 +80,10 @@ class LogHandlers(Mutable, kw_only=False):
     async def _logs(self, request: web.Request, options: LogRequestOptions) -> web.StreamResponse:
         selection, title = await self._selection(request, options)
         known = self._unreadable.pop((selection.run_id, options.query), None)
-        if known is not None and time.monotonic() < known[1] + _ASKED_AGAIN_S:
-            raise known[0]
+        if known is not None:
+            earlier_error, failed_at = known
+            if time.monotonic() < failed_at + _ASKED_AGAIN_S:
+                raise earlier_error
         if not options.is_stale:
             # Confirm leadership, because a leader that was deposed without noticing has incomplete logs.
             await self.replica.read_barrier()
@@ -107,12 +109,13 @@ class LogHandlers(Mutable, kw_only=False):
             await answer.write()
             return await sender.end()
         except PistageError as refusal:
-            error = _unreadable(title, refusal) if refusal.code is Code.STORAGE else refusal
-            if error is not refusal:
+            is_storage_error = refusal.code is Code.STORAGE
+            error = _unreadable(title, refusal) if is_storage_error else refusal
+            if is_storage_error:
                 log.error("run=%s cannot read the logs: %s", selection.run_id, refusal.message)
             if not sender.has_begun:
                 raise error from None
-            if error is not refusal:
+            if is_storage_error:
                 self._remember((selection.run_id, options.query), error)
             # Abort the connection, so that the client knows the response is incomplete. Leadership may have been lost.
             request.protocol.force_close()
@@ -121,7 +124,7 @@ class LogHandlers(Mutable, kw_only=False):
     def _remember(self, asked: tuple[str, OutputQuery], error: PistageError) -> None:
         self._unreadable[asked] = (error, time.monotonic())
         if len(self._unreadable) > limits.READERS_MAX:
-            del self._unreadable[next(iter(self._unreadable))]
+            del self._unreadable[next(iter(self._unreadable))]  # the oldest entry
 
     async def _selection(self, request: web.Request, options: LogRequestOptions) -> tuple[StreamSelection, str]:
         """Determine which logs a request asks for.

@@ -141,7 +141,9 @@ class SearchHandlers(Mutable, kw_only=False):
         name = request.query.get("name")
         until = min(options.query.until, 1 << 53) + _CLOCKS_MS
         since = options.query.since - _CLOCKS_MS
-        before = newest + "~" if newest else "~"
+        # `before` is an exclusive bound. "~" sorts after every character of an id, so this includes the run `newest`,
+        # or every run if `newest` is "".
+        before = newest + "~"
         while True:
             async with self.replica.reader.snapshot() as snapshot:
                 rows = await log_queries.runs_to_search(
@@ -189,7 +191,7 @@ class _Search:
                         break
                 if after is not None:
                     break
-        end = {"kind": "end", "next": after and str(after), "runs": self._searched_runs}
+        end = {"kind": "end", "next": None if after is None else str(after), "runs": self._searched_runs}
         await self._sender.add(json.dumps(end) + "\n")
 
     def _is_done(self) -> bool:
@@ -216,7 +218,7 @@ class _Search:
         Return the position at which the next request must continue, or None if the whole run was searched.
         """
         options = replace(self._options, offset=at.line, limit=self._left + at.sent)
-        skipped = at.sent
+        to_skip = at.sent  # the parts of the first line that an earlier response has sent
         selection = StreamSelection(run.id, [run.id], options.query)
         live = LiveRunStatus(
             context=self._context,
@@ -236,8 +238,8 @@ class _Search:
                 async for lines in found:
                     for one in lines:
                         assert isinstance(one, LineSpan), "a search returns no gaps"
-                        if skipped and one.number == options.offset:
-                            skipped -= 1
+                        if to_skip and one.number == options.offset:
+                            to_skip -= 1
                             continue
                         await writer.line(one)
                         self._left -= 1
@@ -246,6 +248,7 @@ class _Search:
                             break
                     await self._sender.flush()
                     if not self._left or time.monotonic() > self._deadline:
+                        # Continue from the last match, or from where the search has got to if that is further.
                         return at if at.line >= answer.next_line else _Cursor(run.id, answer.next_line)
         except PistageError as refusal:
             if refusal.code is not Code.STORAGE:

@@ -13,7 +13,7 @@ from pistage.master.logs.reading.walk import OutputPiece
 
 #: The default limit on line numbers in a response. Further matches are only counted.
 LISTED_DEFAULT: Final = 100_000
-_TOLD_EACH_S: Final = 0.2
+_PROGRESS_EVERY_S: Final = 0.2
 _NUMBERS_AT_ONCE: Final = 2_000
 
 
@@ -36,11 +36,11 @@ async def write_hits(
     listed = 0
     last = -1
     numbers: list[int] = []
-    told_at = time.monotonic()
+    sent_at = time.monotonic()
 
-    async def tell(kind: str, at: int) -> None:
-        place = {"count": count, "searched": at, "total": total}
-        await sender.add(json.dumps({"kind": kind, "lines": numbers} | place) + "\n")
+    async def send_progress(kind: str, at: int) -> None:
+        progress = {"count": count, "searched": at, "total": total}
+        await sender.add(json.dumps({"kind": kind, "lines": numbers} | progress) + "\n")
         await sender.flush()
         numbers.clear()
 
@@ -53,8 +53,9 @@ async def write_hits(
                 if listed < listed_max:
                     listed += 1
                     numbers.append(one.number)
-        if len(numbers) >= _NUMBERS_AT_ONCE or time.monotonic() - told_at > _TOLD_EACH_S:
-            await tell("hits", min(max(searched(), last + 1), total))
-            told_at = time.monotonic()
+        if len(numbers) >= _NUMBERS_AT_ONCE or time.monotonic() - sent_at > _PROGRESS_EVERY_S:
+            lines_searched = max(searched(), last + 1)
+            await send_progress("hits", min(lines_searched, total))
+            sent_at = time.monotonic()
     total = max(total, searched())
-    await tell("end", total)
+    await send_progress("end", total)

@@ -120,7 +120,8 @@ class SlicedResponse:
 
     async def event(self, event_id: str, kind: str, data: str) -> None:
         """Add a server-sent event. `data` must be a single line."""
-        await self.add(f"{f'id: {event_id}{chr(10)}' if event_id else ''}event: {kind}\ndata: {data}\n\n")
+        id_line = f"id: {event_id}\n" if event_id else ""
+        await self.add(f"{id_line}event: {kind}\ndata: {data}\n\n")
 
     async def end_events(self) -> None:
         """Add the final `end` event to a stream of server-sent events.
@@ -154,7 +155,10 @@ class SlicedResponse:
 
 
 def _configure_socket(transport: asyncio.Transport, *, is_one_of_many: bool) -> None:
-    """Enable TCP keepalive to detect a dead client, and limit the buffers for a slow one."""
+    """Enable TCP keepalive to detect a dead client, and limit the buffers for a slow one.
+
+    `is_one_of_many` selects smaller buffers. It is for event streams, of which thousands may be open at once.
+    """
     transport.set_write_buffer_limits(high=SLICE_BYTES // 4 if is_one_of_many else SLICE_BYTES)
     connection = transport.get_extra_info("socket")
     if connection is None or connection.family not in {socket.AF_INET, socket.AF_INET6}:

@@ -53,8 +53,8 @@ def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
         for name in route.parameters:
             methods.setdefault(name, []).append(route.method)
     return [
-        {"name": name, "in": "query", "description": f"for {', '.join(heeding)}", "schema": {"type": "string"}}
-        for name, heeding in methods.items()
+        {"name": name, "in": "query", "description": f"for {', '.join(accepting)}", "schema": {"type": "string"}}
+        for name, accepting in methods.items()
     ]
 
 
@@ -90,6 +90,7 @@ _STATUSES: Final = {
 
 
 def _content(kind: Any, components: Components) -> dict[str, Any]:
+    """Describe a body. `kind` is its type if it is JSON, or else a mapping from media types to types."""
     kinds = kind if isinstance(kind, Mapping) else {JSON: kind}
     return {media: {"schema": _schema(one, components)} for media, one in kinds.items()}
 

@@ -14,7 +14,7 @@ from pistage.master.api.openapi.value_schemas import value_schema
 
 Schema = dict[str, Any]
 
-_PLACE: Final = "#/components/schemas/"
+_REF_PREFIX: Final = "#/components/schemas/"
 #: Matches the response keys whose values are timestamps.
 _TIME: Final = re.compile(r"(?:.*_)?(?:at|since|until|nominal|seen)")
 _PLAIN: Final[dict[Any, Schema]] = {
@@ -49,7 +49,7 @@ class Components:
         if kind.__name__ not in self.schemas:
             self.schemas[kind.__name__] = {}  # placeholder, because the type may be recursive
             self.schemas[kind.__name__] = self._named(kind)
-        return {"$ref": f"{_PLACE}{kind.__name__}"}
+        return {"$ref": f"{_REF_PREFIX}{kind.__name__}"}
 
     def with_unique_titles(self) -> dict[str, Schema]:
         """Return `schemas`, in which a nested type is titled with its full name if another type has the same title.
@@ -69,9 +69,10 @@ class Components:
             return {"type": "string", "enum": list(get_args(kind))}
         if is_typeddict(kind):
             return self._shape(kind)
-        return self._with_parts_apart(kind.__name__, value_schema(kind, f"{_PLACE}{kind.__name__}."))
+        return self._with_parts_apart(kind.__name__, value_schema(kind, f"{_REF_PREFIX}{kind.__name__}."))
 
     def _shape(self, kind: Any) -> Schema:
+        """Return the schema of a TypedDict. Every key counts as required unless it is marked `NotRequired`."""
         properties: dict[str, Schema] = {}
         required = []
         for key, hint in get_type_hints(kind, include_extras=True).items():
@@ -85,7 +86,8 @@ class Components:
         return {"type": "object", "description": about, "properties": properties, "required": required}
 
     def _definition(self) -> Schema:
-        text = json.dumps(definition_schema()).replace('"#/$defs/', f'"{_PLACE}{JsonDefinition.__name__}.')
+        """Return the schema of a pipeline file, with its references pointing to OpenAPI components."""
+        text = json.dumps(definition_schema()).replace('"#/$defs/', f'"{_REF_PREFIX}{JsonDefinition.__name__}.')
         return self._with_parts_apart(JsonDefinition.__name__, json.loads(text))
 
     def _with_parts_apart(self, name: str, made: Schema) -> Schema:

@@ -22,6 +22,7 @@ Schema = dict[str, Any]
 
 _PLAIN: Final = {str: "string", bool: "boolean", int: "integer", float: "number", NoneType: "null"}
 _KEYWORDS: Final = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
+#: For each JSON type, the suffix of the keywords that limit its size, as in `minLength` and `maxItems`.
 _COUNTED: Final = {"string": "Length", "array": "Items", "object": "Properties"}
 
 
@@ -35,6 +36,8 @@ def value_schema(kind: Any, place: str) -> Schema:
 
 
 class _Maker:
+    """Builds the schema of a class, and collects the schemas of the classes nested in it in `parts`."""
+
     def __init__(self, place: str) -> None:
         self._place = place
         self.parts: dict[str, Schema] = {}
@@ -50,6 +53,7 @@ class _Maker:
         }
         required = [one.encode_name for one in fields(kind) if one.required]
         if issubclass(kind, Tagged):
+            # A base class accepts the `kind` of any subclass. A class without subclasses has a fixed one.
             kinds = [one.kind for one in kind.__subclasses__()]
             tag = {"enum": kinds} if kinds else {"const": kind.kind, "default": kind.kind}
             properties = {"kind": tag | {"title": "Kind", "type": "string"}} | properties
@@ -63,7 +67,8 @@ class _Maker:
     def _of_field(self, kind: Any, name: str, hint: Any, key: str) -> Schema:
         schema = self._of(hint)
         default = default_of(kind, name)
-        if "$ref" not in schema.get("anyOf", [schema])[0]:
+        first_alternative = schema["anyOf"][0] if "anyOf" in schema else schema
+        if "$ref" not in first_alternative:  # a referenced class has a title of its own
             schema["title"] = key.replace("_", " ").title()
         # Omit the default of a nested body. A client that sent it would reset values that it meant to leave unchanged.
         if default is NODEFAULT or isinstance(default, Model):
@@ -89,7 +94,8 @@ class _Maker:
         if origin in (dict, Mapping):
             key_schema = self._of(parts[0])
             names = {} if key_schema == {"type": "string"} else {"propertyNames": key_schema}
-            return {"type": "object", "additionalProperties": self._of(parts[1]) or True} | names
+            values = self._of(parts[1]) or True  # `true` stands for the empty schema, which accepts anything
+            return {"type": "object", "additionalProperties": values} | names
         if hint is Any or hint in _PLAIN:
             return {} if hint is Any else {"type": _PLAIN[hint]}
         if hint.__name__ not in self.parts:
@@ -109,6 +115,7 @@ class _Maker:
 
 
 def _with_limits(schema: Schema, notes: list[Meta]) -> Schema:
+    """Return `schema` with the constraints of msgspec's `Meta` annotations as JSON Schema keywords."""
     for meta in notes:
         counted = _COUNTED.get(schema.get("type", ""))
         keywords = {keyword: getattr(meta, name) for name, keyword in _KEYWORDS.items()}

@@ -66,7 +66,7 @@ class Audience(Frozen):
         Encode the change as an event before calling this method. The check needs the change's project, which may be
         unknown until the change is encoded.
         """
-        if not change.project:
+        if not change.project:  # a cluster-wide change
             return self.is_operator
         is_public = change.thing.kind == "run" and not change.is_private
         return change.project == self.project and (is_public or not self.is_visitor)
@@ -77,21 +77,25 @@ class ClusterFeed:
 
     To serve a client, enter `with listening()`, then alternate between `next_batch` to get events and `wait` to wait
     for more. `serve` must be running in a background task meanwhile.
+
+    A change is recorded in a buffer as soon as its command is applied, but clients get it only once `serve` has
+    published it. Clients with the same position and audience share one batch, which is cached until the next
+    publication.
     """
 
     def __init__(self, replica: Replica, is_lone: Callable[[str], bool] = lambda _: False) -> None:
         self._replica = replica
         self._ring = RecentChanges(replica.applied_index)
-        self._told = self._ring.newest  # changes up to here are published to listeners
-        self._news = asyncio.Event()
+        self._published = self._ring.newest  # changes up to here are published to listeners
+        self._has_changes = asyncio.Event()
         self._waiting: dict[asyncio.Future[None], None] = {}  # in arrival order
         self._batches: dict[tuple[FeedPosition, Audience], FeedBatch] = {}
         self._reading = asyncio.Lock()
         self._listeners = 0
-        self._places = FairShareSlots("listeners", is_lone)
+        self._slots = FairShareSlots("listeners", is_lone)
         self.is_over = False  # this master is stopping
         self.status = self._status_now()
-        replica.on_applied(self._note)
+        replica.on_applied(self._record_changes)
 
     # --- for listeners --------------------------------------------------------------------------------------------
 
@@ -108,7 +112,7 @@ class ClusterFeed:
             )
         self._listeners += 1
         try:
-            with self._places.taken(project, limits.LISTENERS_MAX):
+            with self._slots.taken(project, limits.LISTENERS_MAX):
                 yield
         finally:
             self._listeners -= 1
@@ -133,18 +137,20 @@ class ClusterFeed:
         is empty if there is nothing new. Return None if the client is so far behind that some changes are no longer
         buffered.
         """
-        if (known := self._batches.get((position, audience))) is not None:
-            return known
-        told = self._told
+        cached = self._batches.get((position, audience))
+        if cached is not None:
+            return cached
+        published = self._published
         changes = self._ring.since(position)
         if changes is None:
             return None
         # A listener that comes from another master may be ahead of this one, and must not receive older states.
-        changes = [change for change in changes if change.number <= told.number and change.index > position.entry]
+        changes = [change for change in changes if change.number <= published.number and change.index > position.entry]
         await self._encode(changes)
-        end = FeedPosition(max(told.number, position.number), max(told.entry, position.entry))
+        end = FeedPosition(max(published.number, position.number), max(published.entry, position.entry))
         batch = _batch_of([change for change in changes if audience.hears(change)], end, audience)
-        if told == self._told and len(self._batches) < _BATCHES_KEPT:
+        # If more changes were published during the encoding, this batch is already too old to be cached.
+        if published == self._published and len(self._batches) < _BATCHES_KEPT:
             self._batches[position, audience] = batch
         return batch
 
@@ -156,17 +162,17 @@ class ClusterFeed:
 
         Return False if the wait times out, in which case the client should be sent a heartbeat.
         """
-        if self._told.number > position.number or self.status != status or self.is_over:
+        if self._published.number > position.number or self.status != status or self.is_over:
             return True
-        place: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting[place] = None
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting[waiter] = None
         try:
             async with asyncio.timeout(limits.SSE_HEARTBEAT_S):
-                await place
+                await waiter
         except TimeoutError:
             return False
         finally:
-            self._waiting.pop(place, None)
+            self._waiting.pop(waiter, None)
         return True
 
     # --- background task --------------------------------------------------------------------------------------------
@@ -180,21 +186,22 @@ class ClusterFeed:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._watch_status())
                 while True:
-                    await self._news.wait()
-                    self._news.clear()
-                    await self._tell()
+                    await self._has_changes.wait()
+                    self._has_changes.clear()
+                    await self._publish()
                     await asyncio.sleep(max(_PACE_S, self._listeners * _PACE_OF_EACH_S))
         finally:
             self.is_over = True
-            for place in self._waiting:
-                if not place.done():
-                    place.set_result(None)
+            for waiter in self._waiting:
+                if not waiter.done():
+                    waiter.set_result(None)
 
-    async def _tell(self) -> None:
+    async def _publish(self) -> None:
+        """Make the changes recorded so far available to listeners, and wake the listeners."""
         newest = self._ring.newest
-        if self._listeners and (changes := self._ring.since(self._told)):
+        if self._listeners and (changes := self._ring.since(self._published)):
             await self._encode(changes)
-        self._told = newest
+        self._published = newest
         self._batches.clear()
         await self._wake()
 
@@ -206,9 +213,9 @@ class ClusterFeed:
         waiting = iter(self._waiting)
         self._waiting = {}
         while some := list(islice(waiting, _WOKEN_AT_ONCE)):
-            for place in some:
-                if not place.done():
-                    place.set_result(None)
+            for waiter in some:
+                if not waiter.done():
+                    waiter.set_result(None)
             await asyncio.sleep(0)
 
     async def _encode(self, changes: Sequence[RecentChange]) -> None:
@@ -222,7 +229,8 @@ class ClusterFeed:
 
     async def _watch_status(self) -> None:
         while True:
-            if (status := self._status_now()) == self.status:
+            status = self._status_now()
+            if status == self.status:
                 await self._replica.until_role_changes()
             else:
                 self.status = status
@@ -235,12 +243,13 @@ class ClusterFeed:
 
     # --- recording changes ------------------------------------------------------------------------------------------
 
-    def _note(self, outcome: Outcome) -> None:
+    def _record_changes(self, outcome: Outcome) -> None:
+        """Add the objects that an applied command changed to the buffer."""
         ring = self._ring
         index = outcome.index
         if index > ring.newest.entry + 1:  # a snapshot has replaced the state
             ring.restart(index)
-            self._news.set()
+            self._has_changes.set()
         before = ring.newest.number
         for run_id in dict.fromkeys([*outcome.runs, *(run_id for run_id, _ in outcome.deliveries)]):
             ring.add(index, ChangedObject("run", run_id))
@@ -252,11 +261,12 @@ class ClusterFeed:
             elif isinstance(change, AgentRemoved):
                 ring.add(index, ChangedObject("agent", change.agent_id), is_gone=True)
         for one in outcome.subjects:
+            # As above, a run's key is its id alone. Other objects are identified by their name and project.
             thing = ChangedObject(one.kind, one.name, "" if one.kind == "run" else one.project)
             ring.add(index, thing, project=one.project, is_gone=one.is_gone, is_private=one.is_private)
         ring.pass_entry(index)
         if ring.newest.number > before:
-            self._news.set()
+            self._has_changes.set()
 
 
 def _batch_of(changes: Sequence[RecentChange], end: FeedPosition, audience: Audience) -> FeedBatch:

@@ -21,7 +21,8 @@ _NAMED: Final[dict[str, Literal["agent", "schedule"]]] = {"agent": "agent", SCHE
 async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ring: RecentChanges) -> None:
     """Encode each change of the change feed as a server-sent event, and store the event in the buffer `ring`.
 
-    An event describes the changed object as it is now in `snapshot`.
+    An event describes the changed object as it is now in `snapshot`. If the object has been removed since the change,
+    the event is b"", and nothing is sent for it.
     """
     by_kind: dict[str, list[RecentChange]] = {}
     for change in changes:
@@ -30,21 +31,24 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
             ring.set_event(change, event, change.project)
         else:
             by_kind.setdefault(change.thing.kind, []).append(change)
-    for kind, some in by_kind.items():
+    for kind, of_kind in by_kind.items():
         if kind == "run":
-            runs = await views.runs_of(snapshot, [change.thing.id for change in some])
-            for change in some:
+            runs = await views.runs_of(snapshot, [change.thing.id for change in of_kind])
+            for change in of_kind:
                 run = runs.get(change.thing.id)  # None if removed since, which is a separate change
+                # Visitors must not see a run of `pistage run --remote`, which runs a user's working tree.
                 change.is_private = run is not None and "remote" in (run["git"] or {})
-                ring.set_event(change, b"" if run is None else event_text("run", run), run["project"] if run else "")
-        elif (table := _NAMED.get(kind)) is not None:
-            named = await cluster_queries.named(snapshot, table, [change.thing.id for change in some])
-            for change in some:
+                event = b"" if run is None else event_text("run", run)
+                ring.set_event(change, event, run["project"] if run else "")
+        elif kind in _NAMED:
+            table = _NAMED[kind]
+            named = await cluster_queries.named(snapshot, table, [change.thing.id for change in of_kind])
+            for change in of_kind:
                 row = named.get(change.thing.id)
                 event = b"" if row is None else _changed(table, row["name"])
                 ring.set_event(change, event, row["project"] if row else "")
         else:
-            for change in some:
+            for change in of_kind:
                 ring.set_event(change, _changed(kind, change.thing.id), change.project)
 
 

@@ -39,8 +39,8 @@ class RecentChange(Mutable, kw_only=False):
     be sent.
     """
 
-    number: int
-    index: int
+    number: int  # its sequence number in this master's feed
+    index: int  # the Raft log index of the command that made it; one command can make several changes
     thing: ChangedObject
     is_gone: bool
     project: str  # whose listeners get the event; "" for cluster administrators
@@ -57,6 +57,7 @@ class RecentChanges:
     def __init__(self, index: int) -> None:
         self._changes: OrderedDict[ChangedObject, RecentChange] = OrderedDict()
         self._bytes = 0
+        # `newest` is the end of the feed, and `_oldest` is the earliest position from which a client can resume.
         self.newest = self._oldest = FeedPosition(0, index)
 
     def add(

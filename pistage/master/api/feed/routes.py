@@ -53,6 +53,7 @@ class FeedHandlers(Mutable, kw_only=False):
             is_operator=self.callers.caller_of(request).is_operator,
         )
         last = last_event(request)
+        # The position is None if this master cannot resume the client's stream. The client then gets a `reset`.
         position = feed.newest if last is None else await self._position_of(last[0])
         with feed.listening(is_visitor=audience.is_visitor, project=audience.project):
             sender = SlicedResponse(request, "text/event-stream")
@@ -90,13 +91,14 @@ class FeedHandlers(Mutable, kw_only=False):
         return self.feed.position_of(index)
 
     def _status(self, status: FeedStatus, position: FeedPosition) -> bytes:
+        """Encode a `status` event. Its `at` is now, or the last contact with a leader if this master is stale."""
         replica = self.replica
-        old_ms = (replica.leader_contact_s or 0) * 1000 if status.is_stale else 0
-        said = {
+        staleness_ms = (replica.leader_contact_s or 0) * 1000 if status.is_stale else 0
+        payload = {
             "leader": status.leader,
             "leader_url": self.masters.url_of(status.leader),
             "applied_index": replica.applied_index,
-            "at": rfc3339(wire.now_ms() - round(old_ms)),
+            "at": rfc3339(wire.now_ms() - round(staleness_ms)),
             "is_stale": status.is_stale,
         }
-        return b"id: %d\n%b" % (position.entry, event_text("status", said))
+        return b"id: %d\n%b" % (position.entry, event_text("status", payload))

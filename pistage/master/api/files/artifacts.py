@@ -30,10 +30,10 @@ from pistage.master.state.queries.artifact_queries import StoredArtifact
 from pistage.master.state.timestamps import rfc3339
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
-from pistage.wire.bundles import BundleEntry
+from pistage.wire.bundles import BundleEntry, FileKind
 
 ENTRIES_MAX: Final = 10_000  # per response
-_KINDS: Final = ("file", "directory", "link")
+_KINDS: Final = ("file", "directory", "link")  # indexed by `FileKind`
 _SLASHES: Final = 8  # number of slashes before PATH in /api/v1/runs/ID/artifacts/TASK/NAME/PATH
 
 
@@ -68,7 +68,7 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
     async def show(self, request: web.Request) -> web.StreamResponse:
         artifact = await self._artifact_in(request)
         if http.is_set(request, "view"):
-            raise web.HTTPFound(self._shown_path(request, artifact, ""))
+            raise web.HTTPFound(self._preview_path(request, artifact, ""))
         match request.query.get("as", ""):
             case "":
                 return await self._entries(request, artifact)
@@ -84,6 +84,11 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
                 raise PistageError(Code.USAGE, f"as: expected tar or content, got {other[:50]!r}")
 
     async def _entries(self, request: web.Request, artifact: StoredArtifact) -> web.Response:
+        """Respond with one page of an artifact's file list, which is stored in numbered blocks.
+
+        A page never spans two blocks. The links that point outside the artifact are in no block, and are listed as if
+        they were at the end of the last one.
+        """
         number, first = _place_in(request)
         root = await self.files.reader.root(artifact.bundle)
         entries = await self.files.reader.entries(root, number) if number < len(root.entries) else []
@@ -109,15 +114,15 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         artifact = await self._artifact_in(request)
         path = _path_in(request)
         if http.is_set(request, "view"):
-            raise web.HTTPFound(self._shown_path(request, artifact, path))
+            raise web.HTTPFound(self._preview_path(request, artifact, path))
         root = await self.files.reader.root(artifact.bundle)
         found = await self.files.reader.find(artifact.bundle, root, path)
-        if found is None or found.entry.kind:
+        if found is None or found.entry.kind != FileKind.FILE:
             what = "no file" if found is None else f"a {_KINDS[found.entry.kind]}"
             shown = path.encode("utf-8", "replace").decode()
             raise PistageError(Code.NOT_FOUND, f"{shown[:200]!r} is {what} of the artifact {artifact.name}")
-        said = f"{artifact.bundle}/{path}".encode("utf-8", "surrogateescape")
-        headers = _download((path.rpartition("/")[2],), "", etag=f'"{hashlib.sha256(said).hexdigest()}"')
+        file_identity = f"{artifact.bundle}/{path}".encode("utf-8", "surrogateescape")
+        headers = _download((path.rpartition("/")[2],), "", etag=f'"{hashlib.sha256(file_identity).hexdigest()}"')
         if request.headers.get("If-None-Match") == headers["ETag"]:
             return web.Response(status=304, headers={"ETag": headers["ETag"]})
         return await send_part(request, self.files.reader, root, (found.offset, found.entry.size), headers)
@@ -144,7 +149,7 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
             items = await artifact_queries.test_reports(snapshot, await self.callers.run_of(request, snapshot))
             return await page(snapshot, items)
 
-    def _shown_path(self, request: web.Request, artifact: StoredArtifact, path: str) -> str:
+    def _preview_path(self, request: web.Request, artifact: StoredArtifact, path: str) -> str:
         # Older masters reject signed URLs that name a credential (the holder). Omitting it is safe, because the cluster
         # has no users as long as it has such a master.
         holder = None
@@ -160,8 +165,9 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
             found = await artifact_queries.artifact(snapshot, run_id, task, name)
             if found is None:
                 await run_queries.refuse_unless_task(snapshot, run_id, task)
-        # Whoever can see a run need not have access to its source.
-        if found is None or (name.startswith((STORED_CHECKOUT, IMAGE_ARTIFACT)) and request.method != "DELETE"):
+        # Stored checkouts and images can be removed but not read: seeing a run gives no access to its source code.
+        is_hidden = name.startswith((STORED_CHECKOUT, IMAGE_ARTIFACT)) and request.method != "DELETE"
+        if found is None or is_hidden:
             raise PistageError(
                 Code.NOT_FOUND, f"the task {task} has no artifact {name[:100]!r}", hint="pistage artifact ls RUN"
             )
@@ -213,6 +219,7 @@ def _path_in(request: web.Request) -> str:
 
 
 def _cursor_in(request: web.Request) -> tuple[int, str]:
+    """Return the task position and the artifact name after which a page starts, or (-1, "") for the first page."""
     position, _, name = request.query.get("cursor", "").partition(".")
     return (int(position), name) if position.isdecimal() and len(position) < 10 else (-1, "")
 

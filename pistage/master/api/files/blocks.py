@@ -109,8 +109,9 @@ class AgentFileHandlers(Mutable, kw_only=False):
             is_manual = is_tools and await file_queries.is_manual(snapshot, attempt.run_id)
         if agent_id is not None:
             await self.own_files.refuse_foreign_cache(wanted.attempt_id, wanted.key)
+        # With `--fresh` (`renews_layers`), a task does not restore the tools that another run cached.
         if found is not None and task is not None and task.renews_layers and found["run_id"] != attempt.run_id:
-            # A manual run stores no caches, so only their removal renews the tools of later runs.
+            # A manual run cannot store a replacement. It removes the old cache, so that later runs get fresh tools too.
             is_own = (found["git_ref"], found["is_untrusted"]) == (attempt.git_ref, attempt.is_untrusted)
             if is_manual and is_own and not task.keeps_cached_tools:
                 await self.replica.propose(RemoveCaches(keys=(file_queries.cache_key(found),)))
@@ -147,7 +148,9 @@ class AgentFileHandlers(Mutable, kw_only=False):
             bundle = ""
             files_hash = f"{scope}:{wanted.build}"
             found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash)
-        if task.renews_layers:  # a manual run stores no caches, so only their removal renews the layers of later runs
+        if task.renews_layers:
+            # With `--fresh`, the build starts without layers. A manual run cannot store a replacement, so the layers
+            # that other runs cached for this ref are removed, and later runs build fresh ones too.
             old = [one for one in found if one["git_ref"] == attempt.git_ref and one["run_id"] != attempt.run_id]
             for at in range(0, len(old), limits.STORED_REMOVALS_MAX):
                 keys = map(file_queries.cache_key, old[at : at + limits.STORED_REMOVALS_MAX])
@@ -213,7 +216,8 @@ async def block_in(request: web.Request, replica: Replica) -> bytes:
     data = await http.read_body(request, bytes_max=limits.BLOCK_BYTES_MAX, rate=limits.BLOCK_RATE_MIN_BYTES_S)
     if replica.command_version >= versions.COMPRESSED_BLOCKS_SINCE:
         return data
-    return await asyncio.to_thread(plain_block, digest_in(request), data) or data  # the store rejects damaged data
+    plain = await asyncio.to_thread(plain_block, digest_in(request), data)
+    return plain or data  # a damaged block has no plain form: pass it on, and the store rejects it
 
 
 async def _send(request: web.Request, data: bytes) -> web.StreamResponse:

@@ -1,4 +1,7 @@
-"""API routes that list caches and stored task results, and remove those of a pipeline."""
+"""API routes that list caches and stored task results, and remove those of a pipeline.
+
+Both come from one query, as rows of the same shape. Only a task result has an expiry time in the column `until`.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +92,9 @@ class CacheHandlers(ClientHandlers, kw_only=False):
 
 
 def _after(cursor: str | None) -> tuple[object, ...]:
+    """Decode a cursor into the key columns of the previous page's last row, or return () for the first page."""
     key: tuple[object, ...] | None = () if cursor is None else codec.from_json_or_none(_KEY, cursor)
+    # The third column, if there is one, is `is_untrusted` and must be 0 or 1.
     if key is None or key[2:3] not in {(), (0,), (1,)}:
         raise PistageError(Code.USAGE, "cursor: expected the `next` of a page of caches")
     return key

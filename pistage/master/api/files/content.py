@@ -19,6 +19,7 @@ from pistage.wire.bundles import BundleEntry, BundleRoot, FileKind
 
 log = logging.getLogger(__name__)
 
+#: How long a client may take to receive one block.
 _BLOCK_S: Final = limits.REQUEST_HEADER_TIMEOUT_S + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 _COLLECTED_BYTES: Final = 256 * limits.KIB  # small files of an archive are buffered up to this size
 _TYPES: Final = {FileKind.FILE: tarfile.REGTYPE, FileKind.DIRECTORY: tarfile.DIRTYPE, FileKind.LINK: tarfile.SYMTYPE}
@@ -102,6 +103,11 @@ async def _write_all(
 
 
 async def _archive(reader: BundleReader, root: BundleRoot) -> AsyncGenerator[memoryview, None]:
+    """Yield the chunks of a tar archive of a bundle.
+
+    The bundle's content is its files concatenated in the order of its entries. It arrives in pieces that ignore file
+    boundaries, so `rest` carries the unused end of a piece over to the next file.
+    """
     collected = bytearray()
     async with aclosing(reader.contents(root, 0, root.size)) as pieces:
         rest = memoryview(b"")
@@ -110,14 +116,17 @@ async def _archive(reader: BundleReader, root: BundleRoot) -> AsyncGenerator[mem
                 collected += _header(entry)
                 left = entry.size
                 while left:
-                    rest = rest or await anext(pieces)
-                    collected += rest[:left]
-                    left, rest = left - len(rest[:left]), rest[left:]
+                    if not rest:
+                        rest = await anext(pieces)
+                    taken = min(left, len(rest))
+                    collected += rest[:taken]
+                    rest = rest[taken:]
+                    left -= taken
                     if len(collected) >= _COLLECTED_BYTES:
                         yield memoryview(bytes(collected))
                         collected.clear()
-                collected += bytes(-entry.size % tarfile.BLOCKSIZE)
-    yield memoryview(bytes(collected) + bytes(2 * tarfile.BLOCKSIZE))
+                collected += bytes(-entry.size % tarfile.BLOCKSIZE)  # pad the file to a whole tar block
+    yield memoryview(bytes(collected) + bytes(2 * tarfile.BLOCKSIZE))  # two empty blocks end an archive
 
 
 def _header(entry: BundleEntry) -> bytes:

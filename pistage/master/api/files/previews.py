@@ -72,7 +72,8 @@ class PreviewHandlers(Mutable, kw_only=False):
                 raise invalid_ticket_error()
             if not await self._is_kept(bundle, holder):
                 raise PistageError(Code.NOT_FOUND, "this artifact was removed or replaced")
-        path = unquote_to_bytes(request.rel_url.raw_path.split("/", 3)[3]).decode("utf-8", "surrogateescape")
+        raw_path = request.rel_url.raw_path.split("/", 3)[3]  # what follows /files/TICKET/
+        path = unquote_to_bytes(raw_path).decode("utf-8", "surrogateescape")
         root = await self.files.reader.root(bundle)
         is_directory = path.endswith("/") or not path
         found = await self.files.reader.find(bundle, root, path + _INDEX if is_directory else path)
@@ -84,6 +85,7 @@ class PreviewHandlers(Mutable, kw_only=False):
         return await send_part(request, self.files.reader, root, (found.offset, found.entry.size), headers)
 
     def _may_read(self, holder: TicketHolder | None) -> bool:
+        """Return whether a URL's credential still has access. A `holder` of None stands for the cluster token."""
         if holder is None:
             return not self.gate.is_cluster_token_revoked
         try:

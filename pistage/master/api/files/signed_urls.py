@@ -21,7 +21,7 @@ from pistage.master.web.caller import Caller
 from pistage.value import Frozen
 
 _HOUR_MS: Final = 3_600_000
-_HOURS: Final = 12
+_VALID_HOURS_MIN: Final = 12
 _HOUR_BYTES: Final = 4
 _DIGEST_BYTES: Final = 32
 _SIGNATURE_BYTES: Final = 16
@@ -32,7 +32,7 @@ class HolderKind(StrEnum):
 
     TOKEN = auto()
     SESSION = auto()
-    NOTHING = auto()
+    NOTHING = auto()  # an anonymous visitor
 
 
 class TicketHolder(Frozen, kw_only=False):
@@ -62,7 +62,12 @@ def holder_of(caller: Caller, project: str) -> TicketHolder | None:
 class FileTickets:
     """Creates and verifies tickets: the signed, expiring part of a URL that lets a browser read an artifact's files.
 
-    A ticket is valid on all masters in the cluster.
+    A ticket is valid on all masters in the cluster. It is the unpadded URL-safe Base64 of these parts:
+
+    1. the hour at which it expires, counted from the Unix epoch;
+    2. the digest of the artifact's files;
+    3. the text "KIND DIGEST PROJECT" of its holder, if it has one;
+    4. a truncated HMAC of the parts above.
     """
 
     def __init__(self, token: str | None, group_id: str, now_ms: Callable[[], int]) -> None:
@@ -75,11 +80,11 @@ class FileTickets:
         `bundle` is the digest that identifies the files. Repeated calls within the same hour return the same ticket, so
         that browsers can cache the files.
         """
-        hour = self._now_ms() // _HOUR_MS + _HOURS + 1
-        said = hour.to_bytes(_HOUR_BYTES, "big") + bytes.fromhex(bundle)
+        expiry_hour = self._now_ms() // _HOUR_MS + _VALID_HOURS_MIN + 1
+        payload = expiry_hour.to_bytes(_HOUR_BYTES, "big") + bytes.fromhex(bundle)
         if holder is not None:
-            said += f"{holder.kind} {holder.digest} {holder.project}".encode()
-        return urlsafe_b64encode(said + self._sign(said)).decode().rstrip("=")
+            payload += f"{holder.kind} {holder.digest} {holder.project}".encode()
+        return urlsafe_b64encode(payload + self._sign(payload)).decode().rstrip("=")
 
     def read(self, ticket: str) -> tuple[str, TicketHolder | None]:
         """Verify the ticket in a signed URL.
@@ -92,20 +97,22 @@ class FileTickets:
             raw = urlsafe_b64decode(ticket + "=" * (-len(ticket) % 4))
         except ValueError:
             raw = b""
-        said = raw[:-_SIGNATURE_BYTES]
+        payload = raw[:-_SIGNATURE_BYTES]
         signature = raw[-_SIGNATURE_BYTES:]
-        is_good = hmac.compare_digest(self._sign(said), signature)
-        if not is_good or int.from_bytes(said[:_HOUR_BYTES], "big") <= self._now_ms() // _HOUR_MS:
+        is_authentic = hmac.compare_digest(self._sign(payload), signature)
+        expiry_hour = int.from_bytes(payload[:_HOUR_BYTES], "big")
+        if not is_authentic or expiry_hour <= self._now_ms() // _HOUR_MS:
             raise invalid_ticket_error()
-        bundle = said[_HOUR_BYTES:][:_DIGEST_BYTES].hex()
-        rest = said[_HOUR_BYTES + _DIGEST_BYTES :]
+        digest_end = _HOUR_BYTES + _DIGEST_BYTES
+        bundle = payload[_HOUR_BYTES:digest_end].hex()
+        rest = payload[digest_end:]
         if not rest:
             return bundle, None
         kind, digest, project = rest.decode().split(" ", 2)
         return bundle, TicketHolder(HolderKind(kind), digest, project)
 
-    def _sign(self, said: bytes) -> bytes:
-        return hmac.new(self._key, said, hashlib.sha256).digest()[:_SIGNATURE_BYTES]
+    def _sign(self, payload: bytes) -> bytes:
+        return hmac.new(self._key, payload, hashlib.sha256).digest()[:_SIGNATURE_BYTES]
 
 
 def invalid_ticket_error() -> PistageError:

@@ -178,13 +178,18 @@ def served(routes: Sequence[declaration.Route]) -> list[tuple[str, str, Handler]
 
 
 def _handler_of(route: declaration.Route, owner: object, context: ApiContext) -> Handler:
+    """Bind the route's method to `owner`, an instance of its route class, and wrap it as the declaration specifies.
+
+    The wrappers are added from the inside out, so a request passes through the last one first.
+    """
     handler: Handler = MethodType(route.handler, owner)
     if route.permission is Permission.VISITOR:
         handler = with_allow_list(route.template, handler, context.callers)
     answer = _answered_by(route, _confirmed(handler), context.masters)
     if route.method == "PUT" and route.by is By.LEADER:
         answer = with_leader_check(context.replica, answer)
-    if (before := route.before) is None:
+    before = route.before
+    if before is None:
         return with_query_check(route, answer)
 
     async def check_and_answer(request: web.Request) -> web.StreamResponse:
@@ -230,7 +235,8 @@ def _for_any_name(path: str) -> str:
 
     By default, aiohttp does not match those.
     """
-    return re.sub(r"{(\w+)}", r"{\1:[^/]+}", re.sub(r":(\.[+*])}", r":(?s:\1)}", path))
+    matching_newlines = re.sub(r":(\.[+*])}", r":(?s:\1)}", path)  # `{path:.+}` becomes `{path:(?s:.+)}`
+    return re.sub(r"{(\w+)}", r"{\1:[^/]+}", matching_newlines)  # `{name}` becomes `{name:[^/]+}`
 
 
 @cache

@@ -32,9 +32,9 @@ class _SecretUse(NamedTuple):
     """What decides whether a task gets a secret. Tasks that agree in all of this share one warning."""
 
     name: str
-    shared: str  # see `StepSecret.shared`
+    shared: str  # describes what the requesting action shares with its caller; empty if it shares nothing
     has_approval: bool
-    deploys: str | None
+    deploys: str | None  # the environment to which the task deploys
     repository: str | None
 
 
@@ -138,7 +138,7 @@ def _secret_uses_in(plans: Iterable[Plan]) -> dict[_SecretUse, tuple[str, str]]:
                 continue
             for job in task.variants or [task]:
                 for use in job.secret_uses():
-                    if ":" not in use.name:  # such a name is not of a secret that users set
+                    if ":" not in use.name:  # internal secrets have a prefix with a colon, such as "registry:"
                         key = _SecretUse(use.name, use.shared, task.approval is not None, task.deploys, repository)
                         uses[key] = (plan.name, task.name)
     return uses

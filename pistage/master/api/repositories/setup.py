@@ -2,6 +2,9 @@
 
 When a repository is added, its webhook is tested. Until a delivery arrives, the masters also poll the repository. It
 therefore works immediately, even if the Git provider cannot reach the masters.
+
+In this module, `known` is the repository that is already stored under the requested name. A repository's "marks" are
+the lists and flags that keep their stored values if a request omits them, such as `untrusted_branches`.
 """
 
 from __future__ import annotations
@@ -76,11 +79,11 @@ class RepositoryAddition(Frozen):
     project: str
     name: str
     owner: str
-    known_by: tuple[str, ...]
+    known_by: tuple[str, ...]  # the users other than `owner` who created the request's API token
     sent: RepositoryBody
     known: StoredRepository | None
     forge_id: str = ""  # the provider's id for the repository at the requested URL
-    create_key: str = ""
+    create_key: str = ""  # identifies a create-only request and its retries; empty for other requests
 
     def is_other_at(self, url: str) -> bool:
         """Return whether `url` points to a different repository than the one stored under the requested name.
@@ -104,7 +107,8 @@ class RepositoryAddition(Frozen):
 
     @property
     def forks(self) -> ForkRule:
-        return ForkRule(self.sent.forks or (self.known.settings.forks if self.known else ForkRule.APPROVE))
+        default = self.known.settings.forks if self.known else ForkRule.APPROVE
+        return ForkRule(self.sent.forks or default)
 
     def command_for(self, settings: Repository) -> PutRepository:
         marked = self.with_marks(settings)
@@ -171,8 +175,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         sent = await read_repository_body(request)
         if sent.url:
             self.callers.require(request, Permission.OPERATOR)
-        until = asyncio.get_running_loop().time() + _ANSWER_S
-        if (known := await self._load(project, name)) is not None and not sent.move:
+        deadline = asyncio.get_running_loop().time() + _ANSWER_S
+        known = await self._load(project, name)
+        if known is not None and not sent.move:
             await self.watcher.refresh(known.id)  # checks whether it is gone from its old URL
         async with self.alone_with(project, name) as known:
             addition = RepositoryAddition(
@@ -191,9 +196,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         settings = repository.settings
         added |= {"name": name, "url": settings.url, "is_new": known is None, "forks": settings.forks}
         added |= {"moved_from": known.settings.url if known and known.settings.url != settings.url else ""}
-        added["warnings"] += _about_scope(repository)
-        added |= {"poll_s": poll_interval_s(settings), **await self._read(repository, until)}
-        added["warnings"] += await self._about_checkouts(repository, until)
+        added["warnings"] += _status_name_warnings(repository)
+        added |= {"poll_s": poll_interval_s(settings), **await self._poll_and_lint(repository, deadline)}
+        added["warnings"] += await self._checkout_warnings(repository, deadline)
         async with self.replica.reader.single() as snapshot:
             added["warnings"] += await unprotected_branches(snapshot, repository, settings.token_branches)
         return http.answer(added, status=201 if known is None else 200)
@@ -244,19 +249,26 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     async def _add_by_url(self, addition: RepositoryAddition) -> AddedRepository:
         sent = addition.sent
         known = addition.known
-        forge_ssl_context(sent.authority)
+        forge_ssl_context(sent.authority)  # raises if the CA certificate is invalid
         settings = Repository(
             url=checked_url(sent.url), poll_s=sent.poll_s or POLL_S, forks=addition.forks, authority=sent.authority
         )
         login = RepositoryCredentials(username=sent.username, password=sent.password)
-        # A repository without a login needs no cluster key.
-        is_sealed = bool(sent.password) or (known is not None and self.secrets.has_key)
-        await self._store(addition, settings, login if is_sealed else None)
+        # Storing a login needs the cluster key, so a new repository without a password stores none. For an existing
+        # repository, even an empty login is stored, because it replaces the previous one.
+        stores_login = bool(sent.password) or (known is not None and self.secrets.has_key)
+        await self._store(addition, settings, login if stores_login else None)
         warnings = plain_http_warnings(settings.url) if sent.password else []
-        return {"hook": None, "warnings": warnings + ([] if known is None else await self._hooks.remove(known))}
+        if known is not None:
+            warnings = warnings + await self._hooks.remove(known)
+        return {"hook": None, "warnings": warnings}
 
     async def add_at_forge(self, addition: RepositoryAddition) -> AddedRepository:
-        """Store a repository of a Git provider, with a tested webhook. Call this inside `alone_with`."""
+        """Store a repository of a Git provider. Call this inside `alone_with`.
+
+        The repository is polled if it has a `poll_s`. Otherwise it uses the webhook of the provider's App if there is
+        one, or else gets its own webhook, which is tested.
+        """
         sent = addition.sent
         known = addition.known
         forge = await self.remotes.load_forge(addition.project, sent.forge)
@@ -265,14 +277,15 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         settings = Repository(
             url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=sent.poll_s, forks=addition.forks
         )
-        if forge.settings.install_url and not forge.settings.hook_url:  # the App may not create webhooks either
+        if forge.settings.install_url and not forge.settings.hook_url:
+            # This App has no webhook of its own, and no permission to create one for a repository, so poll instead.
             settings = replace(settings, poll_s=sent.poll_s or POLL_S)
         is_move = addition.is_move_to(settings)
         if not self.secrets.is_shared:
             raise key_not_shared_error()
         # A rejection after the webhook has been replaced would leave it with a secret that no master knows.
         self.replica.refuse_unless_possible(addition.command_for(settings))
-        async with _asking(at_forge):
+        async with _calling_provider(at_forge):
             access = await at_forge.fetch_access()
         if access.path and not has_same_owner(access.path, path):  # the provider redirects after a transfer
             moved = checked_path(access.path, forge.settings.kind)
@@ -283,7 +296,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         warnings += expiry_warnings(sent.forge, forge.settings, self.replica.now_ms())
         addition = replace(addition, forge_id=access.id)
         if known is not None and addition.is_other_at(settings.url):
-            warnings += await self._give_up(known, is_asked_for=bool(sent.move), is_elsewhere=is_move)
+            warnings += await self._delete_replaced(known, is_asked_for=bool(sent.move), has_new_url=is_move)
             addition = replace(addition, known=None)
             known = None
         hook = None
@@ -296,9 +309,11 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
-        return {"hook": hook, "warnings": warnings + ([] if known is None else await self._hooks.remove(known))}
+        if known is not None:
+            warnings += await self._hooks.remove(known)
+        return {"hook": hook, "warnings": warnings}
 
-    async def _give_up(self, known: StoredRepository, *, is_asked_for: bool, is_elsewhere: bool) -> list[str]:
+    async def _delete_replaced(self, known: StoredRepository, *, is_asked_for: bool, has_new_url: bool) -> list[str]:
         """Delete the stored repository `known`, so that a different repository can be added under its name.
 
         The deletion ensures that the new repository inherits nothing from the old one. Return warnings for the user.
@@ -307,7 +322,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         """
         if not is_asked_for:
             raise replaced_error(known)
-        warnings = await self._hooks.remove(known) if is_elsewhere and not known.is_lost else []
+        warnings = await self._hooks.remove(known) if has_new_url and not known.is_lost else []
         await self.replica.propose(DeleteRepository(project=known.project, name=known.name))
         return [
             *warnings,
@@ -317,6 +332,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
     async def _add_with_hook(
         self, addition: RepositoryAddition, settings: Repository, at_forge: ForgeRepository, *, can_test: bool
     ) -> AddedHook:
+        """Create the repository's own webhook with a new secret, store the repository, and test the webhook."""
         # If the repository moves to a new URL, ignore its stored webhook id, which would refer to an unrelated webhook
         # there.
         same = None if addition.is_move_to(settings) else addition.known
@@ -325,7 +341,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         secret = secrets.token_urlsafe(32)
         if same is not None and same.settings.forge == settings.forge:
             await hooks.note_due(same)
-        async with _asking(at_forge):
+        async with _calling_provider(at_forge):
             hook_id, shown = await hook.make(secret)
         credentials = RepositoryCredentials(hook_secret=secret)
         hooked = replace(settings, hook_id=hook_id)
@@ -333,7 +349,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         shown = await hooks.test(
             NewHook(hook=hook, id=hook_id, shown=shown, can_test=can_test, repository_id=repository_id)
         )
-        if shown["has_arrived"] and not hooks.has_states:  # the delivery could not record itself
+        # A delivery normally marks the webhook as confirmed. If some master is too old for webhook states, store the
+        # settings again instead, without the polling that `unconfirmed` added.
+        if shown["has_arrived"] and not hooks.has_states:
             await self._store(addition, hooked, None)
         return shown
 
@@ -345,21 +363,22 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         If `credentials` is None, the repository's existing credentials stay unchanged.
         """
         command = addition.command_for(settings)
+        # Send the provider's id only once all masters support that field.
         forge_id = addition.forge_id if self.replica.command_version >= versions.PUSHES_SINCE else ""
         command = replace(command, is_move=addition.is_move_to(settings), forge_id=forge_id, known_by=addition.known_by)
         return str((await self._hooks.store(command, credentials))["id"])
 
-    async def _about_checkouts(self, repository: StoredRepository, until: float) -> list[str]:
+    async def _checkout_warnings(self, repository: StoredRepository, deadline: float) -> list[str]:
         """Check that agents could get credentials to clone a repository in a strict project, and return a warning if
         they could not.
 
-        The check gives up at the deadline `until`.
+        The check gives up at `deadline`.
         """
         async with self.replica.reader.single() as snapshot:
             if not await strictness_queries.is_strict(snapshot, repository.project):
                 return []
         try:
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout_at(deadline):
                 await AgentRemotes(self.remotes).remote_of(repository, is_strict=True)
         except TimeoutError:
             pass  # the first checkout will reveal any problem
@@ -367,10 +386,10 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             return [f"checkouts will fail: {refusal.message}"]
         return []
 
-    async def _read(self, repository: StoredRepository, until: float) -> AddedRepository:
+    async def _poll_and_lint(self, repository: StoredRepository, deadline: float) -> AddedRepository:
         """Poll a repository, and lint the pipeline files on its default branch."""
         try:
-            async with asyncio.timeout_at(until):
+            async with asyncio.timeout_at(deadline):
                 commit = await self.watcher.look_now(repository.id)
         except TimeoutError:
             return {"problem": "this continues in the background; see pistage repo show", "branch": None, "files": []}
@@ -390,7 +409,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
 async def read_repository_body(request: web.Request) -> RepositoryBody:
     """Read and validate the settings of a repository."""
     sent = await bodies.read(request, RepositoryBody, expected=_EXPECTED)
-    _refuse_unless_one(sent)
+    _refuse_bad_source(sent)
     refuse_bad_marks(sent)
     return sent
 
@@ -423,12 +442,12 @@ def access_warnings(access: ForgeAccess, settings: Repository) -> list[str]:
 
 
 @asynccontextmanager
-async def _asking(at_forge: ForgeRepository) -> AsyncIterator[None]:
+async def _calling_provider(at_forge: ForgeRepository) -> AsyncIterator[None]:
     async with provider_errors_as_conflict(), asking(at_forge.url, _FORGE_S):
         yield
 
 
-def _about_scope(repository: StoredRepository) -> list[str]:
+def _status_name_warnings(repository: StoredRepository) -> list[str]:
     if not (repository.status_scope and repository.settings.forge):
         return []
     context = in_scope("Pistage/ci", repository.status_scope)
@@ -457,7 +476,8 @@ def refuse_bad_marks(sent: RepositoryBody) -> None:
         )
 
 
-def _refuse_unless_one(sent: RepositoryBody) -> None:
+def _refuse_bad_source(sent: RepositoryBody) -> None:
+    """Raise PistageError `invalid` unless the request has either a URL with an optional login, or a provider's path."""
     is_by_url = sent.url and not (sent.forge or sent.path)
     is_by_forge = sent.forge and sent.path and not sent.url
     if not (is_by_url or is_by_forge):

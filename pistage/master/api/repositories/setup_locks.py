@@ -7,7 +7,10 @@ from weakref import WeakValueDictionary
 
 
 class SetupLocks:
-    """A lock for each repository, and one for all Git providers, because only one of them may have the login."""
+    """A lock for each repository, and a single lock for all Git providers.
+
+    The providers share a lock because one rule spans them all: users may log in to Pistage through only one provider.
+    """
 
     def __init__(self) -> None:
         self.forges = asyncio.Lock()

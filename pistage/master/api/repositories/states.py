@@ -20,6 +20,7 @@ from pistage.master.web import csrf, http
 from pistage.master.web.permissions import Permission
 
 _LAST: Final = (1 << 63) - 1  # greater than any stored time or number
+#: The update time and name of the last ref on the previous page, such as "1767225600000-refs/heads/main".
 _HEAD_CURSOR: Final = re.compile(r"(?P<at>[0-9]{1,18})-(?P<ref>refs/.+)", re.DOTALL)
 
 
@@ -48,7 +49,8 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
     async def show(self, request: web.Request) -> web.Response:
         branch = request.query.get("branch")
         async with self.replica.reader.snapshot() as snapshot:
-            shown = await (await self._named(request, snapshot)).repository(branch)
+            view = await self._load_view(request, snapshot)
+            shown = await view.repository(branch)
         if branch and shown["head"] is None:
             raise PistageError(Code.NOT_FOUND, f"{shown['name']} has no branch {branch[:100]!r}")
         return http.answer(shown)
@@ -70,7 +72,7 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
         if kind not in HEAD_KINDS:
             raise PistageError(Code.USAGE, f"kind: expected one of {', '.join(HEAD_KINDS)}, got {kind[:50]!r}")
         async with self.replica.reader.snapshot() as snapshot:
-            view = await self._named(request, snapshot)
+            view = await self._load_view(request, snapshot)
             rows = await head_queries.heads(snapshot, view.row["id"], HEAD_KINDS[kind], after, limit + 1)
             cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['ref']}" if len(rows) > limit else None
             return await page(snapshot, await view.heads(rows[:limit]), cursor)
@@ -89,12 +91,12 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
         limit = limit_in(request)
         before = http.number_in(request, "cursor", _LAST)
         async with self.replica.reader.snapshot() as snapshot:
-            view = await self._named(request, snapshot)
+            view = await self._load_view(request, snapshot)
             rows = await head_queries.deliveries(snapshot, view.row["id"], before, limit + 1)
             cursor = str(rows[limit - 1]["number"]) if len(rows) > limit else None
             return await page(snapshot, await view.deliveries(rows[:limit]), cursor)
 
-    async def _named(self, request: web.Request, snapshot: Snapshot) -> RepositoryView:
+    async def _load_view(self, request: web.Request, snapshot: Snapshot) -> RepositoryView:
         name = request.match_info["name"]
         row = await head_queries.repository(snapshot, self.callers.project_of(request), name)
         if row is None:
@@ -108,8 +110,11 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
 
 
 def _head_cursor_in(request: web.Request) -> tuple[int, str]:
-    if (cursor := request.query.get("cursor")) is None:
+    """Return the update time and ref after which the page starts. Without a cursor, it starts at the newest ref."""
+    cursor = request.query.get("cursor")
+    if cursor is None:
         return _LAST, ""
-    if (found := _HEAD_CURSOR.fullmatch(cursor)) is None:
+    found = _HEAD_CURSOR.fullmatch(cursor)
+    if found is None:
         raise PistageError(Code.USAGE, f"cursor: expected the `next` of a page, got {cursor[:50]!r}")
     return int(found["at"]), found["ref"]

@@ -88,13 +88,11 @@ class ActionHandlers(ClientHandlers, kw_only=False):
             )
         owner = self.callers.owner_of(request)
         is_admin = self.callers.may(request, Permission.ADMIN)
-        if (
-            not is_admin
-            and name in predefined_actions()
-            and (await self.planner.find_action(name, project)).is_predefined
-        ):
-            message = f"{name!r} is a predefined action, and only an admin can override one"
-            raise PistageError(Code.FORBIDDEN, message, hint="give yours another name")
+        if not is_admin and name in predefined_actions():
+            current = await self.planner.find_action(name, project)
+            if current.is_predefined:  # no registered action overrides it yet
+                message = f"{name!r} is a predefined action, and only an admin can override one"
+                raise PistageError(Code.FORBIDDEN, message, hint="give yours another name")
         text = await self.given_values.take_passwords(text, project, owner)
         outcome = await self.replica.propose(
             PutAction(
@@ -159,7 +157,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
                 "owner": row["owner"],
                 "allows_untrusted": bool(row["allows_untrusted"]),
             }
-        described |= await asyncio.to_thread(_predefined_about)
+        described |= await asyncio.to_thread(_predefined_descriptions)
         ordered = [items[name] | {"about": described[items[name]["sha256"]]} for name in sorted(items)]
         return http.answer({"items": ordered, "next": None, "applied_index": applied_index})
 
@@ -291,9 +289,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         findings = [*map(finding_view, found.findings), *await missing_among(self.replica, found.approvers, project)]
         if found.is_ok and found.has_calls:
             with suppress(PistageError):  # for example, a required parameter is missing
-                warnings = await missing_secrets(
-                    self.replica, [(await self.planner.plan(submission, project))[0].plan], project
-                )
+                planned, _ = await self.planner.plan(submission, project)
+                warnings = await missing_secrets(self.replica, [planned.plan], project)
                 findings += (one for one in warnings if one["code"] == "not-isolated")
         linted: Linted = {
             "name": found.name,
@@ -333,7 +330,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
 
 
 @cache
-def _predefined_about() -> dict[str, str]:
+def _predefined_descriptions() -> dict[str, str]:
     """Return the descriptions of the predefined actions, by SHA-256.
 
     They are loaded on first use, because parsing them takes longer than starting a master.

@@ -74,9 +74,11 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         name = self.callers.owner_of(request)
         is_strict = project in self.directory.projects and self.directory.projects[project].is_strict
         account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
-        who = approver_of(name, account, project, self._role_of(request, project))
+        approver = approver_of(name, account, project, self._role_of(request, project))
         # Use a thread, because this compiles patterns.
-        items = await asyncio.to_thread(_listed, rows, heads, who, demands, views, has_people=has_people)
+        items = await asyncio.to_thread(
+            _waiting_approvals, rows, heads, approver, demands, views, has_people=has_people
+        )
         cursor = f"{rows[-1]['run_id']}-{rows[-1]['position']}" if len(found) > limit else None
         return http.answer({"items": items, "next": cursor, "applied_index": applied_index})
 
@@ -108,7 +110,9 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         )
         if command.is_approved and self.remotes is not None:
             await ask_who_pushed(self.replica, self.remotes, run_id, sent.task)
-        if change := (await self.replica.propose(command)).value.get("change"):
+        outcome = await self.replica.propose(command)
+        change = outcome.value.get("change")  # describes what changed after the approval was requested
+        if change:
             hint = "if that change is expected, approve the task again; otherwise reject it"
             raise PistageError(Code.CONFLICT, f"{change}, so approval was requested again", hint=hint)
         return await run_response(self.replica, run_id, self.why_waiting)
@@ -130,19 +134,24 @@ def _terms_of(row: Row) -> ApprovalTerms:
     return terms
 
 
-def _listed(
+def _waiting_approvals(
     rows: Iterable[Row],
     heads: Mapping[str, RunHead],
-    who: Approver,
+    approver: Approver,
     demands: Iterable[Mapping[str, Sequence[str]]],
     views: Iterable[Approval],
     *,
     has_people: bool,
 ) -> list[WaitingApproval]:
+    """Build the list of pending approvals, with whether `approver` may decide each one.
+
+    `demands` and `views` have one item for each row. A demand names whose approval the task's secrets and environment
+    require. `heads` holds the runs by id. `has_people` is false if the cluster has only service accounts.
+    """
     items: list[WaitingApproval] = []
-    for row, own, view in zip(rows, demands, views, strict=True):
+    for row, task_demands, view in zip(rows, demands, views, strict=True):
         terms = _terms_of(row)
-        refusal = refusal_of(who, terms, own, has_people=has_people)
+        refusal = refusal_of(approver, terms, task_demands, has_people=has_people)
         schema = None if refusal else schema_of(row["task"], "", declared_inputs(row["declared"] or "{}"))
         git = heads[row["run_id"]]["git"]
         opened_by, pushed_by = _people_at_forge(heads[row["run_id"]])
@@ -156,7 +165,7 @@ def _listed(
                 "owner": row["owner"],
                 "reason": approval_queries.with_shortage(sentence_of(row["reason"]), view),
                 "environment": row["environment"],
-                "demands": {name: list(by) for name, by in own.items()},
+                "demands": {name: list(by) for name, by in task_demands.items()},
                 "debugged": run_queries.debugged_view(row["debugged"]),
                 "may_approve": refusal is None,
                 "refusal": "" if refusal is None else displayed(refusal.message),

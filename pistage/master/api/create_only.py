@@ -25,7 +25,9 @@ def is_create_only(request: web.Request) -> bool:
 def create_key_of(request: web.Request) -> str:
     """Return the `create_key` of the request's Raft command, which is empty unless the request is create-only.
 
-    Call this after reading the body. Only a retry has the same key: the same caller, idempotency key, URL and body.
+    The key lets a retry succeed although its first try has created the resource. Only a retry has the same key: the
+    same caller, idempotency key, URL and body. Without a body digest or an idempotency key, a retry cannot be
+    recognized, and the key is random. Call this after reading the body, which computes its digest.
     """
     if not is_create_only(request):
         return ""
@@ -37,7 +39,10 @@ def create_key_of(request: web.Request) -> str:
 
 
 def with_leader_check(replica: Replica, handler: Handler) -> Handler:
-    """Wrap a PUT handler so that a create-only request is not forwarded to an older leader, which would replace."""
+    """Wrap a PUT handler so that a create-only request is not forwarded to a leader that may be too old for it.
+
+    Such a leader would ignore `If-None-Match`, and replace the existing resource.
+    """
 
     async def answer(request: web.Request) -> web.StreamResponse:
         may_be_ignored = replica.command_version < CREATE_ONLY_SINCE and not replica.is_leading

@@ -79,7 +79,7 @@ class Route(Frozen, kw_only=False):
     before: Callable[[Any], Awaitable[None]] | None = None
     summary: str = ""  # the decorators set this and `handler`
     handler: AnyHandler = NotImplemented
-    is_audited: bool = True  # false for a part of an upload, which the request that completes it stands for
+    is_audited: bool = True  # false for a part of an upload; only the request that completes the upload is audited
 
     def __post_init__(self) -> None:
         if not isinstance(self.permission, Permission):
@@ -91,7 +91,7 @@ class Route(Frozen, kw_only=False):
 
     @property
     def template(self) -> str:
-        """Return the path with the regular expressions removed from its placeholders."""
+        """Return the path with the regular expressions removed from its placeholders: `{id:.+}` becomes `{id}`."""
         return re.sub(r"{(\w+):[^}]+}", r"{\1}", self.path)
 
     @property

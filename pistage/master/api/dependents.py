@@ -30,18 +30,32 @@ async def load_for_action(replica: Replica, project: str, name: str, *, is_remov
     """
     if is_removal and predefined_action(name) is not None:
         return []
-    found = await _find(replica, project, name, lambda text: name in lint_pipeline(text, actions=None).actions_missing)
+
+    def uses_action(text: str) -> bool:
+        # Linting without any actions reports every action that the file uses as missing.
+        return name in lint_pipeline(text, actions=None).actions_missing
+
+    found = await _find(replica, project, name, uses_action)
     return [one for one in found if one != {"kind": "action", "name": name}]
 
 
 async def load_for_receiver(replica: Replica, project: str, name: str) -> list[Dependent]:
     """Return the kind and name of each resource whose pipeline file lists this notification channel in `notify`."""
-    return await _find(replica, project, None, lambda text: name in {one.to for one in name_and_notify(text)[1]}, name)
+
+    def notifies_channel(text: str) -> bool:
+        _, notifications = name_and_notify(text)
+        return name in {one.to for one in notifications}
+
+    return await _find(replica, project, None, notifies_channel, word=name)
 
 
 async def _find(
     replica: Replica, project: str, action: str | None, depends: Callable[[str], bool], word: str = ""
 ) -> list[Dependent]:
+    """Return the resources that run `action` directly, or for whose pipeline file `depends` returns true.
+
+    To avoid parsing every file, the database first selects the files that mention `word`, which defaults to `action`.
+    """
     # Search only for the longest alphanumeric part of the name, because quoting and JSON may escape other characters.
     words: list[str] = re.findall("[A-Za-z0-9]+", word or action or "")
     async with replica.reader.snapshot() as snapshot:

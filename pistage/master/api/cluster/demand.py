@@ -45,27 +45,39 @@ def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
 
     Each group has its total task count and resources. The group with the most tasks comes first.
     """
-    sums: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[int]] = {}
-    for one in found:
-        key = (one.project, tuple(sorted(map(constraint_text, one.demand.constraints))), amounts_of(one.demand.whole))
-        reserved = (one.tasks * each for each in amounts_of(one.demand.resources))
-        amounts = (one.tasks, one.followers, one.begun, *reserved)
-        sums[key] = [total + each for total, each in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)]
-    items = [
-        WaitingWork(
-            project=project,
-            agent=list(agent),
-            agent_size=dict(zip(("cpus_milli", "memory_bytes", "gpus"), size, strict=True)),
-            tasks=tasks,
-            agents=tasks - followers,
-            tasks_of_running_runs=begun,
-            cpus_milli=cpus_milli,
-            memory_bytes=memory_bytes,
-            gpus=gpus,
-        )
-        for (project, agent, size), (tasks, followers, begun, cpus_milli, memory_bytes, gpus) in sorted(sums.items())
-    ]
+    groups: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[Shortage]] = {}
+    for shortage in found:
+        selectors = tuple(sorted(map(constraint_text, shortage.demand.constraints)))
+        agent_size = amounts_of(shortage.demand.whole)
+        groups.setdefault((shortage.project, selectors, agent_size), []).append(shortage)
+    items = [_total_of(groups[key], *key) for key in sorted(groups)]
     return sorted(items, key=lambda one: -one["tasks"])
+
+
+def _total_of(
+    group: Iterable[Shortage], project: str, selectors: tuple[str, ...], agent_size: tuple[int, int, int]
+) -> WaitingWork:
+    """Add up the tasks and resources of the shortages that share this project, label selectors and agent size."""
+    total = WaitingWork(
+        project=project,
+        agent=list(selectors),
+        agent_size=dict(zip(("cpus_milli", "memory_bytes", "gpus"), agent_size, strict=True)),
+        tasks=0,
+        agents=0,
+        tasks_of_running_runs=0,
+        cpus_milli=0,
+        memory_bytes=0,
+        gpus=0,
+    )
+    for shortage in group:
+        cpus_milli, memory_bytes, gpus = amounts_of(shortage.demand.resources)
+        total["tasks"] += shortage.tasks
+        total["agents"] += shortage.tasks - shortage.followers  # a follower shares the agent of another waiting task
+        total["tasks_of_running_runs"] += shortage.begun
+        total["cpus_milli"] += shortage.tasks * cpus_milli
+        total["memory_bytes"] += shortage.tasks * memory_bytes
+        total["gpus"] += shortage.tasks * gpus
+    return total
 
 
 def _labels_of(request: web.Request) -> dict[str, str]:

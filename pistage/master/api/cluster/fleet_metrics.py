@@ -26,8 +26,8 @@ from pistage.master.state.queries import cluster_queries
 from pistage.wire import STARTING, STOPPING
 from pistage.wire.metrics import LABEL_SETS_MAX, Histogram, Metric, Samples
 
-_OF_TASK: Final = ("queue", "project", "agent")
-_OF_RATE_LIMIT: Final = ("project", "provider", "installation")
+_TASK_LABELS: Final = ("queue", "project", "agent")
+_RATE_LIMIT_LABELS: Final = ("project", "provider", "installation")
 _BUCKETS_S: Final = (0.25, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 14400, 86400)
 _TIMES: Final = {"wait": "pistage_task_wait_seconds", "duration": "pistage_task_duration_seconds"}
 #: For each metric name suffix: the database column, the divisor that converts it to the unit, and the help text.
@@ -39,11 +39,12 @@ _RESOURCES: Final = {
 #: The kinds of resource usage, each with its help text and labels. Each kind produces one metric for every entry of
 #: `_RESOURCES`.
 _USES: Final = {
-    "used": ("reserved by tasks", _OF_TASK),
+    "used": ("reserved by tasks", _TASK_LABELS),
     "offered": ("that agents offer", ("projects",)),
     "label_used": ("reserved on the agents with a label", ("label",)),
     "label_offered": ("that the agents with a label offer", ("label",)),
 }
+#: For each suffix of `pistage_demand_`: the key in `WaitingWork`, the divisor that converts it, and the help text.
 _DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], int, str]]] = {
     "tasks": ("tasks", 1, "Tasks"),
     "cpus": ("cpus_milli", 1000, "CPUs of the tasks"),
@@ -55,8 +56,12 @@ _ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
 _STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
 
 FLEET_METRICS: Final = {
-    _TIMES["wait"]: Metric("Time that tasks waited for an agent.", "A rising 90th percentile", _OF_TASK, _BUCKETS_S),
-    _TIMES["duration"]: Metric("Time from assignment to an agent until the attempt ended.", "", _OF_TASK, _BUCKETS_S),
+    _TIMES["wait"]: Metric(
+        "Time that tasks waited for an agent.", "A rising 90th percentile", _TASK_LABELS, _BUCKETS_S
+    ),
+    _TIMES["duration"]: Metric(
+        "Time from assignment to an agent until the attempt ended.", "", _TASK_LABELS, _BUCKETS_S
+    ),
     **{
         f"pistage_{use}_{resource}": Metric(f"{words} {meaning}.", labels=labels)
         for use, (meaning, labels) in _USES.items()
@@ -86,10 +91,10 @@ FLEET_METRICS: Final = {
         ("project", "repository", "reason"),
     ),
     "pistage_provider_requests_limit": Metric(
-        "Requests that a Git provider allows a token or App installation in one period.", labels=_OF_RATE_LIMIT
+        "Requests that a Git provider allows a token or App installation in one period.", labels=_RATE_LIMIT_LABELS
     ),
     "pistage_provider_requests_remaining": Metric(
-        "Requests that remain of a Git provider's rate limit.", "Below a tenth of the limit", _OF_RATE_LIMIT
+        "Requests that remain of a Git provider's rate limit.", "Below a tenth of the limit", _RATE_LIMIT_LABELS
     ),
     "pistage_provider_token_expiry_seconds": Metric(
         "Time until a Git provider's token or clone token expires, if the provider reports it.",
@@ -130,7 +135,7 @@ class FleetMetrics:
         if not self._replica.is_leading:
             return values
         agents = await cluster_queries.offers(snapshot)
-        held = await cluster_queries.reservations(snapshot)
+        reservations = await cluster_queries.reservations(snapshot)
         statuses = {agent["id"]: self._status_of(agent) for agent in agents}
         counts = Counter(statuses.values())
         values["pistage_agents_up"] = [((status,), counts[status]) for status in _STATUSES]
@@ -139,7 +144,7 @@ class FleetMetrics:
         if backup_at := await cluster_queries.backup_at(snapshot):
             values["pistage_backup_age_seconds"] = max(0, self._replica.now_ms() - backup_at) / 1000
         urls = {row["id"]: row["url"] for row in await cluster_queries.masters(snapshot)}
-        return values | self._follower_values(urls) | _use_of(agents, held, statuses)
+        return values | self._follower_values(urls) | _usage_values(agents, reservations, statuses)
 
     def wait_values(self, found: Iterable[Shortage]) -> dict[str, Samples]:
         """Return how long the oldest task of each project and selector has waited only for a machine.
@@ -154,7 +159,9 @@ class FleetMetrics:
         for one in found:
             since = one.ready_at
             if one.limited_task is not None:
-                since = self._unblocked_at[one.limited_task] = max(since, before.get(one.limited_task, now))
+                first_found_at = before.get(one.limited_task, now)
+                since = max(since, first_found_at)
+                self._unblocked_at[one.limited_task] = since
             labels = (one.project, _selector_of(one.demand))
             ages[labels] = max(ages[labels], (now - since) / 1000)
         # Ages cannot be summed into one series, so the youngest are omitted instead.
@@ -163,13 +170,14 @@ class FleetMetrics:
     def _follower_values(self, urls: Mapping[str, str]) -> dict[str, Samples]:
         replica = self._replica
         leadership = self._replica.node.leadership
-        followers = [((urls.get(peer, peer),), one) for peer, one in leadership.followers.items()] if leadership else []
-        return {
-            "pistage_follower_lag_entries": [(url, max(0, replica.node.commit - one.match)) for url, one in followers],
-            "pistage_follower_silent_seconds": [
-                (url, replica.elapsed_ms(one.heard_tick) / 1000) for url, one in followers
-            ],
-        }
+        lag_entries: list[tuple[tuple[str, ...], float]] = []
+        silent_seconds: list[tuple[tuple[str, ...], float]] = []
+        if leadership:
+            for peer, progress in leadership.followers.items():
+                labels = (urls.get(peer, peer),)
+                lag_entries.append((labels, max(0, replica.node.commit - progress.match)))
+                silent_seconds.append((labels, replica.elapsed_ms(progress.heard_tick) / 1000))
+        return {"pistage_follower_lag_entries": lag_entries, "pistage_follower_silent_seconds": silent_seconds}
 
     def _observe(self, outcome: Outcome) -> None:
         # Count only entries from this master's own term, because an earlier leader may have counted the others.
@@ -184,7 +192,7 @@ class FleetMetrics:
             return "draining"
         if not self._sessions.is_connected(agent["id"]):
             return "disconnected"
-        if agent["once"] == "spent":
+        if agent["once"] == "spent":  # a one-task agent that has had its task
             return "spent"
         return _ORDINARY.get(self._sessions.refusal_of(agent["id"]), "refusing")
 
@@ -212,16 +220,20 @@ def _selector_of(demand: Demand) -> str:
     return ",".join(sorted(map(constraint_text, demand.constraints)))
 
 
-def _use_of(agents: Sequence[Row], held: Sequence[Row], statuses: Mapping[str, str]) -> dict[str, Samples]:
+def _usage_values(
+    agents: Sequence[Row], reservations: Sequence[Row], statuses: Mapping[str, str]
+) -> dict[str, Samples]:
+    """Return the metrics of `_USES`: how much of each resource tasks have reserved, and how much agents offer."""
     values: dict[str, Samples] = {}
     by_label = _by_label(agents)
+    # The series "", of the agents that are not limited to projects, exists even if there is no such agent.
     by_projects: defaultdict[str, list[str]] = defaultdict(list, {"": []})
     for agent in agents:
         by_projects[_projects_label(agent["projects"])].append(agent["id"])
     for resource, (column, unit, _) in _RESOURCES.items():
         used = defaultdict[str, float](float)
         by_task = defaultdict[tuple[str, ...], float](float)
-        for row in held:
+        for row in reservations:
             used[row["agent_id"]] += row[column]
             by_task[row["queue"], row["project"], agent_label(row["demand"])] += row[column]
         # An agent that accepts no work offers only what it is using, so offered minus used is the available capacity.
@@ -238,7 +250,11 @@ def _sums(groups: Mapping[str, list[str]], amounts: Mapping[str, float], unit: i
 
 
 def _projects_label(projects_json: str | None) -> str:
-    return "" if projects_json is None else ",".join(sorted(json.loads(projects_json))) or "(none)"
+    """Format an agent's assigned projects as a metric label. It is "" if the agent is not limited to projects."""
+    if projects_json is None:
+        return ""
+    names = ",".join(sorted(json.loads(projects_json)))
+    return names or "(none)"
 
 
 def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:

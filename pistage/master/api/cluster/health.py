@@ -117,7 +117,8 @@ class HealthHandlers(Mutable, kw_only=False):
             values |= demand_values(shortages) | self._fleet.wait_values(shortages)
         if self.outgoing is not None:
             failures = await self.outgoing.load_failures()
-            # The worker with the most failures comes last, and so crowds out no other.
+            # Only the first label sets of a metric get their own series. The worker with the most failures comes last,
+            # so that it cannot hide the failures of the others.
             workers = sorted(failures, key=lambda worker: len(failures[worker]))
             values["pistage_outgoing_failing"] = [
                 ((worker, one["project"], one["name"]), 1) for worker in workers for one in failures[worker]

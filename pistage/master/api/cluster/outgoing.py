@@ -18,7 +18,8 @@ from pistage.master.state.queries import outgoing_queries
 from pistage.master.traces.status import ExportStatus
 from pistage.value import Frozen
 
-#: The parts of a URL that can hold a credential: the user information and the query.
+#: The parts of a URL that can hold a credential: the user information and the query. Removing the matches turns
+#: `https://me:pw@host/path?key=1` into `https://host/path`.
 _CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@|\?\S+")
 
 
@@ -55,6 +56,10 @@ class OutgoingWorkers(Frozen):
 
 
 def _failing(results: Iterable[Sequence[str]]) -> list[FailingDestination]:
+    """Convert (project, destination, problem) triples, leaving out those whose problem is "".
+
+    The project is "" for a destination that belongs to the whole cluster.
+    """
     return [
         FailingDestination(project=project, name=name, problem=_CREDENTIALS.sub("", displayed(problem)))
         for project, name, problem in results

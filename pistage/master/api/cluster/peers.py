@@ -85,15 +85,16 @@ class PeerHandlers(Mutable, kw_only=False):
                 Code.UNAVAILABLE, "the joining master is too old for this state", hint="upgrade it first"
             )
         replica = self.replica
-        offered = self.snapshots
         if replica.applied_index < index:
             raise PistageError(
                 Code.UNAVAILABLE, f"this master is only at index {replica.applied_index}", hint="try again"
             )
-        if receiver := request.query.get("receiver", ""):
+        receiver = request.query.get("receiver", "")
+        if receiver:
+            # Any snapshot will do that the retained Raft log can bring up to date.
             index = replica.keep_log_for(receiver)
         try:
-            answer = await offered.prepare(
+            answer = await self.snapshots.prepare(
                 replica.reader.path, index, f"master {receiver}", wait_s=_PROGRESS_EVERY_S if receiver else None
             )
         except DamagedError as error:
@@ -116,7 +117,8 @@ class PeerHandlers(Mutable, kw_only=False):
     async def snapshot_part(self, request: web.Request) -> web.Response:
         index = request.match_info["index"]
         number = http.number_in(request, "part", 0, most=1 << 20)
-        if not (index.isascii() and index.isdigit()) or len(index) > 18:
+        is_number = index.isascii() and index.isdigit()
+        if not is_number or len(index) > 18:  # 18 digits always fit into a 64-bit integer
             raise PistageError(Code.USAGE, "expected the index of a snapshot")
         part = await asyncio.to_thread(self.snapshots.part, int(index), number)
         return web.Response(body=part, content_type="application/octet-stream")

@@ -36,8 +36,8 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         caller = self.callers.caller_of(request)
         projects = None if caller.is_operator else caller.roles.keys()
         async with self.replica.reader.snapshot() as snapshot:
-            closed = await scheduler_queries.closed_queues(snapshot)
-            items = [_view(*queue, closed) for queue in await scheduler_queries.queues(snapshot, projects)]
+            trusted_only = await scheduler_queries.closed_queues(snapshot)
+            items = [_view(*queue, trusted_only) for queue in await scheduler_queries.queues(snapshot, projects)]
             return await page(snapshot, items)
 
     @Route(
@@ -71,9 +71,12 @@ class QueueHandlers(ClientHandlers, kw_only=False):
     async def _answer(self, name: str) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             found = [queue for queue in await scheduler_queries.queues(snapshot) if queue[0].name == name]
-            closed = await scheduler_queries.closed_queues(snapshot)
-        # Another request may have reset the queue since the change.
-        return http.answer(_view(*found[0], closed) if found else _view(QueueSettings(name=name), False, 0, 0, closed))
+            trusted_only = await scheduler_queries.closed_queues(snapshot)
+        if not found:  # another request has reset the queue since the change
+            defaults = QueueSettings(name=name)
+            return http.answer(_view(defaults, is_set=False, running=0, waiting=0, trusted_only=trusted_only))
+        settings, is_set, running, waiting = found[0]
+        return http.answer(_view(settings, is_set, running, waiting, trusted_only))
 
 
 def _name_in(request: web.Request) -> str:
@@ -87,13 +90,14 @@ def _name_in(request: web.Request) -> str:
     return name
 
 
-def _view(queue: QueueSettings, is_set: bool, running: int, waiting: int, closed: set[str]) -> Queue:
+def _view(queue: QueueSettings, is_set: bool, running: int, waiting: int, trusted_only: set[str]) -> Queue:
+    """Describe a queue for the API. `trusted_only` has the names of the queues that untrusted runs may not use."""
     return {
         "name": queue.name,
         "priority": queue.priority,
         "limit": queue.limit,
         "placing": queue.placing,
-        "allows_untrusted": queue.name not in closed,
+        "allows_untrusted": queue.name not in trusted_only,
         "is_set": is_set,
         "running": running,
         "waiting": waiting,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from typing import Any
 
 from aiohttp import web
 
@@ -101,36 +102,39 @@ class ClusterHandlers(Mutable, kw_only=False):
 
         Other masters are asked over HTTP. For the local master, the values come from `here`, the local status.
         """
-        is_here = master["id"] == here["node"]
-        said = here if is_here else master["url"] and await fetch_from_master(self.masters, request, master["url"])
+        status: Any = None
+        if master["id"] == here["node"]:
+            status = here
+        elif master["url"]:
+            status = await fetch_from_master(self.masters, request, master["url"])
         # Another master may have taken over the address.
-        if not isinstance(said, dict) or said.get("node") != master["id"]:
+        if not isinstance(status, dict) or status.get("node") != master["id"]:
             return master | {"own": None}
         own = OwnState(
-            applied_index=said["applied_index"],
-            catching_up=said.get("catching_up"),
-            disk_free_bytes=said["disk_free_bytes"],
-            is_disk_full=said["is_disk_full"],
+            applied_index=status["applied_index"],
+            catching_up=status.get("catching_up"),
+            disk_free_bytes=status["disk_free_bytes"],
+            is_disk_full=status["is_disk_full"],
         )
-        if "disk_usage" in said:
-            own["disk_usage"] = said["disk_usage"]
-        if "outgoing" in said:
-            own["outgoing"] = said["outgoing"]
+        if "disk_usage" in status:
+            own["disk_usage"] = status["disk_usage"]
+        if "outgoing" in status:
+            own["outgoing"] = status["outgoing"]
         return master | {"own": own}
 
     def _master(self, node_id: str) -> MasterOfGroup:
         replica = self.replica
         registered = self.members.registered.get(node_id)
         leadership = replica.node.leadership
-        progress = leadership and leadership.followers.get(node_id)
-        here = replica.applied_index if node_id == replica.node_id else None
+        progress = leadership.followers.get(node_id) if leadership else None
+        own_index = replica.applied_index if node_id == replica.node_id else None
         return {
             "id": node_id,
             "url": self.masters.url_of(node_id),
             "role": replica.role_of(node_id),
             "is_voter": node_id in replica.membership.voters,
             "version": registered.version if registered else None,
-            "match_index": progress.match if progress else here,
+            "match_index": progress.match if progress else own_index,
             "last_heard_ms": replica.elapsed_ms(progress.heard_tick) if progress else None,
             "clock_offset_ms": self.clock.offset_of(node_id),
         }
@@ -176,8 +180,8 @@ class ClusterHandlers(Mutable, kw_only=False):
             raise PistageError(Code.INVALID, "no master is named", hint='send {"master": id or URL}')
         replica = self.replica
         # If the id is not a member, assume that this is a retry and that the master has already been removed.
-        is_out = ids.is_id(reference) and reference not in replica.membership.members
-        node_id = reference if is_out else self.members.resolve(reference)
+        is_already_removed = ids.is_id(reference) and reference not in replica.membership.members
+        node_id = reference if is_already_removed else self.members.resolve(reference)
         removed = Member(id=node_id, url=self.masters.url_of(node_id))
         # Get current information on the other masters, because those that remain must form a quorum.
         await self.members.until_news()
@@ -185,7 +189,7 @@ class ClusterHandlers(Mutable, kw_only=False):
             successor = self._successor(is_leader_removed=True)
             await replica.transfer(successor)
             return await forward(self.masters, request, self.masters.url_of(successor) or "", body)
-        if not is_out:
+        if not is_already_removed:
             await self.members.remove(node_id)
         return http.answer(RemovedMaster(removed=removed, masters=list(map(self._master, replica.membership.members))))
 
@@ -201,14 +205,15 @@ class ClusterHandlers(Mutable, kw_only=False):
             raise PistageError(Code.UNAVAILABLE, "this master is no longer the leader", hint="try again")
         if not others:
             raise PistageError(Code.CONFLICT, "the leader is the only master that votes", hint="add another one first")
-        there = {voter: match for voter, match in replica.live_followers.items() if voter in others}
-        if not there or (is_leader_removed and len(there) <= len(others) // 2):
+        reachable = {voter: match for voter, match in replica.live_followers.items() if voter in others}
+        would_have_quorum = len(reachable) > len(others) // 2
+        if not reachable or (is_leader_removed and not would_have_quorum):
             raise PistageError(
                 Code.CONFLICT,
                 "too few of the other masters are available to form a quorum without this one",
                 hint="bring the others back first, or add one",
             )
-        return max(there, key=lambda voter: (there[voter], voter))
+        return max(reachable, key=lambda voter: (reachable[voter], voter))
 
 
 def _reference_in(body: bytes) -> str:

@@ -1,4 +1,9 @@
-"""The API route that downloads a snapshot of the state, either in one request or as a resumable transfer."""
+"""The API route that downloads a snapshot of the state, either in one request or as a resumable transfer.
+
+Every download has a transfer id, `INDEX-ID`, under which it keeps the snapshot from being deleted. A download in one
+request releases the snapshot however it ends. A resumable one gets the id in a header, repeats it in later requests,
+and releases the snapshot only after the last byte.
+"""
 
 from __future__ import annotations
 
@@ -67,15 +72,16 @@ class SnapshotHandlers(Mutable, kw_only=False):
     async def snapshot(self, request: web.Request) -> web.StreamResponse:
         index = self.replica.applied_index
         is_resumable = TRANSFER in request.headers
-        if known := _TRANSFER.fullmatch(request.headers.get(TRANSFER, "")):
-            transfer = known[0]
-            index = min(index, int(known[1]))
+        resumed = _TRANSFER.fullmatch(request.headers.get(TRANSFER, ""))
+        if resumed:
+            transfer = resumed[0]
+            index = min(index, int(resumed[1]))
             wait_s = _POLL_S
         else:
             self.refuse_unless_space()
             transfer = f"{index}-{wire.new_id()}"
             wait_s = 0.0
-        is_finished = not is_resumable
+        should_release = not is_resumable
         try:
             if not is_resumable and request.headers.get("User-Agent", "").startswith(_IMPATIENT_CLIENTS):
                 return await self._send_with_keepalive(request, index, transfer)
@@ -86,14 +92,14 @@ class SnapshotHandlers(Mutable, kw_only=False):
                 return http.answer(pending, status=202, headers={TRANSFER: transfer})
             await self._audit(request)
             response = await self._send(request, copy, transfer if is_resumable else None)
-            is_finished = True
+            should_release = True
             return response
         finally:
-            if is_finished:
+            if should_release:
                 self.snapshots.release(transfer)
 
     async def _audit(self, request: web.Request) -> None:
-        """Call this before sending any data, because a partial download also exposes it."""
+        """Record the download in the audit log. Call this before sending, as a partial download also exposes data."""
         if request.method == "GET":
             await self.audit.write_or_keep(entry_of(request, BACKUP_ACTION))
 
@@ -133,18 +139,23 @@ class SnapshotHandlers(Mutable, kw_only=False):
         return response
 
     async def _prepare_readable(self, request: web.Request, index: int, transfer: str) -> Path:
-        """Return the path of a snapshot in which the client finds all logs and artifacts."""
+        """Return the path of a snapshot in which the client finds all logs and artifacts.
+
+        `OLDER_BACKUP_CLIENTS` overlook those of compacted runs, so they get a private copy with these runs expanded.
+        """
         copy = await self.snapshots.prepare(self.replica.reader.path, index, transfer)
         assert isinstance(copy, Manifest), "the wait has no limit"
         path = self.snapshots.path_of(copy.index)
         expanded = self.snapshots.private_path(transfer)
         if request.headers["User-Agent"].startswith(OLDER_BACKUP_CLIENTS):
             with closing(self.snapshots.expand_in_batches(copy.index, expanded)) as batches:
+                # Each `next` expands one batch of runs. Without any batch, no copy is made and `path` stays as it is.
                 while await run_in_thread(next, batches, 0):
                     path = expanded
         return path
 
     async def _send(self, request: web.Request, copy: Manifest, transfer: str | None) -> web.StreamResponse:
+        """Stream a snapshot. If `transfer` is None, the download is not resumable and ends with the file's SHA-256."""
         response = web.StreamResponse(headers=freshness(self.masters))
         start = 0
         if transfer is not None:
@@ -163,10 +174,12 @@ class SnapshotHandlers(Mutable, kw_only=False):
             part = self.snapshots.part(copy.index, number)
             if transfer is None:
                 digest.update(part)
-            return part[max(0, start - number * PART_BYTES) :]
+            skipped = max(0, start - number * PART_BYTES)  # a resumed download may start inside its first part
+            return part[skipped:]
 
+        part_count = len(copy.sha256)  # the manifest has one digest per part
         try:
-            for number in range(start // PART_BYTES, len(copy.sha256)):
+            for number in range(start // PART_BYTES, part_count):
                 await response.write(await run_in_thread(read, number))
         except PistageError as error:  # the copy expired while the client stalled
             request.protocol.force_close()

@@ -72,6 +72,7 @@ async def relay_socket(context: Masters, request: web.Request, url: str) -> web.
 
 def _needs_relay(context: Masters, request: web.Request, url: str) -> bool:
     """Return whether the agent cannot reach the leader at `url`, or came through a proxy that masters share."""
+    # An agent names the origin that it cannot reach in `RELAY_HEADER`.
     if request.headers.get(RELAY_HEADER) == str(URL(url).origin()) or leader_proxy.FORWARDED in request.headers:
         return True
     own_host = URL(context.peers.hello().url).host_port_subcomponent
@@ -82,7 +83,11 @@ async def _copy(source: _Socket, sink: _Socket, ended: asyncio.Event) -> None:
     """Copy messages until `source` closes, then set `ended`."""
     senders: dict[WSMsgType, Callable[[bytes], Awaitable[None]]]
     senders = {WSMsgType.BINARY: sink.send_bytes, WSMsgType.PING: sink.ping, WSMsgType.PONG: sink.pong}
-    while send := senders.get((message := await source.receive()).type):
+    while True:
+        message = await source.receive()
+        send = senders.get(message.type)
+        if send is None:  # any other type, such as a close or an error, ends the relay
+            break
         # The opposite direction notices a closed sink, after it has delivered the sink's last messages.
         with suppress(ConnectionError):
             await send(bytes(message.data))

@@ -24,8 +24,10 @@ def refuse_in_trial(routes: Sequence[Route], permissions: Permissions) -> Middle
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
         match = request.match_info
         is_of_agent = permission_for(request, permissions) in {Permission.AGENT, Permission.INVITATION}
-        is_allowed = match.handler in allowed if match.http_exception is None else request.path in allowed.values()
-        if is_of_agent or not (request.method in {"GET", "HEAD"} or is_allowed):
+        has_route = match.http_exception is None  # otherwise, as for a wrong method, only the path can be compared
+        is_allowed = match.handler in allowed if has_route else request.path in allowed.values()
+        is_forbidden_change = request.method not in {"GET", "HEAD"} and not is_allowed
+        if is_of_agent or is_forbidden_change:
             raise PistageError(
                 Code.UNAVAILABLE if is_of_agent else Code.CONFLICT,
                 "this master is a test restore: it is read-only and runs nothing",

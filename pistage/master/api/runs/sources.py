@@ -57,11 +57,10 @@ class SourceHandlers(ClientHandlers, kw_only=False):
             plan = await run_queries.plan_of(snapshot, run_id)
         action = None
         try:
-            if (
-                plan.git is None
-                and (await self.planner.find_action(name, self.callers.project_of(request))).text == text
-            ):
-                action = name
+            if plan.git is None:
+                registered = await self.planner.find_action(name, self.callers.project_of(request))
+                if registered.text == text:
+                    action = name
         except PistageError as refusal:
             if refusal.code is not Code.NOT_FOUND:
                 raise

@@ -23,7 +23,7 @@ from pistage.master.state.queries.run_queries import name_last_run
 from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 
-_LAST = 30
+_LAST = 30  # how many recent runs the statistics cover by default
 _LAST_MAX = 100
 
 
@@ -72,7 +72,7 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             for name, row in by_name.items():
                 branch = await queries.default_branch(snapshot, project, name)
                 # Skip a pipeline if every one of its runs was for only a subset of its tasks, since `last_runs` omits
-                # such runs.
+                # such runs. A pipeline that has never run has no `active_at`, and stays.
                 runs = await queries.last_runs(snapshot, project, name, branch, last)
                 if runs or row["active_at"] is None:
                     found.append((name, branch, runs))
@@ -127,10 +127,11 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
 
         def details() -> PipelineDetails:
             next_at = views.next_by_pipeline(schedules, wire.now_ms()).get(name)
+            phases = [(task_name, times[run_id].phases_of(task_name)) for run_id, task_name in executed]
             return {
                 **views.pipeline_view(name, branch, runs, next_at, waiting.get(name, 0)),
                 **views.activity_view(pipeline),
-                **views.task_trends(tasks, [(name, times[run_id].phases_of(name)) for run_id, name in executed]),
+                **views.task_trends(tasks, phases),
                 "slowest_steps": views.slowest_steps(specs, steps),
                 "flaky_tests": views.flaky_tests(runs, reports),
                 "applied_index": applied_index,

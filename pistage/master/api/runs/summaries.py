@@ -43,14 +43,16 @@ class SummaryHandlers(ClientHandlers, kw_only=False):
             run_id = await self.callers.run_of(request, snapshot, task=needed_by)
             items, last = await summary_queries.summary_page(snapshot, run_id, after=after, needed_by=needed_by)
             applied_index = await snapshot.applied_index()
-        for item in items if http.is_set(request, "blocks") else ():
-            item["blocks"] = await asyncio.to_thread(_blocks_of, item["markdown"])
+        if http.is_set(request, "blocks"):
+            for item in items:
+                item["blocks"] = await asyncio.to_thread(_blocks_of, item["markdown"])
         cursor = None if last is None else str(last)
         return http.answer(Page(items=list(items), next=cursor, applied_index=applied_index))
 
 
 def _blocks_of(markdown: str) -> Any:
-    if (encoded := _PARSED.get(markdown)) is None:
+    encoded = _PARSED.get(markdown)
+    if encoded is None:
         encoded = json.dumps(parse_markdown(markdown))
         _PARSED.keep(markdown, encoded, len(markdown.encode()) + len(encoded))
     return json.loads(encoded)

@@ -1,4 +1,9 @@
-"""The API route behind `pistage why`, which explains each task's state, what it waits for, and its earlier attempts."""
+"""The API route behind `pistage why`, which explains each task's state, what it waits for, and its earlier attempts.
+
+Tasks refer to each other by position. A matrix job ("leg") names its matrix in `leg_of`. A call is a task that adds
+another pipeline's tasks to the run, and each of these members names the call in `call_of`. For a matrix, or a call with
+items, `legs_max` is how many may run at once.
+"""
 
 from __future__ import annotations
 
@@ -83,6 +88,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         is_assigned = row["state"] == State.RUNNING and attempts
         explanation = self.dispatcher.explain((row["run_id"], row["position"])) if state == "queued" else None
         call = facts.callers[row["name"]]
+        # Show only the needed tasks that belong to the same call, or like this task to none.
         needs = [need for need in json.loads(row["needs"]) if facts.callers.get(need, "") == call]
         return {
             "name": row["name"],
@@ -143,12 +149,16 @@ def _wait_in_matrix(row: Row, facts: _RunFacts) -> str:
 
 
 def _is_open_call(row: Row) -> bool:
+    """Return whether a task is a call that has started and is waiting for its members."""
     return bool(row["call_kind"] and row["state"] == State.PENDING and row["late_state"] == "known")
 
 
 def _wait_in_call(row: Row, facts: _RunFacts) -> str:
     """Explain how a call holds back a pending task or item. Return "" if it does not."""
-    if row["state"] != State.PENDING or (call := facts.tasks.get(row["call_of"])) is None:
+    if row["state"] != State.PENDING:
+        return ""
+    call = facts.tasks.get(row["call_of"])
+    if call is None:
         return ""
     if not _is_open_call(call):
         return _wait_in_call(call, facts) or f"waits for the call {call['name']!r} to start"
@@ -160,7 +170,7 @@ def _wait_in_call(row: Row, facts: _RunFacts) -> str:
 def _chosen(facts: _RunFacts, name: str | None) -> tuple[list[Row], int]:
     """Return the tasks to explain, each after the calls around it, and the number of omitted tasks."""
     rows = {row["name"]: row for row in facts.tasks.values()}
-    paths = {}
+    paths = {}  # for each chosen task: its name, then the calls around it from the inside out, up to `name`
     for own, row in rows.items():
         path = [own, *calls_around(own, facts.callers)]
         is_selected = name is None or name in path
@@ -181,7 +191,8 @@ def _needs_explanation(row: Row, facts: _RunFacts) -> bool:
     """Return whether a task has not simply succeeded, and its call does not already explain its state."""
     if row["state"] == State.SUCCEEDED:
         return row["reuse_state"] in {"hit", "miss"}
-    if (call := facts.tasks.get(row["call_of"])) is None:
+    call = facts.tasks.get(row["call_of"])
+    if call is None:
         return True
     if row["state"] == call["state"] == State.CANCELLED and row["reason"] == call["reason"]:
         return row["position"] in facts.attempts or row["position"] in facts.approvals
@@ -243,9 +254,9 @@ class _RunFacts(Frozen):
     This includes the tasks and their attempts, approvals, retries and cancellations.
     """
 
-    tasks: dict[int, Row]
-    callers: dict[str, str | None]
-    unfinished: Counter[int]  # the members of each call
+    tasks: dict[int, Row]  # by position, like every mapping here with integer keys
+    callers: dict[str, str | None]  # by task name: the name of the call that the task is a member of
+    unfinished: Counter[int]  # the number of unfinished members of each call
     states: dict[str, State]
     attempts: dict[int, list[Row]]
     approvals: dict[int, Approval]
@@ -273,7 +284,7 @@ async def _read_facts(snapshot: Snapshot, head: Row) -> _RunFacts:
             case "task_cancelling":
                 cancelled_tasks.setdefault(fields["task"], by | {"of": "task"})
             case "run_cancelling":
-                cancelled_run = cancelled_run or by | {"of": "run"}  # a second cancellation only ends the cleanup
+                cancelled_run = cancelled_run or (by | {"of": "run"})  # a second cancellation only ends the cleanup
     rows = {task["position"]: task for task in tasks}
     return _RunFacts(
         tasks=rows,
@@ -299,8 +310,8 @@ def _state_of(row: Row) -> State:
     """
     if row["unplaced_at"] is not None:
         return State.QUEUED
-    is_split = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]
-    return State.RUNNING if is_split or _is_open_call(row) else State(row["state"])
+    has_running_jobs = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]
+    return State.RUNNING if has_running_jobs or _is_open_call(row) else State(row["state"])
 
 
 def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:

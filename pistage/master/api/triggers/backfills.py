@@ -98,7 +98,9 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
             raise PistageError(
                 Code.NOT_FOUND, "the schedule has had no backfill", hint="start one with --from and --to"
             )
-        if (sent.first_day, sent.last_day, sent.only or last.only) != (last.first_day, last.last_day, last.only):
+        has_other_dates = sent.first_day != last.first_day or sent.last_day != last.last_day
+        has_other_filter = bool(sent.only) and sent.only != last.only
+        if has_other_dates or has_other_filter:
             selection = f", only {last.only}" if last.only else ""
             message = f"the latest backfill was from {last.first_day} to {last.last_day}{selection}"
             raise PistageError(Code.CONFLICT, message, hint="resume it unchanged, or start another without --resume")
@@ -145,10 +147,11 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.single() as snapshot:
             timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, first, last)
         since = row["created_at"] if http.is_set(request, "since_creation") else BEGINNING
-        items, rest = await asyncio.to_thread(_page_of_days, timeline, first, last, since, until)
-        if rest is not None and since != BEGINNING and rest < days.day_of(schedule, since):
-            rest = max((one.day for one in timeline.stored if one.day <= rest), default=None)
-        return http.answer({"items": items, "next": rest and rest.isoformat()})
+        items, next_day = await asyncio.to_thread(_page_of_days, timeline, first, last, since, until)
+        if next_day is not None and since != BEGINNING and next_day < days.day_of(schedule, since):
+            # Before the schedule's creation only days with runs are shown, so skip to the next such day.
+            next_day = max((one.day for one in timeline.stored if one.day <= next_day), default=None)
+        return http.answer({"items": items, "next": None if next_day is None else next_day.isoformat()})
 
 
 def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, backfill_id: str) -> Backfill:
@@ -158,7 +161,8 @@ def _record_of(sent: BackfillBody, row: Row, schedule: Schedule, owner: str, bac
         raise PistageError(
             Code.INVALID, f"the range ends on {last}, before it starts on {first}", hint="swap the dates"
         )
-    if last > (today := days.day_of(schedule, wire.now_ms())):
+    today = days.day_of(schedule, wire.now_ms())
+    if last > today:
         message = f"{last} is in the future: today is {today} in {schedule.timezone}"
         raise PistageError(Code.INVALID, message, hint="end the range today at the latest")
     return Backfill(
@@ -192,6 +196,7 @@ def _page_of_days(
         periods = list(islice(timeline.periods(day, day, until=until), room + 1))
         room -= len(periods)
         if room < 0:
+            # If even the first day exceeds the limit, a next page would make no progress.
             return items, day if day < last else None
         shown = [one for one in periods if one.run_id or one.nominal > since]
         if shown:

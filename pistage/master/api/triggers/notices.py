@@ -80,7 +80,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     async def put(self, request: web.Request) -> web.Response:
         name = request.match_info["name"]
         project = self.callers.project_of(request)
-        if (problem := problem_of_name(name)) is not None or "://" in name:
+        problem = problem_of_name(name)
+        if problem is not None or "://" in name:
             raise PistageError(
                 Code.INVALID, f"the name of the channel {problem or 'is a URL'}", hint="give it another name"
             )
@@ -101,7 +102,8 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             shown = await _view(snapshot, await notice_queries.receiver(snapshot, project, name))
         # Only warn, because the mistake may be in a branch of the template that is never used.
-        if mistake := receiver.body and mistake_in_body(receiver.body):
+        mistake = mistake_in_body(receiver.body) if receiver.body else None
+        if mistake:
             finding = Finding(severity="warning", code="bad-body", message=f"the body {mistake}", path="body")
             shown["warnings"] = [finding_view(finding)]
         return http.answer(shown)
@@ -115,9 +117,10 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]
         old: Receiver | None = codec.from_json_or_none(Receiver, rows[0]["spec"]) if rows else None
-        uses_json = old and not old.body and old.format == "json"
-        got_json = old and uses_json and redacted_url(old.url) == redacted_url(url)
-        return format_at(url, is_new=not got_json)
+        if old is None or old.body or old.format != "json":
+            return format_at(url, is_new=True)
+        has_same_host = redacted_url(old.url) == redacted_url(url)
+        return format_at(url, is_new=not has_same_host)
 
     def _refuse_invalid(self, receiver: Receiver) -> None:
         url = problem_of_url(receiver.url)
@@ -125,7 +128,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         body = problem_of_body(receiver.body) if receiver.body else None
         name_problems = [problem_of_name(name) for name in receiver.pipelines or ()]
         has_format_and_body = receiver.body and receiver.format != "json"
-        problems = {
+        problems = {  # each key is the start of a message, which its problem completes
             "url: it": url,
             "url:": address,
             "body: it": body,

@@ -50,23 +50,24 @@ async def load_trigger_changes(
     async with replica.reader.snapshot() as snapshot:
         rows = {row["name"]: row for row in await schedule_queries.of_definition(snapshot, put.project, put.definition)}
         before = {("schedule", name): _stored_schedule(row) for name, row in rows.items()}
-        if (rule := await after_queries.rule(snapshot, put.project, put.definition)) is not None:
+        rule = await after_queries.rule(snapshot, put.project, put.definition)
+        if rule is not None:
             source = await after_queries.source_of(snapshot, rule["id"])
             stored = codec.from_json_or_none(AfterRule, rule["spec"]) or AfterRule(afters=())
             before["after", put.definition] = _rule(stored, rule["owner"], source)
     if not before:
         return None
-    after = {}
+    submitted = {}  # like `before`, by kind and name
     for new in put.schedules:
         stays_paused = new.name in rows and rows[new.name]["paused_reason"] == PAUSED_BY_HAND
         settings = _settings(new.schedule, put.action, put.start_node, new.schedule.is_enabled and not stays_paused)
-        after["schedule", new.name] = _Trigger(put.owner, put.source, settings, new.schedule.parameters)
+        submitted["schedule", new.name] = _Trigger(put.owner, put.source, settings, new.schedule.parameters)
     if put_after is not None:
-        after["after", put.definition] = _rule(put_after.rule, put_after.owner, put_after.source)
+        submitted["after", put.definition] = _rule(put_after.rule, put_after.owner, put_after.source)
     return [
         TriggerChange(kind=kind, name=name, field=field, description=description)
-        for kind, name in before | after
-        for field, description in _differences(before.get((kind, name)), after.get((kind, name)), put.owner)
+        for kind, name in before | submitted
+        for field, description in _differences(before.get((kind, name)), submitted.get((kind, name)), put.owner)
     ]
 
 
@@ -98,9 +99,11 @@ def _rule(rule: AfterRule, owner: str, source: str) -> _Trigger:
 
 
 def _differences(old: _Trigger | None, new: _Trigger | None, owner: str) -> Iterator[tuple[str, str]]:
-    # A change between the owners `CLUSTER` and `LOCAL` is not reported, because the two are equivalent.
-    if old is not None and old.owner != owner and not {old.owner, owner} <= {CLUSTER, LOCAL}:
-        yield "owner", f"{old.owner} -> {_UNSET if new is None else owner}"
+    """Yield the field and description of each change. `old` is None for an added trigger, `new` for a removed one."""
+    if old is not None and old.owner != owner:
+        are_equivalent = old.owner in {CLUSTER, LOCAL} and owner in {CLUSTER, LOCAL}
+        if not are_equivalent:
+            yield "owner", f"{old.owner} -> {_UNSET if new is None else owner}"
     if old is None or new is None:
         only = old or new
         assert only is not None, "a trigger is stored or submitted"

@@ -1,7 +1,8 @@
 """API routes that create a GitHub App from a manifest, and add it as a Git provider.
 
 The console begins the flow and opens a page that posts the manifest to GitHub. GitHub returns the browser to the
-console, which sends the code that the leader exchanges for the App's credentials. Only the leader knows a flow.
+console, which sends the code that the leader exchanges for the App's credentials. One pass through these steps is a
+flow. Flows are kept only in the leader's memory.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ from pistage.master.web.permissions import Permission
 from pistage.value import Hidden, Mutable, replace
 
 _PATH: Final = "/api/v1/github-app"
-_FLOW_S: Final = 3600.0  # as at GitHub
-_NAME_CHARS_MAX: Final = 34  # of an App
+_FLOW_S: Final = 3600.0  # GitHub also allows one hour to complete a flow
+_NAME_CHARS_MAX: Final = 34  # GitHub's limit for the name of an App
 _FORM: Final = """\
 <p>GitHub asks you to confirm the App's name, and then to choose its repositories. The App gets these permissions:</p>
 <ul>{permissions}</ul>{polling}
@@ -95,13 +96,15 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         now_s = time.monotonic()
         sent = await bodies.read(request, AppManifestBody, expected='{"name": "git", "url": "https://github.com"}')
         check_name(sent.name, "a Git provider")
-        forge_ssl_context(sent.authority)
+        forge_ssl_context(sent.authority)  # raises if the CA certificates are invalid
         if request.headers.get(hdrs.ORIGIN) not in {None, str(URL(base).origin())}:
             raise PistageError(Code.CONFLICT, f"GitHub would return you to {base}", hint="open the console there")
         if sent.groups and not sent.organization:
             message = "only its owner can log in with the App of a personal account"
             raise PistageError(Code.INVALID, message, hint="name an organization, or no groups")
-        if others := sorted(set(map(organization_of, sent.groups or ())) - {sent.organization.lower()}):
+        organizations = {organization_of(group) for group in sent.groups or ()}
+        others = sorted(organizations - {sent.organization.lower()})
+        if others:
             message = f"the App of {sent.organization} cannot see the members of {others[0]}"
             raise PistageError(Code.INVALID, message, hint=f"name only {sent.organization} and its teams")
         forge = Forge(kind=ForgeKind.GITHUB, url=checked_url(sent.url), authority=sent.authority)
@@ -119,7 +122,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
     @summary("Get the page that sends the App's manifest to GitHub.")
     async def show_form(self, request: web.Request) -> web.Response:
         flow = self._flow_of(request)
-        owner = flow.sent.organization and f"/organizations/{flow.sent.organization}"
+        owner = f"/organizations/{flow.sent.organization}" if flow.sent.organization else ""
         permissions = _permissions_of(flow.sent)
         form = _FORM.format(
             permissions="".join(
@@ -147,7 +150,9 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         async with self.forge_store.locks.forges:
             flow = self._flow_of(request, sent.state)
             await self._refuse_unless_possible(flow)
-            app = flow.app = flow.app or await self._convert(flow.forge, sent.code)
+            if flow.app is None:  # a code works only once, so a repeated request uses the App that the first one got
+                flow.app = await self._convert(flow.forge, sent.code)
+            app = flow.app
             forge = replace(flow.forge, app_id=str(app.id), install_url=f"{app.html_url}/installations/new")
             credentials = ForgeCredentials(app_key=app.pem, hook_secret=app.webhook_secret or "")
             login = ForgeLoginBody(
@@ -178,13 +183,14 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         await store.refuse_bad_login(flow.project, name, flow.forge.url, flow.sent.groups)
 
     async def _convert(self, forge: Forge, code: str) -> _App:
+        """Exchange the code that GitHub gave the browser for the new App and its credentials."""
         from pistage.master.repositories.forges import github  # noqa: PLC0415 - imported on first use
 
         api = ForgeHttp(self.remotes.session, github.api_url_of(forge.url), forge.authority, headers=github.API_VERSION)
         try:
             async with provider_errors_as_conflict():
                 return await api.fetch(_App, f"/app-manifests/{code}/conversions", "", {})
-        except PistageError as error:  # whoever has an unused code can get the key
+        except PistageError as error:  # the message hides the code, because an unused code gives access to the key
             hint = "reload this page to try again, or delete the App at GitHub and add the provider again"
             raise PistageError(Code.CONFLICT, error.message.replace(code, "CODE"), hint=hint) from None
 
@@ -196,15 +202,19 @@ def _permissions_of(sent: AppManifestBody) -> dict[str, str]:
 
 
 def _is_out_of_reach(base: str, github_url: str) -> bool:
-    """Return whether the address `base` cannot lead from a GitHub to this server. GitHub rejects such a manifest."""
+    """Return whether the GitHub at `github_url` cannot reach this server at the URL `base`.
+
+    GitHub rejects a manifest with such a webhook. Only a GitHub on this machine reaches a loopback address, and only a
+    self-hosted one reaches a private IP address. Any other host name is assumed to be reachable.
+    """
     from pistage.master.repositories.forges.github import api_url_of  # noqa: PLC0415 - imported on first use
 
     host = URL(base).host or ""
     if _is_local(host):
         return not _is_local(URL(github_url).host or "")
-    is_own_server = api_url_of(github_url).startswith(github_url)
-    with suppress(ValueError):
-        return not (is_own_server or ip_address(host).is_global)
+    is_self_hosted = api_url_of(github_url).startswith(github_url)  # GitHub's cloud has a separate host for its API
+    with suppress(ValueError):  # the host is a name, not an IP address
+        return not (is_self_hosted or ip_address(host).is_global)
     return False
 
 

@@ -62,7 +62,7 @@ class BadgeHandlers(ClientHandlers, kw_only=False):
             if repository is None:
                 raise _no_badge()
             branch = request.query.get("branch") or repository["default_branch"]
-            if not self._is_open(repository, branch, request.query.get("key", "")):
+            if not self._may_show(repository, branch, request.query.get("key", "")):
                 raise _no_badge()
             head = await head_queries.head(snapshot, repository["id"], BRANCHES + branch)
             runs = [] if head is None else await head_queries.runs_of_head(snapshot, repository, head)
@@ -77,7 +77,7 @@ class BadgeHandlers(ClientHandlers, kw_only=False):
             return web.Response(status=304, headers=headers)
         return web.Response(text=image, content_type=_SVG, headers=headers)
 
-    def _is_open(self, repository: Row, branch: str, key: str) -> bool:
+    def _may_show(self, repository: Row, branch: str, key: str) -> bool:
         project = self.callers.projects.get(repository["project"])
         is_public = project is not None and project.is_public
         return is_public or (key.isascii() and hmac.compare_digest(key, badge_key(repository["id"], branch)))

@@ -52,9 +52,9 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
             own = await repository_queries.named(snapshot, attempt["project"], name)
             if own is None:
                 raise PistageError(Code.NOT_FOUND, f"the repository {name} was removed")
-            wanted = await _permitted(snapshot, attempt, own, asked.submodule) if asked.submodule else own
+            wanted = await _permitted_repository(snapshot, attempt, own, asked.submodule) if asked.submodule else own
         if wanted is None:
-            remote = await self._anonymous(own, asked.submodule)
+            remote = await self._anonymous_remote(own, asked.submodule)
         else:
             try:
                 async with asking_for_agent():
@@ -62,7 +62,9 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
                         wanted, is_strict=attempt["is_strict"], is_untrusted=attempt["is_untrusted"]
                     )
             except PistageError as refusal:
-                if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:  # the task must wait on its agent
+                # An older cluster cannot return a task to the queue during a provider's outage. The outage is then
+                # not reported as one, so that the task waits on its agent.
+                if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:
                     refusal.details.pop(PROVIDER_OUTAGE, None)
                 note_refused(request, attempt, {SECRET_OF_REPOSITORY + wanted.name: refusal.message})
                 raise
@@ -74,9 +76,10 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
         access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger, forge_url=forge_url)
         return web.Response(body=pack_fields(access), content_type="application/msgpack")
 
-    async def _anonymous(self, own: StoredRepository, url: str) -> GitRemote:
-        is_beside = is_same_server(url, own.settings.url)
-        authority = (await self.remotes.anonymous_remote_of(own)).authority if is_beside else ""
+    async def _anonymous_remote(self, own: StoredRepository, url: str) -> GitRemote:
+        """Return a submodule's remote without credentials. On the server of `own`, it gets that repository's CA."""
+        is_on_same_server = is_same_server(url, own.settings.url)
+        authority = (await self.remotes.anonymous_remote_of(own)).authority if is_on_same_server else ""
         return GitRemote(url=url, authority=authority)
 
 
@@ -87,7 +90,9 @@ def _refuse_unless_planned(checkout: dict[str, Any] | None, asked: CheckoutReque
         raise PistageError(Code.FORBIDDEN, "the checkout of this attempt has no submodules")
 
 
-async def _permitted(snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str) -> StoredRepository | None:
+async def _permitted_repository(
+    snapshot: Snapshot, attempt: Row, own: StoredRepository, url: str
+) -> StoredRepository | None:
     """Return the stored repository at `url` if an attempt may clone it with the stored credentials.
 
     Return None otherwise. `own` is the repository of the attempt's run, and is always allowed. The project's other

@@ -1,8 +1,8 @@
 """The API route that receives webhook deliveries from Git providers.
 
-Any master verifies the signature and asks the leader to poll the repository. A delivery confirms its webhook.
-The only part of it that is stored is who pushed which commit. Losing the request to poll is harmless, because a new
-leader polls every repository.
+Any master verifies the signature and asks the leader to poll the repository. A delivery also proves that its webhook
+works, so the leader marks the webhook as confirmed. The only part of a delivery that is stored is who pushed which
+commit. Losing the request to poll is harmless, because a new leader polls every repository.
 """
 
 from __future__ import annotations
@@ -56,11 +56,12 @@ _WAKE_PATH: Final = "/raft/v1/wake"
 _LEADER_WAIT_S: Final = 2.0  # Gitea waits five seconds for a response
 _DUMMY_SECRET: Final = "\0" * 32  # used for unknown repositories, so that timing does not reveal which exist
 #: The `pull_request` actions that can start a run. GitHub also sends the event for assignees and reviewers.
+#: The action is "" if the payload was not parsed.
 _MOVING_ACTIONS: Final = frozenset(
     {"", "opened", "reopened", "closed", "edited", "synchronize", "synchronized"}
     | {"ready_for_review", "converted_to_draft", "labeled", "unlabeled", "label_updated", "label_cleared"}
 )
-_WORD_CHARS_MAX: Final = 100
+_FIELD_CHARS_MAX: Final = 100
 
 
 class _Hook(Frozen):
@@ -74,6 +75,8 @@ class _AppEvent(Model):
 
 
 class _Wake(Frozen):
+    """A request to the leader to poll a repository. If `app` is set, it only confirms that App's webhook."""
+
     repository_id: str
     cause: str
     sender: str
@@ -140,11 +143,15 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
                 request, bytes_max=limits.WEBHOOK_BODY_BYTES_MAX, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S
             )
             delivery = delivery_of(request, proof, body)
-            if (hook := await _signer(delivery, load(project, name))) is None:
+            hook = await _verified_hook(delivery, load(project, name))
+            if hook is None:
                 await self._catch_up()
-                if (hook := await _signer(delivery, load(project, name))) is None:
-                    raise wrong_signature()
-            repositories = [hook.repository] if hook.repository else await self._load_named(project, name, delivery)
+                hook = await _verified_hook(delivery, load(project, name))
+            if hook is None:
+                raise wrong_signature()
+            repositories = (
+                [hook.repository] if hook.repository else await self._load_app_repositories(project, name, delivery)
+            )
         wakes = list(filter(None, (_wake_of(one, delivery) for one in repositories)))
         if hook.is_unconfirmed_app and self.replica.command_version >= versions.RECONNECTS_SINCE:
             wakes.append(_Wake(repository_id="", cause="", sender="", app=(project, name)))
@@ -167,8 +174,8 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
             return _Hook(secret="")
         return _Hook(secret=forge.credentials.hook_secret, is_unconfirmed_app=not forge.settings.is_hook_confirmed)
 
-    async def _load_named(self, project: str, forge: str, delivery: Delivery) -> list[StoredRepository]:
-        """Return the repositories that an App's delivery is about. Its installations have events without one."""
+    async def _load_app_repositories(self, project: str, forge: str, delivery: Delivery) -> list[StoredRepository]:
+        """Return the repositories that an App's delivery is about. Some events of an installation name none."""
         try:
             about = await asyncio.to_thread(_AppEvent.model_validate_json, delivery.body)
         except InvalidValueError:
@@ -187,7 +194,8 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
     async def _tell_leader(self, wake: _Wake) -> None:
         with suppress(TimeoutError, PistageError):
             async with asyncio.timeout(_LEADER_WAIT_S):
-                if (url := await leader_url(self.masters)) is None:
+                url = await leader_url(self.masters)
+                if url is None:  # this master is the leader
                     await self._wake(wake)
                 else:
                     await post_to_leader(self.masters, url, _WAKE_PATH, codec.to_json(_Wake, wake).encode())
@@ -205,7 +213,8 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
             if wake.pushes and self.replica.command_version >= versions.PUSHES_SINCE:
                 await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=wake.pushes))
         finally:
-            # In this order, a poll that is about to doubt the webhook either sees the delivery or is corrected.
+            # A poll that is in progress may be about to mark the webhook as having missed this push. Because the
+            # watcher is told before `_confirm` runs, either that poll sees the delivery, or `_confirm` undoes the mark.
             self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
         await self._confirm(wake.repository_id)
 
@@ -219,7 +228,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
             self.delivery_signals.wake(repository_id)
 
 
-async def _signer(delivery: Delivery, loading: Awaitable[_Hook]) -> _Hook | None:
+async def _verified_hook(delivery: Delivery, loading: Awaitable[_Hook]) -> _Hook | None:
     """Return the webhook that `loading` finds if the delivery is signed with its secret, otherwise None."""
     try:
         hook = await loading
@@ -242,15 +251,15 @@ def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
             payload = ForgePayload.model_validate_json(delivery.body)
     if delivery.event == "pull_request" and payload.action not in _MOVING_ACTIONS:
         return None
-    event = _word(delivery.event or "")
+    event = _printable_or_empty(delivery.event or "")
     is_own = payload.is_about(repository.forge_id) and payload.has_owner_of(repository.settings.path)
     return _Wake(
         repository_id=repository.id,
         cause=f"delivery: {event}" if event else "delivery",
-        sender=_word(payload.account.login) if event in PUSH_EVENTS else "",
+        sender=_printable_or_empty(payload.account.login) if event in PUSH_EVENTS else "",
         pushes=tuple(payload.pushes_of(event)) if is_own else (),
     )
 
 
-def _word(text: str) -> str:
-    return text if len(text) <= _WORD_CHARS_MAX and text.isprintable() else ""
+def _printable_or_empty(text: str) -> str:
+    return text if len(text) <= _FIELD_CHARS_MAX and text.isprintable() else ""

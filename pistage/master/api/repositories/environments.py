@@ -1,4 +1,9 @@
-"""API routes for environments: deployment rules, history, rollbacks, and the commits that a deployment adds."""
+"""API routes for environments: deployment rules, history, rollbacks, and the commits that a deployment adds.
+
+Several environments can have one name, and differ in their scope. A scope is the name of the repository that owns the
+environment, or `SHARED` or `SUBMITTED`. A request selects one with `?repository=`. Without that parameter, `repository`
+is "", which is also the value of `SHARED`.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +65,7 @@ from pistage.master.web.permissions import Permission
 
 _ONE: Final = "/api/v1/environments/{name}"
 _COMMITS_MAX: Final = 50
-_COMMITS_S: Final = 20.0
+_COMMITS_TIMEOUT_S: Final = 20.0
 
 
 class EnvironmentHandlers(ClientHandlers, kw_only=False):
@@ -68,7 +73,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     watcher: Watcher
     why_waiting: WhyWaiting
-    refuse_unless_space: Callable[[], None]  # a released argument; a rollback may use the reserved space
+    refuse_unless_space: Callable[[], None]  # unused, but kept for compatibility; a rollback may use reserved space
 
     @Route(
         "GET",
@@ -99,6 +104,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     async def _answer(
         self, request: web.Request, repository: str, rule: EnvironmentRule | None = None, weakenings: Iterable[str] = ()
     ) -> web.Response:
+        """Respond with the environment, and with warnings about a new `rule` and the ways in which it is weaker."""
         async with self.replica.reader.snapshot() as snapshot:
             project = self.callers.project_of(request)
             name = request.match_info["name"]
@@ -137,7 +143,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         if repository and rule.repositories and repository not in rule.repositories:
             hint = "keep the environment's own repository in the rule; in the API, you can leave out ?repository="
             raise PistageError(Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint=hint)
-        if sent.shared is False and len({*rule.repositories, repository} - {""}) != 1:
+        named_repositories = {*rule.repositories, repository} - {""}
+        if sent.shared is False and len(named_repositories) != 1:
             message = "an environment that is not shared belongs to exactly one repository"
             raise PistageError(Code.INVALID, message, hint="name it with --repo")
         command = PutEnvironment(
@@ -173,7 +180,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     @summary('Hold back all deployments except rollbacks: {"reason"}. A running deployment continues.')
     async def freeze(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, FreezeBody, expected='{"reason": text}')
-        if not (reason := " ".join(sent.reason.split())) or not reason.isprintable():
+        reason = " ".join(sent.reason.split())
+        if not reason or not reason.isprintable():
             raise PistageError(
                 Code.INVALID, "the reason must be printable text", hint="explain the freeze in a few words"
             )
@@ -185,6 +193,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         return await self._set_freeze(request, "")
 
     async def _set_freeze(self, request: web.Request, reason: str) -> web.Response:
+        """Freeze the environment, or end its freeze if `reason` is empty."""
         command = FreezeEnvironment(
             project=self.callers.project_of(request),
             name=request.match_info["name"],
@@ -232,19 +241,22 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
     async def _permitted(
         self, request: web.Request, kinds: Sequence[PauseKind], *, needs_all: bool
     ) -> tuple[PauseKind, ...]:
-        """Return the `kinds` of pauses that the caller may end. Raises PistageError `forbidden` for too few."""
+        """Return the `kinds` of pauses that the caller may end.
+
+        Raises PistageError `forbidden` if the caller may end none of them or, with `needs_all`, not all of them.
+        """
         async with self.replica.reader.single() as snapshot:
             is_service = await environment_queries.is_service(snapshot, self.callers.owner_of(request))
         if is_service:
             raise PistageError(
                 Code.FORBIDDEN, "a service account cannot resume an environment", hint="log in: pistage login"
             )
-        beyond = [kind for kind in kinds if kind.needs_admin and not self.callers.may(request, Permission.ADMIN)]
-        if beyond and (needs_all or len(beyond) == len(kinds)):
+        forbidden = [kind for kind in kinds if kind.needs_admin and not self.callers.may(request, Permission.ADMIN)]
+        if forbidden and (needs_all or len(forbidden) == len(kinds)):
             raise PistageError(
-                Code.FORBIDDEN, f"the environment is {paused_text(beyond)}", hint="ask an admin to resume it"
+                Code.FORBIDDEN, f"the environment is {paused_text(forbidden)}", hint="ask an admin to resume it"
             )
-        return tuple(kind for kind in kinds if kind not in beyond)
+        return tuple(kind for kind in kinds if kind not in forbidden)
 
     @Route(
         "POST",
@@ -267,13 +279,15 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         key = idempotency_key(request)
         body = await http.read_body(request)
         sent = bodies.parse(body, RollbackBody, expected='{"to": run}, or nothing for the previous success')
-        key = key and f"{project}/{owner}/{key}"
+        if key:
+            key = f"{project}/{owner}/{key}"
         digest = hashlib.sha256(f"rollback\0{name}\0".encode() + body)
         digest.update(_repository_in(request).encode())
         async with self.replica.reader.snapshot() as snapshot:
             earlier = key and await run_queries.earlier_request(snapshot, key, [digest.hexdigest()], wire.now_ms())
         if earlier:
-            return await run_response(self.replica, earlier[0][0], self.why_waiting)
+            earlier_run_id, _number = earlier[0]
+            return await run_response(self.replica, earlier_run_id, self.why_waiting)
         async with self.replica.reader.snapshot() as snapshot:
             target = await _target_of(snapshot, project, name, _repository_in(request), sent.to)
             ended = await run_queries.run_to_retry(snapshot, target["run_id"])
@@ -308,35 +322,38 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         task = request.query.get("task", "")
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=task or None)
-            if (own := await environment_queries.of_task(snapshot, run_id, task)) is None:
+            deployment = await environment_queries.of_task(snapshot, run_id, task)
+            if deployment is None:
                 raise PistageError(Code.NOT_FOUND, f"no task {task[:200]!r} of this run deploys", hint="give ?task=")
-            key = EnvironmentKey(self.callers.project_of(request), own["environment"], own["scope"])
+            key = EnvironmentKey(self.callers.project_of(request), deployment["environment"], deployment["scope"])
             current = await environment_queries.current(snapshot, *key)
             history = await deployment_queries.load_history(snapshot, key)
-            since = next((one.commit for one in history if one.repository == own["repository"]), None)
-            repository = await deployment_queries.repository_of(snapshot, own["repository_id"])
+            # `since` is the commit that this repository last deployed to the environment.
+            since = next((one.commit for one in history if one.repository == deployment["repository"]), None)
+            repository = await deployment_queries.repository_of(snapshot, deployment["repository_id"])
         found = []
         dropped = []
         problem = "the run does not belong to a repository"
-        if own["is_retirement"]:
+        if deployment["is_retirement"]:
             problem = ""
         elif repository is not None:
-            commit: str = own["commit_id"]
-            span = (commit, since) if own["is_rollback"] and since else (since, commit)
+            commit: str = deployment["commit_id"]
+            # A rollback goes back in history, so its range is reversed and lists the commits that it reverts.
+            span = (commit, since) if deployment["is_rollback"] and since else (since, commit)
             try:
-                async with asyncio.timeout(_COMMITS_S):
+                async with asyncio.timeout(_COMMITS_TIMEOUT_S):
                     commits = self.watcher.history_of(repository)
                     found = await commits.log(*span, _COMMITS_MAX + 1)
                     problem = ""
-                    if since and not own["is_rollback"]:
-                        dropped = await commits.log(own["commit_id"], since, _COMMITS_MAX)
+                    if since and not deployment["is_rollback"]:
+                        dropped = await commits.log(deployment["commit_id"], since, _COMMITS_MAX)
             except (PistageError, TimeoutError) as error:
                 problem = f"the repository cannot be read: {str(error) or 'timed out'}"
         changes = DeploymentChanges(
-            environment=own["environment"],
+            environment=deployment["environment"],
             current=environment_queries.optional_view(current),
-            is_rollback=bool(own["is_rollback"]),
-            is_retirement=bool(own["is_retirement"]),
+            is_rollback=bool(deployment["is_rollback"]),
+            is_retirement=bool(deployment["is_retirement"]),
             commits=_commit_views(found[:_COMMITS_MAX]),
             dropped=_commit_views(dropped),
             has_more=len(found) > _COMMITS_MAX,
@@ -402,6 +419,7 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         is_allowed = rule.allows(target["repository_id"], target["ref"] or "")
         allowed = rule.text
     else:
+        # `home_id` is set by a protected deployment. From then on, only protected deployments may be repeated.
         is_allowed = target["is_protected"] or environment["home_id"] is None
         allowed = "a default branch"
     if not is_allowed:  # fail here, because a deployment that is rejected later would mark its commit as failed
@@ -411,7 +429,11 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
 
 
 async def _default_target(snapshot: Snapshot, key: EnvironmentKey, repository: str) -> Row | None:
-    """Return the previous release of the only part that a request can mean. Raises PistageError if it has several."""
+    """Return the deployment that a rollback without `--to` repeats, or None if there is no earlier release.
+
+    A part of an environment is what one task of one repository deploys. If the request could mean several parts, this
+    raises a PistageError whose hint gives the command that rolls back each.
+    """
     parts = await rollback_queries.load_parts(snapshot, key, repository)
     if len(parts) < 2:
         return await environment_queries.target_of(snapshot, key.name, parts[0]) if parts else None

@@ -1,6 +1,8 @@
 """Turns a request to add or reconnect a Git provider into the settings and credentials to store.
 
-Stored credentials are never sent to a new URL of the provider.
+`known` is the provider that is stored under the request's name, if any. `same` is that provider too, but only if the
+request is for the same server: at the same URL, or at a new URL after a move that the user has confirmed with `--move`.
+Settings carry over only from `same`. Stored credentials are never sent to a new URL of the provider.
 """
 
 from __future__ import annotations
@@ -35,11 +37,14 @@ from pistage.master.state.queries.repositories import forge_queries, repository_
 from pistage.master.web import http
 from pistage.value import Mutable, field, replace
 
-_SCOPES_S = 5.0
+_WARNINGS_TIMEOUT_S = 5.0
 
 
 class ForgeConnection(Mutable):
-    """One request's provider. Call `prepare` with the lock of all providers, then store `forge` and `credentials`."""
+    """The Git provider that one request adds or reconnects.
+
+    Call `prepare` while you hold the lock that covers all providers, then store `forge` and `credentials`.
+    """
 
     store: ForgeStore
     remotes: Remotes
@@ -49,7 +54,7 @@ class ForgeConnection(Mutable):
     forge: Forge
     credentials: ForgeCredentials
     is_move: bool = False
-    keeps_logins: bool = False
+    keeps_logins: bool = False  # after a move, the logins of the `sso` setting stay at the former URL
     warnings: list[str] = field(default_factory=list)
     created_tokens: tuple[str, ...] = ()  # their names at Gitea
 
@@ -81,7 +86,7 @@ class ForgeConnection(Mutable):
                 await self._prepare_move(api, same.url)
         await self._note_expiries(api)
         if same is not None:
-            await self._keep(same)
+            await self._keep_stored_settings(same)
         self.forge = self.store.with_public_url(self.forge)
         if login is None and self.forge.login and has_login(self.forge):
             login = ForgeLoginBody(groups=self.forge.login.groups)
@@ -148,7 +153,7 @@ class ForgeConnection(Mutable):
         if replica.command_version >= versions.TOKEN_EXPIRY_SINCE:
             self.forge = dated
 
-    async def _keep(self, known: Forge) -> None:
+    async def _keep_stored_settings(self, known: Forge) -> None:
         """Add what new credentials do not replace: the patterns, the login, and the webhook of the same App."""
         self.forge = replace(self.forge, followed=known.followed)
         try:
@@ -172,7 +177,7 @@ class ForgeConnection(Mutable):
     ) -> None:
         if self.sent.login is None and self.forge.login and not self.is_move:
             ids = self.forge.login.organization_ids
-        else:  # also if the client secret is unreadable
+        else:  # the login is new or has moved, or it was not kept because its client secret is unreadable
             ids = await fetch_organization_ids(api, login.groups, same or self.forge)
         setup = LoginSetup(
             probe=LoginProbe(self.remotes.session, self.forge),
@@ -234,7 +239,10 @@ def has_login(forge: Forge) -> bool:
 
 
 async def fetch_organization_ids(api: ForgeApi, groups: Iterable[str], known: Forge) -> dict[str, str]:
-    """Return the IDs of the groups' organizations. A stored ID stays, so that no edit accepts a name's new holder."""
+    """Return the IDs of the groups' organizations, by name.
+
+    A stored ID is never fetched again. Otherwise, an edit would give the roles to whoever has since taken the name.
+    """
     stored = known.login.organization_ids if known.login else {}
     found = {}
     for name in sorted(set(map(organization_of, groups))):
@@ -249,9 +257,10 @@ async def fetch_organization_ids(api: ForgeApi, groups: Iterable[str], known: Fo
 
 async def group_warnings(api: ForgeApi, groups: Iterable[str]) -> list[str]:
     """Warn of each team that is not known to exist, because a member could create one with a mistyped name."""
+    # A group is either a whole organization or one of its teams. Only the teams are looked up.
     unknown = {group.lower() for group in groups if group.lower() != organization_of(group)}
     with suppress(TimeoutError):
-        async with asyncio.timeout(_SCOPES_S):
+        async with asyncio.timeout(_WARNINGS_TIMEOUT_S):
             for team in sorted(unknown):
                 with suppress(PistageError):
                     await api.fetch_group_id(team)
@@ -266,7 +275,7 @@ async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[
     """Warn of a token that may do too little, and of a clone token that is wrong or may do too much."""
     warnings = []
     with suppress(PistageError, TimeoutError):  # older servers do not report scopes
-        async with asyncio.timeout(_SCOPES_S):
+        async with asyncio.timeout(_WARNINGS_TIMEOUT_S):
             if credentials.token and await api.fetch_may_write(credentials.token) is False:
                 warnings.append("the token cannot write, so Pistage can neither post statuses nor create webhooks")
             try:

@@ -17,7 +17,7 @@ CreateApplication = Callable[[str], Awaitable[tuple[str, str]]]
 
 
 class LoginSetup(Mutable):
-    """Prepares the login of one request. `forge` and `credentials` have what is kept of the stored provider.
+    """Prepares the login of one request. `forge` and `credentials` include what is kept from the stored provider.
 
     `former_public_url` is the masters' address that the provider was given before, or "" if it is unknown.
     """
@@ -29,7 +29,7 @@ class LoginSetup(Mutable):
     former_public_url: str
     warnings: list[str] = field(default_factory=list)
     has_wrong_address: bool = False  # the provider has reported another redirect URI
-    is_address_in_doubt: bool = False  # the provider reports none, and the application dates from a former address
+    is_address_in_doubt: bool = False  # the provider reports no redirect URIs, and the masters' address has changed
 
     async def check_issuer(self, *, is_new: bool) -> None:
         """Refuse a new login, or warn of an existing one, if the provider calls itself by another URL."""
@@ -43,7 +43,11 @@ class LoginSetup(Mutable):
         self.warnings.append(f"{message}: {hint}")
 
     async def with_application(self, login: ForgeLoginBody, create: CreateApplication | None) -> ForgeLoginBody:
-        """Return the login with a new application if it has none that works, unless the user has given a secret."""
+        """Test the login's OAuth application, and return `login`, with a new application if it needs one.
+
+        A missing or broken application is replaced only if `create` is given and the user has named no other client ID
+        and no secret. If a broken one is not replaced, this adds a warning.
+        """
         kept_id = self.forge.login.client_id if self.forge.login else ""
         client_id = login.client_id or kept_id
         secret = login.client_secret or (self.credentials.client_secret if client_id == kept_id else "")
@@ -75,6 +79,10 @@ class LoginSetup(Mutable):
         return replace(login, client_id=client_id, client_secret=secret)
 
     async def _find_fault(self, client_id: str, secret: str, *, is_kept: bool) -> str | None:
+        """Return a warning if an application does not work, and set `has_wrong_address` and `is_address_in_doubt`.
+
+        `is_kept` means that the application is the stored one.
+        """
         registered = await self.probe.fetch_redirect_uris(self.credentials.token, client_id)
         needed = f"until the OAuth application {client_id} has the redirect URI {self._redirect_uri}"
         was_in_doubt = self.forge.login is not None and self.forge.login.needs_redirect_uri

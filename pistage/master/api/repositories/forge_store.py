@@ -1,4 +1,8 @@
-"""Validates the login settings of a Git provider, and stores a provider with its encrypted credentials."""
+"""Validates the login settings of a Git provider, and stores a provider with its encrypted credentials.
+
+`public_url`, `needs_redirect_uri` and `create_key` are left unset until every master supports the command version
+`RECONNECTS_SINCE`, because older masters do not know those fields.
+"""
 
 from __future__ import annotations
 
@@ -46,9 +50,9 @@ class ForgeStore(Frozen, kw_only=False):
         return None if row is None else codec.from_json(Forge, row["spec"])
 
     def with_public_url(self, forge: Forge) -> Forge:
-        """Return a provider that has been given the masters' present address."""
-        is_stored = self.replica.command_version >= versions.RECONNECTS_SINCE
-        return replace(forge, public_url=self.settings.public_url) if is_stored else forge
+        """Return a copy of `forge` that records the masters' current `public_url` as the one that the provider has."""
+        can_store_url = self.replica.command_version >= versions.RECONNECTS_SINCE
+        return replace(forge, public_url=self.settings.public_url) if can_store_url else forge
 
     def with_redirect_problem(self, forge: Forge) -> Forge:
         """Return a provider whose login is reported as broken until a login succeeds or its settings are saved."""
@@ -93,7 +97,10 @@ class ForgeStore(Frozen, kw_only=False):
         keeps_logins: bool = False,
         create_key: str = "",
     ) -> bool:
-        """Store a provider, and return whether it is new. Without `credentials`, the stored ones stay."""
+        """Store a provider, and return whether it is new. Without `credentials`, the stored ones stay.
+
+        The keyword arguments are fields of `PutForge`, which describes them.
+        """
         command = PutForge(
             project=project,
             owner=self.callers.owner_of(request),
@@ -115,7 +122,8 @@ class ForgeStore(Frozen, kw_only=False):
 async def checked_create_key(replica: Replica, request: web.Request, noun: str, *, exists: bool) -> str:
     """Return the `create_key` for a request's command, and refuse a create-only request whose resource `exists`.
 
-    The state machine checks this too, but only after the request has changed things at the Git provider.
+    A retry of the request that created the resource is not refused. The state machine checks this too, but only after
+    the request has changed things at the Git provider.
     """
     create_key = create_key_of(request)
     if create_key and exists:
@@ -158,7 +166,8 @@ def with_login(
     """Return a provider and its credentials with the requested login. Raise `invalid` if it lacks an application."""
     known_id = forge.login.client_id if forge.login else ""
     client_id = sent.client_id or known_id
-    secret = sent.client_secret or (credentials.client_secret if client_id == known_id else "")
+    stored_secret = credentials.client_secret if client_id == known_id else ""  # it is only valid for its application
+    secret = sent.client_secret or stored_secret
     if not (sent.groups or client_id or secret):
         return forge, credentials
     if not (client_id and secret):
@@ -183,5 +192,5 @@ def key_not_shared_error() -> PistageError:
 def plain_http_warnings(url: str) -> list[str]:
     """Return a warning if credentials sent to `url` would cross the network without TLS."""
     parts = urlsplit(url)
-    is_open = parts.scheme == "http" and not is_loopback(parts.hostname or "")
-    return [f"{url} has no TLS: anyone on the network can read the credentials"] if is_open else []
+    is_unencrypted = parts.scheme == "http" and not is_loopback(parts.hostname or "")
+    return [f"{url} has no TLS: anyone on the network can read the credentials"] if is_unencrypted else []

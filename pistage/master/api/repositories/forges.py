@@ -96,8 +96,8 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         check_name(name, "a Git provider")
         until = asyncio.get_running_loop().time() + _ANSWER_S
         sent = await bodies.read(request, ForgeBody, expected=_EXPECTED)
-        own = request.headers.get("Authorization", "").partition(" ")[2]
-        if own and own in {sent.token, sent.clone_token}:
+        callers_token = request.headers.get("Authorization", "").partition(" ")[2]
+        if callers_token and callers_token in {sent.token, sent.clone_token}:
             raise PistageError(
                 Code.INVALID, "that is your token for this cluster", hint="give the Git provider's token"
             )
@@ -170,7 +170,12 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _renew_hooks(self, connection: ForgeConnection, known: Forge, until: float) -> Sequence[str]:
-        """Renew and test the webhooks of a provider that was reconnected, and return warnings."""
+        """Renew and test the webhooks of a provider that was reconnected, and return warnings.
+
+        `known` holds the settings from before, and `until` is a deadline on the event loop's clock. A provider with a
+        `hook_url` is a GitHub App with one webhook for all repositories, which is only checked. Otherwise the webhook
+        of each repository is created again.
+        """
         project = connection.project
         name = connection.name
         if self.hook_setup is None or not self.hook_setup.has_states:
@@ -186,7 +191,9 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
 
 async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str:
     """Return why a pattern adds no repositories, or "" if it does."""
-    for name in (one for one in followed.owners if one not in RESERVED_NAMES):
+    for name in followed.owners:
+        if name in RESERVED_NAMES:  # these stand for callers such as the cluster token, and have no account
+            continue
         user = await account_queries.user(snapshot, name)
         if not (user and (user["is_operator"] or user["is_operator_by_group"])):
             return f"{followed.pattern} is paused, because {name} is not a cluster administrator: follow it again"

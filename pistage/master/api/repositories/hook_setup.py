@@ -1,4 +1,9 @@
-"""Creates and removes the webhooks of stored repositories, one at a time or for a whole Git provider."""
+"""Creates and removes the webhooks of stored repositories, one at a time or for a whole Git provider.
+
+A webhook is *unconfirmed* until a delivery arrives, and then *confirmed*. It is *missed* if a poll found a push that no
+delivery announced, and *due* while it waits to be created again. The masters poll a repository unless its webhook is
+confirmed. In this module, `known` is the repository as it is stored before a change.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ from pistage.value import Frozen, replace
 
 _FORGE_S = 20.0  # for all requests that replace one webhook
 _REMOVAL_S = 5.0
-_AT_ONCE: Final = 4
+_AT_ONCE: Final = 4  # webhooks that are renewed concurrently
 _NAMES_SHOWN: Final = 3
 
 Stored = TypeVar("Stored", PutRepository, ChangeRepository)
@@ -44,7 +49,7 @@ class NewHook(Frozen):
 
     hook: ForgeHook
     id: str
-    shown: AddedHook
+    shown: AddedHook  # its status for the API response
     can_test: bool
     repository_id: str
 
@@ -62,7 +67,7 @@ class HookSetup(Frozen):
 
     @property
     def has_states(self) -> bool:
-        """Return whether all masters know the states of webhooks."""
+        """Return whether every master supports the command version that stores a `HookState`."""
         return self.replica.command_version >= versions.RECONNECTS_SINCE
 
     def unconfirmed(self, settings: Repository) -> Repository:
@@ -72,7 +77,11 @@ class HookSetup(Frozen):
         return replace(settings, poll_s=POLL_S)
 
     def with_app_hook(self, settings: Repository, forge: Forge, known: StoredRepository | None) -> Repository:
-        """Return settings that rely on an App's webhook. Only a repository's own delivery makes up for a missed one."""
+        """Return settings that use the webhook of a GitHub App, which serves all of the App's repositories.
+
+        The repository takes over the state of that webhook, unless it has missed a delivery. It then stays `MISSED`
+        until a delivery arrives for this very repository.
+        """
         if known is not None and hook_state_of(known.settings) is HookState.MISSED:
             return replace(settings, poll_s=None, hook_state=HookState.MISSED)
         if forge.is_hook_confirmed:
@@ -111,7 +120,7 @@ class HookSetup(Frozen):
         await self.store(command, credentials)
 
     async def note_due(self, known: StoredRepository) -> None:
-        """Stop believing a webhook that is about to be deleted. If no new one is stored, the masters poll and retry."""
+        """Mark a webhook as due before it is deleted, so that the masters poll and retry if no new one is stored."""
         if self.has_states and known.settings.hook_id and not _is_due(known):
             forge = known.settings.forge
             await self.replica.propose(
@@ -131,8 +140,8 @@ class HookSetup(Frozen):
         secret = secrets.token_urlsafe(32)
         async with asking(at_forge.url, _FORGE_S):
             access = await at_forge.fetch_access()
-            is_same = known.forge_id in {"", access.id} and has_same_owner(access.path or settings.path, settings.path)
-            if not is_same:
+            has_other_id = known.forge_id not in {"", access.id}  # the ID is "" until it has been confirmed
+            if has_other_id or not has_same_owner(access.path or settings.path, settings.path):
                 raise PistageError(Code.CONFLICT, f"{at_forge.url} leads to another repository or owner")
             await self.note_due(known)
             hook_id, shown = await hook.make(secret)
@@ -167,6 +176,7 @@ class HookSetup(Frozen):
         async with self.replica.reader.single() as snapshot:
             stored = await repository_queries.of_project(snapshot, project)
         names = [one.name for one in stored if one.settings.forge == forge and _is_due(one)]
+        # Each renewal overwrites its entry when it ends, so this text remains for those that the deadline cuts off.
         problems = dict.fromkeys(names, "its test has not ended yet, and continues in the background")
         slots = asyncio.Semaphore(_AT_ONCE)
 
@@ -180,7 +190,7 @@ class HookSetup(Frozen):
         return _warnings_of(problems)
 
     async def _renew_if_due(self, project: str, name: str, slots: asyncio.Semaphore) -> str:
-        """Return why the webhook is not confirmed afterwards, or ""."""
+        """Renew and test a webhook if it is still due. Return why it is not confirmed afterwards, or ""."""
         async with slots, self.alone_with(project, name) as known:
             if known is None or not _is_due(known):
                 return ""
@@ -189,6 +199,7 @@ class HookSetup(Frozen):
             except PistageError as error:
                 if error.code in TRANSIENT_CODES:
                     return f"{error.message}; the masters try again"
+                # Retrying would not help, so the webhook is no longer due.
                 with suppress(PistageError):
                     await self.change(known, self.unconfirmed(known.settings))
                 return error.message

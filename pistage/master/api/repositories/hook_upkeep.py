@@ -55,12 +55,15 @@ class HookUpkeep(Frozen, kw_only=False):
                 log.warning("project=%s provider=%s %s", project, name, warning)
 
     async def _check_address(self, project: str, name: str, forge: Forge) -> None:
-        """Stop believing webhooks that call a former address. They are not moved: this may be a copy of a cluster."""
+        """Mark a provider's webhooks as unconfirmed if they call a former `public_url`, so that the masters poll.
+
+        The webhooks are not pointed at the new address, because this cluster may be a copy of one that still uses them.
+        """
         replica = self.hooks.replica
         public_url = self.hooks.settings.public_url
         if not public_url:
             return
-        if not public_url_known_to(forge):
+        if not public_url_known_to(forge):  # releases up to 0.6.0 did not store the address that the provider was given
             forge = replace(forge, public_url=await self._fetch_called_url(project, name) or public_url)
             await replica.propose(NotePublicUrl(project=project, name=name, public_url=forge.public_url))
         if problem := address_problem(name, forge, public_url):
@@ -68,11 +71,14 @@ class HookUpkeep(Frozen, kw_only=False):
             await replica.propose(NoteWebhook(project=project, forge=name, state=HookState.UNCONFIRMED))
 
     async def _fetch_called_url(self, project: str, forge: str) -> str:
-        """Return the address that one of the provider's webhooks calls, or "". Releases up to 0.6.0 stored none."""
+        """Return the address that one of the provider's webhooks calls, or "" if it cannot be found."""
         async with self.hooks.replica.reader.single() as snapshot:
             stored = await repository_queries.of_project(snapshot, project)
         hooked = next((one for one in stored if one.settings.forge == forge and one.settings.hook_id), None)
-        if hooked is None or (at_forge := await self.hooks.remotes.at_forge(hooked)) is None:
+        if hooked is None:
+            return ""
+        at_forge = await self.hooks.remotes.at_forge(hooked)
+        if at_forge is None:
             return ""
         try:
             urls = await at_forge.fetch_hooks()
@@ -80,5 +86,5 @@ class HookUpkeep(Frozen, kw_only=False):
             if error.code in TRANSIENT_CODES:
                 raise
             return ""
-        base, is_ours, _ = urls.get(hooked.settings.hook_id, "").partition(HOOK_PATH)
-        return base if is_ours else ""
+        base, hook_path, _ = urls.get(hooked.settings.hook_id, "").partition(HOOK_PATH)
+        return base if hook_path else ""

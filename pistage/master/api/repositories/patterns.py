@@ -101,6 +101,7 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _replace(self, request: web.Request, pattern: str, *new: FollowedPattern) -> None:
+        """Replace the provider's entry for `pattern` with `new`. Without `new`, stop following the pattern."""
         project = self.callers.project_of(request)
         name = request.match_info["name"]
         async with self.forge_store.locks.forges:
@@ -108,7 +109,8 @@ class PatternHandlers(ClientHandlers, kw_only=False):
             is_followed = any(one.pattern == pattern for one in forge.followed)
             if new and is_create_only(request) and is_followed:
                 raise already_exists("pattern", pattern)
-            followed = (*new, *(one for one in forge.followed if one.pattern != pattern))  # the latest decides
+            # The new pattern goes first, because a repository gets the settings of the first pattern that matches it.
+            followed = (*new, *(one for one in forge.followed if one.pattern != pattern))
             if not new and followed == forge.followed:
                 raise PistageError(Code.NOT_FOUND, f"{pattern[:100]!r} is not followed", hint="see pistage forge ls")
             if len(followed) > limits.FILTER_PATTERNS_MAX:
@@ -144,6 +146,7 @@ class PatternFollower(Frozen, kw_only=False):
                         log.warning("project=%s provider=%s cannot list repositories: %s", project, name, problem)
 
     async def _follow(self, project: str, name: str) -> None:
+        """Add the repositories of the provider `name` that match a followed pattern and are new to the project."""
         forge = await self.setup.remotes.load_forge(project, name)
         listed = await forge.api.fetch_repositories()
         for followed in forge.settings.followed:
@@ -161,7 +164,7 @@ class PatternFollower(Frozen, kw_only=False):
                 log.warning("project=%s provider=%s cannot add %r: %s", project, name, location.path, problem)
 
     async def _add(self, project: str, name: str, location: ForgeLocation) -> None:
-        """Add one repository. The settings are read again, because the earlier ones may have taken minutes."""
+        """Add one repository. The patterns are read again, because adding the previous ones may have taken minutes."""
         check_name(location.path, "a repository", has_slashes=True)
         async with self.setup.alone_with(project, location.path) as known:
             async with self.setup.replica.reader.snapshot() as snapshot:
@@ -188,25 +191,32 @@ class PatternFollower(Frozen, kw_only=False):
 
 
 def _pattern_of(forge: Forge, location: ForgeLocation) -> FollowedPattern | None:
+    """Return the first followed pattern that matches a repository. Return None if none does, or if it was removed."""
     of_owner = (one for one in forge.followed if one.owner_id == location.owner_id)
     found = next((one for one in of_owner if matches_pattern(location.path, one.pattern)), None)
-    return None if {location.id, location.path.lower()}.intersection(forge.removed_ids) else found
+    was_removed = location.id in forge.removed_ids or location.path.lower() in forge.removed_ids
+    return None if was_removed else found
 
 
 async def _compare(
     replica: Replica, project: str, forge: str, found: Sequence[ForgeLocation]
 ) -> dict[ForgeLocation, AvailableRepository]:
-    """Match a provider's repositories with the project's. Adding many never moves or replaces one, nor its secrets."""
+    """Match a provider's repositories with the project's, by the provider's ID or, if none is stored, by path.
+
+    An item has a `name` if the project already has the repository. It has a `problem` if the repository has moved, or
+    another one has its name. Adding repositories in bulk must not move or replace a stored one, which has secrets.
+    """
     async with replica.reader.single() as snapshot:
         stored = await repository_queries.of_project(snapshot, project)
     names = {one.name for one in stored}
     at_forge = [one for one in stored if one.settings.forge == forge]
-    own = {one.forge_id or one.settings.path.lower(): one for one in at_forge}
+    by_id_or_path = {one.forge_id or one.settings.path.lower(): one for one in at_forge}
     items = {}
     for location in found:
         path = location.path
         problem = ""
-        if (known := own.get(location.id) or own.get(path.lower())) is None:
+        known = by_id_or_path.get(location.id) or by_id_or_path.get(path.lower())
+        if known is None:
             problem = "another repository has this name: see --name of `pistage repo add`" if path in names else ""
         elif known.settings.path.lower() == path.lower():
             path = known.settings.path

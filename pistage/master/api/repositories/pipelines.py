@@ -50,9 +50,9 @@ class RepositoryPipelineHandlers(ClientHandlers, kw_only=False):
     &commit= of the branch. Each has its pipeline file, the JSON Schema of its inputs, and whether it `is_manual`. The
     response may be up to 10 seconds old.""")
     async def every(self, request: web.Request) -> web.Response:
-        given = {key: request.query[key] for key in ("branch", "tag", "commit") if request.query.get(key)}
+        ref_query = {key: request.query[key] for key in ("branch", "tag", "commit") if request.query.get(key)}
         try:
-            sent = RefBody.model_validate(given)
+            sent = RefBody.model_validate(ref_query)
         except InvalidValueError as error:
             raise PistageError(Code.USAGE, bodies.problem_of(error)) from None
         project = self.callers.project_of(request)
@@ -82,7 +82,12 @@ async def fetch_commit(
         repository = await repository_queries.named(snapshot, project, name)
     if repository is None:
         raise PistageError(Code.NOT_FOUND, f"no repository {name[:200]!r}", hint="see pistage repo ls")
-    ref = TAGS + at.tag if at.tag else at.branch and BRANCHES + at.branch
+    if at.tag:
+        ref = TAGS + at.tag
+    elif at.branch:
+        ref = BRANCHES + at.branch
+    else:
+        ref = ""  # the default branch
     read = partial(read_manual_commit, replica, repository.id, ref, at.commit.lower())
     return repository.id, await watcher.read_now(repository.id, read, is_viewer=is_viewer)
 

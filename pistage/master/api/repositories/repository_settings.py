@@ -25,7 +25,7 @@ from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 from pistage.value import asdict, replace
 
-_ASK_S: Final = 10.0
+_ASK_S: Final = 10.0  # time limit for the request to the Git provider that only yields warnings
 
 
 class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
@@ -51,7 +51,7 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
         async with self.hook_setup.alone_with(project, name) as known:
             if known is None:
                 raise PistageError(Code.NOT_FOUND, f"no repository {name[:100]!r}", hint="pistage repo ls lists them")
-            if not known.settings.forge:  # as for adding it
+            if not known.settings.forge:  # only a cluster administrator may add or change one without a Git provider
                 self.callers.require(request, Permission.OPERATOR)
             settings = _changed(known.settings, sent)
             # A refusal after the webhook has been replaced would leave it with a secret that no master knows.
@@ -66,15 +66,21 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
         return http.answer(changed)
 
     async def _save(self, known: StoredRepository, settings: Repository, poll_s: float | None) -> list[str]:
+        """Store the settings, and return warnings. With `poll_s`, also replace the webhook with polling."""
         hooks = self.hook_setup
         if poll_s is None:
             await hooks.change(known, settings)
             return []
+        # Empty credentials erase the webhook's secret, and None keeps what is stored.
         credentials = RepositoryCredentials() if settings.hook_id else None
         await hooks.change(known, replace(settings, poll_s=poll_s, hook_id=""), credentials)
         return await hooks.remove(known)
 
     async def _repair(self, known: StoredRepository, settings: Repository) -> AddedHook | None:
+        """Store the settings, create and test the repository's webhook again, and return its status.
+
+        A GitHub App, which has an `install_url`, cannot have its webhook replaced, so its status is only reported.
+        """
         hooks = self.hook_setup
         forge = await hooks.remotes.load_forge(known.project, settings.forge)
         if forge.settings.hook_url:
@@ -104,6 +110,7 @@ def _changed(known: Repository, sent: RepositorySettingsBody) -> Repository:
         raise PistageError(Code.INVALID, "expected either poll_s or webhook, got both")
     if sent.webhook and not known.forge:
         raise PistageError(Code.INVALID, "webhook: only a Git provider has webhooks", hint="change poll_s instead")
+    # Reuse the code for adding a repository. Its "marks" are the lists and flags, such as `untrusted_branches`.
     marks = RepositoryBody(forge=known.forge, **{key: one for key, one in asdict(sent).items() if key != "webhook"})
     refuse_bad_marks(marks)
     settings = replace(known, forks=ForkRule(sent.forks or known.forks), hook_state=None)

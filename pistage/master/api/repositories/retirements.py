@@ -39,11 +39,13 @@ class RetirementHandlers(ClientHandlers, kw_only=False):
             row = await environment_queries.named(snapshot, project, name, request.query.get("repository", ""))
             last = await environment_queries.current(snapshot, project, name, row["scope"])
             repository_id = last["repository_id"] if last else ""
-            about = (await deployment_queries.live_previews(snapshot, project, repository_id)).get(name)
-        if about is None:
+            pull_request = (await deployment_queries.live_previews(snapshot, project, repository_id)).get(name)
+        if pull_request is None:
             hint = "remove other previews with a manual run whose task has `retires`"
             raise PistageError(Code.CONFLICT, f"{name!r} is not the deployed preview of a pull request", hint=hint)
-        run = await self.watcher.read_now(repository_id, partial(retirement_of, self.planner, project, name, about))
+        run = await self.watcher.read_now(
+            repository_id, partial(retirement_of, self.planner, project, name, pull_request)
+        )
         if run is None:
             hint = "add a task with `retires` to a file with `on: pull_request_closed` on the default branch"
             raise PistageError(Code.CONFLICT, f"no task retires {name!r}", hint=hint)

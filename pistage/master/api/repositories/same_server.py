@@ -22,7 +22,11 @@ _OTHER_SERVER: Final = "for another server, add another provider and move each r
 
 
 async def refuse_other_repositories(api: ForgeApi, url: str, repositories: Sequence[StoredRepository]) -> None:
-    """Raise `conflict` unless a repository has its ID at `url`, and none has another. Polls check the later ones."""
+    """Raise `conflict` unless the server at `url` has the stored repositories under the same IDs.
+
+    At least one must be found there, and none that is found may have another ID. Only the first few are compared here.
+    The others are checked when they are polled.
+    """
     gone = {RepositoryStanding.REPLACED, RepositoryStanding.TRANSFERRED}
     confirmed = [one for one in repositories if one.forge_id and one.standing not in gone]
     compared = confirmed[:_REPOSITORIES_COMPARED]
@@ -35,7 +39,7 @@ async def refuse_other_repositories(api: ForgeApi, url: str, repositories: Seque
             found[one.id] = (await api.repository(one.settings.path).fetch_location()).id
     differing = compared  # if the server has none of them
     if found:
-        differing = [one for one in compared if found.get(one.id, one.forge_id) != one.forge_id]
+        differing = [one for one in compared if one.id in found and found[one.id] != one.forge_id]
     if differing:
         message = f"{url} does not have the same repositories, such as {differing[0].settings.path}"
         raise PistageError(Code.CONFLICT, message, hint=f"check the URL and the credentials; {_OTHER_SERVER}")

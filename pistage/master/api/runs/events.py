@@ -58,7 +58,8 @@ class EventHandlers(ClientHandlers, kw_only=False):
             async with self.replica.reader.snapshot() as snapshot:
                 is_over = await run_queries.is_over(snapshot, run_id)
                 items = await _events_after(snapshot, run_id, after, _EVENTS_AT_ONCE)
-            for item in anonymous_fields.RUN_EVENT(items) if self.callers.is_visitor(request) else items:
+            visible = anonymous_fields.RUN_EVENT(items) if self.callers.is_visitor(request) else items
+            for item in visible:
                 await sender.event(str(item["id"]), item["kind"], json.dumps(item, ensure_ascii=False))
                 after = item["id"]
             await sender.flush()
@@ -76,6 +77,7 @@ async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int)
 
 
 def _fields(event: Row) -> Any:
+    """Return an event's stored fields in the wording that users see. A reason becomes a sentence and a `cause`."""
     fields = displayed_fields(json.loads(event["fields"]), "notes", "unknown_starter")
     if reason := fields.get("reason"):
         fields |= {"reason": sentence_of(reason), "cause": cause_of(reason)}

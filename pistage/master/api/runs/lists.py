@@ -29,13 +29,13 @@ def run_filter_in(request: web.Request, project: str, user: str) -> RunFilter:
     query = request.query
     return RunFilter(
         project=project,
-        states=_some_of(request, "state", list(State)),
+        states=_choices_in(request, "state", list(State)),
         name=query.get("name"),
         name_part=query.get("name_part"),
         queue=query.get("queue"),
         owner=query.get("owner"),
         actor=user if http.is_set(request, "mine") else None,
-        starters=_some_of(request, "started_by", list(Starter)),
+        starters=_choices_in(request, "started_by", list(Starter)),
         since=time_in(request, "since", 0),
         until=time_in(request, "until", FOREVER),
         git=_git_filter_in(request),
@@ -48,25 +48,26 @@ def _git_filter_in(request: web.Request) -> GitFilter | None:
     refs = [prefix + query[key] for key, prefix in (("branch", BRANCHES), ("tag", TAGS)) if key in query]
     if len(refs) > 1:
         raise PistageError(Code.USAGE, "cannot filter by both branch and tag", hint="name one of them")
-    if (commit := query.get("commit")) is not None and not _COMMIT.fullmatch(commit):
+    commit = query.get("commit")
+    if commit is not None and not _COMMIT.fullmatch(commit):
         raise PistageError(Code.USAGE, f"commit: expected 4 to 64 hexadecimal digits, got {commit[:70]!r}")
     wanted = GitFilter(
         repository=query.get("repository"),
         ref=refs[0] if refs else None,
-        commit=commit and commit.lower(),
+        commit=None if commit is None else commit.lower(),
         pull_request=http.number_in(request, "pull_request", 0) if "pull_request" in query else None,
-        events=_some_of(request, "event", list(GitEvent)),
+        events=_choices_in(request, "event", list(GitEvent)),
     )
     return None if wanted == GitFilter() else wanted
 
 
-def _some_of(request: web.Request, key: str, known: Sequence[str]) -> tuple[str, ...]:
+def _choices_in(request: web.Request, key: str, known: Sequence[str]) -> tuple[str, ...]:
     """Return the values of a query parameter that may be repeated or comma-separated. Each must be in `known`."""
-    given = [one for text in request.query.getall(key, []) for one in text.split(",")]
-    for one in given:
+    values = [one for text in request.query.getall(key, []) for one in text.split(",")]
+    for one in values:
         if one not in known:
             raise PistageError(Code.USAGE, f"{key}: expected one of {', '.join(known)}, got {one[:50]!r}")
-    return tuple(dict.fromkeys(given))
+    return tuple(dict.fromkeys(values))
 
 
 async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor: str | None) -> Page:

@@ -29,8 +29,8 @@ from pistage.master.state.queries import placement_queries, secret_queries
 from pistage.master.state.queries.repositories import head_queries, repository_queries
 from pistage.value import Frozen, replace
 
-#: The events, as templates see them, whose runs `paths` and `changed` apply to.
-_FILTERED: Final = frozenset({GitEvent.LOCAL, GitEvent.PUSH, GitEvent.PULL_REQUEST})
+#: `paths` and `changed` apply to a remote run only if its templates see one of these events.
+_PATH_FILTERED_EVENTS: Final = frozenset({GitEvent.LOCAL, GitEvent.PUSH, GitEvent.PULL_REQUEST})
 
 
 class PlannedRun(Frozen):
@@ -65,7 +65,7 @@ class RemotePlanner:
             raise PistageError(Code.INVALID, "working_tree.remote has no bundle", hint="upload the tree first")
         count, size = await files.trees.refuse_unless_own(self._project, self._user, bundle)
         tree = UploadedCommit(await read_listing(files.reader, bundle), watcher.history_of(repository), commit.git)
-        is_filtered = commit.git.as_seen.event in _FILTERED and not (submission.only or submission.is_fresh)
+        is_filtered = commit.git.as_seen.event in _PATH_FILTERED_EVENTS and not (submission.only or submission.is_fresh)
         if is_filtered:
             commit = await self._with_changes(commit, repository, tree)
         submission = replace(submission, commit=commit)
@@ -84,18 +84,21 @@ class RemotePlanner:
         name = commit.git.remote.repository
         async with self._replica.reader.snapshot() as snapshot:
             repository = await repository_queries.named(snapshot, self._project, name)
-            namesake = await repository_queries.named(snapshot, self._project, REMOTE_PREFIX + name)
+            with_reserved_name = await repository_queries.named(snapshot, self._project, REMOTE_PREFIX + name)
         if repository is None:
             message = f"project {self._project} has no repository {name[:100]!r}"
             raise PistageError(Code.NOT_FOUND, message, hint="pistage repo ls lists them")
-        if namesake is not None:  # the state machine refuses it too, but only after the upload
+        if with_reserved_name is not None:  # the state machine refuses it too, but only after the upload
             raise name_taken(repository.name)
         remote = replace(commit.git.remote, repository=repository.name, repository_id=repository.id, user=self._user)
         git = replace(commit.git, remote=remote, default_branch=repository.default_branch)
         return repository, replace(commit, git=git)
 
     async def _with_changes(self, commit: Commit, repository: StoredRepository, tree: UploadedCommit) -> Commit:
-        """Add the files that the tree changes for `changed`, as for a pull request to the default branch."""
+        """Add the list of changed files, if the pipeline file may use the key `changed`.
+
+        The tree is compared with its merge base with the default branch, as a pull request to that branch would be.
+        """
         if b"changed" not in commit.files[commit.git.file]:
             return commit
         async with self._replica.reader.snapshot() as snapshot:
@@ -108,13 +111,14 @@ class RemotePlanner:
     async def _with_path_skips(
         self, plan: Plan, commit: Commit, repository: StoredRepository, tree: UploadedCommit
     ) -> Plan:
-        """Apply `paths` with the results of the default branch."""
-        of_default = replace(commit, git=replace(commit.git, branch=repository.default_branch))
+        """Apply `paths`: skip the tasks that passed on the default branch and whose files are unchanged."""
+        on_default_branch = replace(commit, git=replace(commit.git, branch=repository.default_branch))
         path_filter = PathFilter(self._replica, repository.id, tree)
-        made, reason = await path_filter.apply(FileRun(run_id="", plan=plan, source=""), of_default, ())
-        return made.plan if isinstance(made, FileRun) else _all_unchanged(plan, made.fingerprint, reason)
+        filtered, reason = await path_filter.apply(FileRun(run_id="", plan=plan, source=""), on_default_branch, ())
+        return filtered.plan if isinstance(filtered, FileRun) else _all_unchanged(plan, filtered.fingerprint, reason)
 
     async def _restricted(self, planned: PlanningResult) -> PlanningResult:
+        """Adapt a plan to a remote run, which may use only secrets that allow untrusted runs and need no repository."""
         async with self._replica.reader.snapshot() as snapshot:
             stored = await secret_queries.rules(snapshot, self._project)
             agents = [one.info for one in await placement_queries.agents_of_project(snapshot, self._project)]
@@ -125,12 +129,17 @@ class RemotePlanner:
         return await asyncio.to_thread(for_remote_run, planned, secrets, agents)
 
 
-def _all_unchanged(plan: Plan, of_file: Fingerprint | None, reason: str) -> Plan:
-    """Skip every task, because `on.paths` would let a push start no run."""
-    assert of_file is not None, "a path filter skips a file only with its fingerprint"
+def _all_unchanged(plan: Plan, file_fingerprint: Fingerprint | None, reason: str) -> Plan:
+    """Skip every task, because a push of this tree would start no run: `on.paths` skips the whole pipeline file.
+
+    Each task that was not already skipped gets a copy of the file's fingerprint, which names the run that it relies on.
+    """
+    assert file_fingerprint is not None, "a path filter skips a file only with its fingerprint"
     tasks = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in plan.tasks)
-    marks = tuple(replace(of_file, task=task.name, definitions=()) for task in plan.tasks if task.skip_reason is None)
-    return replace(plan, tasks=tasks, fingerprints=marks)
+    fingerprints = tuple(
+        replace(file_fingerprint, task=task.name, definitions=()) for task in plan.tasks if task.skip_reason is None
+    )
+    return replace(plan, tasks=tasks, fingerprints=fingerprints)
 
 
 def _refuse_if_all_outdated(agents: Sequence[AgentInfo]) -> None:

@@ -66,9 +66,10 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         name = _name_in(request)
         sent = await bodies.read(request, RetentionBody, expected=_EXPECTED)
         async with self.replica.reader.snapshot() as snapshot:
-            known = (await retention_queries.retention_settings(snapshot)).of((project, name))
+            settings = await retention_queries.retention_settings(snapshot)
+            current_bounds = settings.of((project, name))
         command = PutRetention(
-            project=project, name=name, retention=sent.bounds(known), create_key=create_key_of(request)
+            project=project, name=name, retention=sent.bounds(current_bounds), create_key=create_key_of(request)
         )
         await self.replica.propose(command)
         self.retention.wake()
@@ -77,7 +78,9 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
             kept = await retention_queries.usage(snapshot, (project, name))
             shown = _view(await retention_queries.retention_settings(snapshot), (project, name), kept)
         warnings = await unknown_pipelines(self.replica, {name} - {ALL_PIPELINES}, project, "name")
-        return http.answer(shown | {"warnings": warnings} if warnings else shown)
+        if warnings:
+            return http.answer(shown | {"warnings": warnings})
+        return http.answer(shown)
 
     @Route("DELETE", "/api/v1/retention/{name}", Permission.ADMIN, By.LEADER, answers={204: None})
     @summary('Reset the retention of a pipeline to that of "*", or of "*" to 90 days.')
@@ -138,9 +141,10 @@ def _name_in(request: web.Request) -> str:
 def _view(
     settings: retention_queries.RetentionSettings, pipeline: retention_queries.Pipeline, kept: RetainedTotals
 ) -> Retention:
+    _project, name = pipeline
     bounds = settings.of(pipeline)
     return {
-        "name": pipeline[1],
+        "name": name,
         "age_s": None if bounds.age_ms is None else bounds.age_ms / 1000,
         "bytes_max": bounds.bytes_max,
         "runs_max": bounds.runs_max,

@@ -1,4 +1,11 @@
-"""Finds what has been replaced since a run: the inputs of its waits, the result of its date, and its actions."""
+"""Finds what has become outdated in a run that is about to be retried.
+
+A retry uses the plan of the original run, but three things may have changed since:
+
+- A run that one of its wait tasks accepted has been replaced by another run. The wait task is marked as outdated.
+- A newer run exists for the same scheduled time. The retry gets a warning.
+- One of its actions has a newer version. The retry gets a warning.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +30,15 @@ async def load_run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     ended = await run_queries.run_to_retry(snapshot, run_id)
     if ended.rollback_task:
         return ended
-    outdated = {name for name, wait in (await load_ended_waits(snapshot, run_id)).items() if wait.replaced}
+    waits = await load_ended_waits(snapshot, run_id)
+    outdated = {name for name, wait in waits.items() if wait.replaced}
     return replace(ended, tasks=tuple(replace(task, has_replaced_runs=task.name in outdated) for task in ended.tasks))
 
 
 async def retry_warnings(snapshot: Snapshot, run_id: str) -> tuple[PlanWarning, ...]:
     """Return the warnings for a retry of a run."""
-    # A retry has replaced the newer run of its date, but retrying it again still uses the older plan.
+    # The run may itself be a retry that was warned about a newer run. It has since replaced that run, so the query
+    # below does not find it. The plan is still the older one, so the stored warning is carried over.
     warnings = [one for one in await stored_retry_warnings(snapshot, run_id) if one.code == _NEWER_RUN]
     if newer := await retry_queries.newer_run(snapshot, run_id):
         title = newer["run_id"] if newer["name"] is None else f"{newer['name']}#{newer['number']}"

@@ -88,6 +88,7 @@ class _RunRequest(Frozen):
     """An API request that creates runs, with the values needed to recognize a retry of the request.
 
     `key` is the Idempotency-Key header, scoped to the project and owner. `sha256` is the digest of the request body.
+    `known_by` lists the users other than `owner` who created the request's API token.
     """
 
     project: str
@@ -172,8 +173,8 @@ class RunHandlers(Mutable, kw_only=False):
         sent = await self._read_request(request, kind=f"schedule\0{name}\0".encode())
         refuse_in_body(sent.body, ("start_node", "date"), f"send {_EXPECTED_SCHEDULE_RUN}")
         # For compatibility, ignore a body without these keys, as earlier releases did.
-        is_read = b'"at"' in sent.body or b'"with"' in sent.body
-        asked = bodies.parse(sent.body if is_read else b"", ScheduleRunBody, expected=_EXPECTED_SCHEDULE_RUN)
+        has_known_keys = b'"at"' in sent.body or b'"with"' in sent.body
+        asked = bodies.parse(sent.body if has_known_keys else b"", ScheduleRunBody, expected=_EXPECTED_SCHEDULE_RUN)
         refresh = None if self.watcher is None else self.watcher.refresh
         submission = await scheduled.load_scheduled_submission(self.replica, project, name, refresh)
         time = await scheduled.load_requested_time(self.replica, project, name, asked.at)
@@ -203,8 +204,9 @@ class RunHandlers(Mutable, kw_only=False):
         assert self.watcher is not None, "the handlers were made without a watcher"
         name = request.match_info["name"]
         sent = await self._read_request(request, kind=f"repository\0{name}\0".encode())
-        if (earlier := await self._earlier_runs(sent)) is not None:
-            return await self._answer_run(earlier[0][0], [], status=200)
+        earlier_run_id = await self._earlier_run_id(sent)
+        if earlier_run_id is not None:
+            return await self._answer_run(earlier_run_id, [], status=200)
         wanted = bodies.parse(sent.body, ManualRunBody, expected='{"pipeline": name, "with": {…}}')
         if wanted.hold_s and not self.callers.may(request, Permission.EDITOR):
             raise hold_needs_editor()
@@ -233,7 +235,11 @@ class RunHandlers(Mutable, kw_only=False):
         return warnings
 
     async def _for_working_tree(self, planned: PlanningResult, submission: Submission, project: str) -> PlanningResult:
-        """Skip steps that lack a secret. After such a skip, or one by the Git context, an empty run must fail."""
+        """Adapt a plan to a run of a user's working tree: skip the steps whose secrets are missing.
+
+        If steps are skipped for that reason or because of the Git context, the run could pass without doing anything.
+        `must_run_steps` makes it fail instead.
+        """
         planned = await without_missing_secrets(self.replica, planned, project)
         may_fail = submission.is_direct and self.replica.command_version >= versions.WARNINGS_SINCE
         return replace(planned, plan=replace(planned.plan, must_run_steps=may_fail and planned.has_external_skips))
@@ -253,14 +259,15 @@ class RunHandlers(Mutable, kw_only=False):
         If the body is a pipeline file, pass the HTTP request as `by`. If that file declares triggers such as schedules,
         the triggers are set up and no run is created, unless the request has ?now.
         """
-        if (earlier := await self._earlier_runs(sent)) is not None:
-            return await self._answer_run(earlier[0][0], [], status=200)
+        earlier_run_id = await self._earlier_run_id(sent)
+        if earlier_run_id is not None:
+            return await self._answer_run(earlier_run_id, [], status=200)
         self.refuse_unless_space()
         submission = await with_actor(self.replica, parse(sent.body), sent.project, sent.owner)
         text = await self.given_values.take_passwords(submission.text, sent.project, sent.owner)
         submission = submission if text is submission.text else replace(submission, text=text)
-        is_now = by is None or http.is_set(by, "now") or submission.is_for_one_run
-        if not (is_now or submission.is_of_working_tree) and may_have_triggers(submission):
+        runs_now = by is None or http.is_set(by, "now") or submission.is_for_one_run or submission.is_of_working_tree
+        if not runs_now and may_have_triggers(submission):
             may_replace = by is not None and not http.is_set(by, "create_only")
             triggers = await set_up_triggers(
                 self.replica,
@@ -273,9 +280,8 @@ class RunHandlers(Mutable, kw_only=False):
             )
             if triggers is not None:
                 return http.answer(triggers, status=201)
-        made = await self._plan_run(submission, sent)
-        planned = made.planned
-        source = made.source
+        run = await self._plan_run(submission, sent)
+        planned = run.planned
         if schedule:
             planned = replace(planned, plan=scheduled.plan_for_manual_run(self.replica, submission, planned.plan))
         command = SubmitRun(
@@ -284,14 +290,14 @@ class RunHandlers(Mutable, kw_only=False):
             owner=sent.owner,
             known_by=sent.known_by,
             plan=planned.plan,
-            source=source,
+            source=run.source,
             request_key=sent.key,
-            request_sha256=self._digest_of(sent, planned.secrets, source),
+            request_sha256=self._digest_of(sent, planned.secrets, run.source),
             is_untrusted=submission.is_untrusted,
             repository_id=repository_id,
             schedule=schedule if self.replica.command_version >= versions.PUSHES_SINCE else "",
-            tree_files=made.tree_files,
-            tree_size=made.tree_size,
+            tree_files=run.tree_files,
+            tree_size=run.tree_size,
         )
         outcome = await self.replica.propose(command)
         warnings = [*map(view, planned.findings), *await self._missing_resources(planned.plan, sent.project)]
@@ -311,7 +317,8 @@ class RunHandlers(Mutable, kw_only=False):
     …]}.""")
     async def submit_batch(self, request: web.Request) -> web.Response:
         sent = await self._read_request(request, kind=b"batch\0")
-        if (earlier := await self._earlier_runs(sent)) is not None:
+        earlier = await self._earlier_runs(sent)
+        if earlier is not None:
             items: object = [{"id": run_id, "number": number} for run_id, number in earlier]
             return await self._answer_batch(items, [], status=200)
         self.refuse_unless_space()
@@ -351,10 +358,11 @@ class RunHandlers(Mutable, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
         sent = await self._read_request(request, kind=f"retry\0{run_id}\0".encode())
-        if (earlier := await self._earlier_runs(sent)) is not None:
+        earlier_run_id = await self._earlier_run_id(sent)
+        if earlier_run_id is not None:
             async with self.replica.reader.snapshot() as snapshot:
-                stored = await stored_retry_warnings(snapshot, earlier[0][0])
-            return await self._answer_run(earlier[0][0], [plan_warning_view(one) for one in stored], status=200)
+                stored = await stored_retry_warnings(snapshot, earlier_run_id)
+            return await self._answer_run(earlier_run_id, [plan_warning_view(one) for one in stored], status=200)
         self.refuse_unless_space()
         wanted = parse_retry(sent.body)
         if wanted.hold_s and not self.callers.may(request, Permission.EDITOR):
@@ -414,14 +422,23 @@ class RunHandlers(Mutable, kw_only=False):
             sha256=hashlib.sha256(kind + body).hexdigest(),
         )
 
+    async def _earlier_run_id(self, sent: _RunRequest) -> str | None:
+        """Return the id of the run that an earlier request with the same Idempotency-Key created, or None."""
+        earlier = await self._earlier_runs(sent)
+        if earlier is None:
+            return None
+        run_id, _number = earlier[0]
+        return run_id
+
     async def _earlier_runs(self, sent: _RunRequest) -> list[tuple[str, int]] | None:
+        """Return the id and number of each run that an earlier request with the same Idempotency-Key created."""
         # A retried request gets the original response, even if its action is gone or the disk is full. If two arrive at
         # once, the state machine creates only one run.
         if sent.key is None:
             return None
         digests = [sent.sha256]
         if self.secrets.has_key:
-            digests.append(self.given_values.name(sent.sha256))
+            digests.append(self.given_values.name(sent.sha256))  # the keyed hash that `_digest_of` may have stored
         async with self.replica.reader.snapshot() as snapshot:
             return await run_queries.earlier_request(snapshot, sent.key, digests, wire.now_ms())
 
@@ -490,7 +507,9 @@ class RunHandlers(Mutable, kw_only=False):
             run_id = await self.callers.run_of(request, snapshot, task=task_name)
             run = await runs.show_run(snapshot, run_id, self.why_waiting, task_name=task_name)
         queued = {task["name"]: task for task in run["tasks"] if task["state"] == State.QUEUED}
-        if queued and (leaders_view := await fetch_from_leader(self.masters, request)) is not None:
+        # Only the leader knows why a task is still queued.
+        leaders_view = await fetch_from_leader(self.masters, request) if queued else None
+        if leaders_view is not None:
             for task in leaders_view["tasks"]:
                 if task["name"] in queued:
                     queued[task["name"]] |= {"waiting": task["waiting"], "is_placeable": task["is_placeable"]}

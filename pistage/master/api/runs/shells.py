@@ -74,7 +74,7 @@ class ShellHandlers(Mutable, kw_only=False):
         caller = self.callers.caller_of(request)
         async with self.replica.reader.snapshot() as snapshot:
             attempt = await self._attempt(snapshot, await self.callers.run_of(request, snapshot), sent.task)
-            step = _chosen(attempt, await shell_queries.open_steps(snapshot, attempt["attempt_id"]), sent.step)
+            step = _choose_step(attempt, await shell_queries.open_steps(snapshot, attempt["attempt_id"]), sent.step)
             await refuse_shell(snapshot, attempt, caller.name)
         order = wire.OpenShell(
             shell_id=wire.new_id(),
@@ -84,12 +84,18 @@ class ShellHandlers(Mutable, kw_only=False):
             command=tuple(sent.command),
             terminal=None if sent.terminal is None else wire.ShellTerminal(**sent.terminal.model_dump()),
         )
-        where = {key: attempt[key] for key in ("run_id", "agent_id", "agent_name")}
-        where["project"] = self.callers.project_of(request)
-        shell = RequestedShell(order=order, user=caller.name, credential=caller.credential, **where)
+        shell = RequestedShell(
+            order=order,
+            user=caller.name,
+            credential=caller.credential,
+            run_id=attempt["run_id"],
+            agent_id=attempt["agent_id"],
+            agent_name=attempt["agent_name"],
+            project=self.callers.project_of(request),
+        )
         self.shell_relay.add(shell)
         try:
-            await self._mark(shell, attempt, self.callers.known_by_of(request, self.replica.command_version))
+            await self._mark_debugged(shell, attempt, self.callers.known_by_of(request, self.replica.command_version))
         except BaseException:
             self.shell_relay.drop(shell)
             raise
@@ -117,7 +123,7 @@ class ShellHandlers(Mutable, kw_only=False):
             raise PistageError(Code.UNAVAILABLE, message, hint="try again when it is back")
         return attempt
 
-    async def _mark(self, shell: RequestedShell, attempt: Row, known_by: tuple[str, ...]) -> None:
+    async def _mark_debugged(self, shell: RequestedShell, attempt: Row, known_by: tuple[str, ...]) -> None:
         """Record that a debug shell was opened in a run, then check again that the shell is allowed.
 
         Between the first check and the recording, another task may have started and received secrets that the shell
@@ -146,40 +152,42 @@ class ShellHandlers(Mutable, kw_only=False):
         socket = _new_socket()
         if not socket.can_prepare(request):
             raise PistageError(Code.USAGE, "a shell requires a WebSocket connection", hint="`pistage debug` opens one")
-        withdrawn = request[WITHDRAWN] = asyncio.Event()
+        withdrawn = asyncio.Event()
+        request[WITHDRAWN] = withdrawn  # it is set if the caller loses access while the shell is open
         await socket.prepare(request)
-        person = ShellConnection(
+        client = ShellConnection(
             socket, ShellOrder, PistageError(Code.TIMEOUT, "the shell has ended: its client stopped responding")
         )
         try:
-            async with running(_raise_once(withdrawn)):
-                await person.finish(await self._carry(request, person), limits.SHELL_IDLE_S)
+            async with running(_raise_when_withdrawn(withdrawn)):
+                await client.finish(await self._carry(request, client), limits.SHELL_IDLE_S)
         except PistageError as error:
             is_refused = error.code in {Code.FORBIDDEN, Code.NOT_FOUND, Code.INVALID}
-            await person.finish(error_frame(error), _REFUSAL_S if is_refused else limits.SHELL_IDLE_S)
-        await person.close()
+            await client.finish(error_frame(error), _REFUSAL_S if is_refused else limits.SHELL_IDLE_S)
+        await client.close()
         return socket
 
-    async def _carry(self, request: web.Request, person: ShellConnection) -> ShellFrame:
+    async def _carry(self, request: web.Request, client: ShellConnection) -> ShellFrame:
         """Relay a debug shell's input and output between the client and the agent, through the leader if this master is
         not the leader.
 
         Return the message that ended the shell.
         """
-        if (url := await leader_proxy.leader_url(self.masters)) is None:
+        url = await leader_proxy.leader_url(self.masters)
+        if url is None:  # this master is the leader
             async with self.replica.reader.snapshot() as snapshot:
                 run_id = await self.callers.run_of(request, snapshot)
             caller = self.callers.caller_of(request)
             shell_id = request.match_info["shell"]
             shell = self.shell_relay.find(shell_id, run_id=run_id, user=caller.name, credential=caller.credential)
-            return await self.shell_relay.carry(shell, person)
+            return await self.shell_relay.carry(shell, client)
         if leader_proxy.FORWARDED in request.headers:
             raise leader_gone()
         socket = await leader_proxy.forward_socket(self.masters, request, url, message_bytes_max=MESSAGE_BYTES_MAX)
         leader = ShellConnection(socket, ShellAnswer, leader_gone())
         try:
             async with running(self._raise_once_deposed(url)):
-                return await relay_frames(person, leader)
+                return await relay_frames(client, leader)
         finally:
             await leader.close()
 
@@ -192,7 +200,8 @@ class ShellHandlers(Mutable, kw_only=False):
     @Route("GET", AGENT_SHELLS_PATH + "{shell}", Permission.AGENT, By.THIS_MASTER)
     @summary("Open an agent's WebSocket for a shell that the leader requested.")
     async def attach(self, request: web.Request) -> web.WebSocketResponse:
-        if (url := await leader_proxy.leader_url(self.masters)) is not None:
+        url = await leader_proxy.leader_url(self.masters)
+        if url is not None:  # another master is the leader
             return await relay_socket(self.masters, request, url)
         socket = _new_socket()
 
@@ -208,12 +217,12 @@ def _new_socket() -> web.WebSocketResponse:
     return web.WebSocketResponse(compress=False, max_msg_size=MESSAGE_BYTES_MAX, timeout=CLOSE_S)
 
 
-async def _raise_once(withdrawn: asyncio.Event) -> None:
+async def _raise_when_withdrawn(withdrawn: asyncio.Event) -> None:
     await withdrawn.wait()
     raise PistageError(Code.FORBIDDEN, "the shell has ended: your access was withdrawn, or has expired")
 
 
-def _chosen(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
+def _choose_step(attempt: Row, rows: Sequence[Row], wanted: str | None) -> Step:
     """Choose the step in which to open a debug shell, among the attempt's paused and running steps (`rows`).
 
     `wanted` is a step's id or name. If it is None, a paused step is preferred to a running one. Raises PistageError

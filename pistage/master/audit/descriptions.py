@@ -129,7 +129,9 @@ def action_of(method: str, template: str) -> str:
 def target_in(placeholders: Mapping[str, str]) -> str:
     """Return the name of the resource that a request's path parameters identify, with API tokens masked."""
     target = "/".join(placeholders[name] for name in _TARGETS if name in placeholders)
-    return target and printable(_TOKEN.sub(r"\1*", target))  # users sometimes paste a token instead of its id
+    if not target:
+        return ""
+    return printable(_TOKEN.sub(r"\1*", target))  # users sometimes paste a token instead of its id
 
 
 def target_of_secret(name: str) -> str:
@@ -137,7 +139,10 @@ def target_of_secret(name: str) -> str:
 
     The name of a secret value that was submitted with a run is derived from the value, so it is masked.
     """
-    return next((kind + "*" for kind in (KEPT_PASSWORD, SECRET_GIVEN) if name.startswith(kind)), printable(name))
+    for prefix in (KEPT_PASSWORD, SECRET_GIVEN):
+        if name.startswith(prefix):
+            return prefix + "*"
+    return printable(name)
 
 
 def details_of(command: c.Command) -> Details:
@@ -169,6 +174,7 @@ def printable(text: str) -> str:
 
 
 def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one branch per kind
+    """Return the details that are specific to a kind of command, and that `_SHOWN` cannot express."""
     match command:
         case c.SubmitRuns(runs=[first, *_]):
             return {"run": first.run_id, "runs": len(command.runs)}

@@ -1,4 +1,7 @@
-"""Converts repositories to their API form, including their refs with the latest runs, and their deliveries."""
+"""Converts repositories to their API form, including their refs with the latest runs, and their deliveries.
+
+A head is a branch, tag or pull request with its latest commit. A delivery is a repository event, such as a push.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +136,7 @@ class RepositoryView(Frozen, kw_only=False):
 
     def _head(self, head: Row, runs: list[HeadRun], shown: Mapping[str, RunHead]) -> RepositoryHead:
         kind, name = _kind_and_name(head["ref"])
-        about = head["pull_request"]
+        pull_json = head["pull_request"]
         found = head_state_of(runs, head_queries.due_files(head), is_lost=self.row["is_lost"])
         assert kind is not None
         return {
@@ -142,7 +145,7 @@ class RepositoryView(Frozen, kw_only=False):
             "name": name,
             "commit": head["commit_id"],
             "moved_at": rfc3339(head["at"]),
-            "pull_request": None if about is None else pull_request_view(codec.from_json(PullRequest, about)),
+            "pull_request": None if pull_json is None else pull_request_view(codec.from_json(PullRequest, pull_json)),
             "state": found.state,
             "summary": found.summary,
             "runs": [shown[run.id] for run in runs],
@@ -151,8 +154,11 @@ class RepositoryView(Frozen, kw_only=False):
 
     def _badge(self, branch: str) -> BranchBadge:
         project = self.row["project"]
-        query = {"branch": branch} | ({} if project == DEFAULT_PROJECT else {"project": project})
-        query |= {} if self.is_public else {"key": badge_key(self.row["id"], branch)}
+        query = {"branch": branch}
+        if project != DEFAULT_PROJECT:
+            query["project"] = project
+        if not self.is_public:
+            query["key"] = badge_key(self.row["id"], branch)
         path = f"/badges/{quote(self.row['name'])}.svg?{urlencode(query)}"
         return {"path": path, "url": self.public_url + path} if self.public_url else {"path": path}
 
@@ -163,9 +169,8 @@ def badge_key(repository_id: str, branch: str) -> str:
     The key is derived from the repository id, which has 80 random bits. Unlike tokens and cluster keys, the id is never
     rotated, so the URL stays valid.
     """
-    return hmac.new(repository_id.encode(), f"badge {branch}".encode(errors="replace"), "sha256").hexdigest()[
-        :_KEY_CHARS
-    ]
+    signature = hmac.new(repository_id.encode(), f"badge {branch}".encode(errors="replace"), "sha256")
+    return signature.hexdigest()[:_KEY_CHARS]
 
 
 def _unposted(status: Row, scope: str) -> UnpostedStatus:
@@ -183,8 +188,11 @@ def _unposted_comment(commit: str, number: int, is_final: int, problem: str) -> 
 
 
 def _kind_and_name(ref: str) -> tuple[str | None, str]:
-    kind = next((kind for kind, prefix in HEAD_KINDS.items() if ref.startswith(prefix)), None)
-    return kind, ref if kind is None else ref.removeprefix(HEAD_KINDS[kind])
+    """Split a ref such as "refs/heads/main" into ("branch", "main"). A ref of another kind gives (None, ref)."""
+    for kind, prefix in HEAD_KINDS.items():
+        if ref.startswith(prefix):
+            return kind, ref.removeprefix(prefix)
+    return None, ref
 
 
 def _delivery(row: Row, known: Mapping[str, RunHead]) -> RepositoryDelivery:

@@ -1,4 +1,7 @@
-"""Adds to the view of a run what only its deployments know: whether it is a rollback, and how to pass a pause."""
+"""Adds facts about its deployments to the API view of a run.
+
+These are whether the run is a rollback, and how a user can let a task deploy to a paused or frozen environment.
+"""
 
 from __future__ import annotations
 
@@ -18,15 +21,22 @@ _PAUSE_CODES: Final = (ReasonCode.ENVIRONMENT_PAUSED, ReasonCode.ENVIRONMENT_FRO
 
 
 async def add_deployment_facts(snapshot: Snapshot, head: Row, run: Run) -> None:
-    """Set `is_rollback` if the run is one, and give the cause of each task that waits in a pause a `problem`."""
+    """Update the view `run` in place. `head` is the run's database row.
+
+    Set `run["is_rollback"]` if the run is a rollback. For each task that waits for a paused or frozen environment, set
+    `task["cause"]["problem"]` to an explanation and a remedy.
+    """
     paused = {task["name"]: task for task in run["tasks"] if task["cause"] and task["cause"]["code"] in _PAUSE_CODES}
-    if not paused and head["retry_of"] is None:
+    if not paused and head["retry_of"] is None:  # a rollback is always a retry of an earlier run
         return
     for deployment in await deployments_of_run(snapshot, head["id"]):
         if deployment["is_rollback"]:
             run["is_rollback"] = True
         task = paused.get(deployment["task"])
-        if task is not None and (cause := task["cause"]):
+        if task is None:
+            continue
+        cause = task["cause"]
+        if cause:
             cause["problem"] = _problem_of(task, cause, deployment)
 
 

@@ -1,4 +1,8 @@
-"""Reads runs, tasks and their notifications from the state, and converts them to their API form."""
+"""Reads runs, tasks and their notifications from the state, and converts them to their API form.
+
+A run's "head" is its database row, or its API form without tasks. A "late" task has a part that is decided only during
+the run, such as a runtime expression or an approval. The column `late` holds the values of its runtime expressions.
+"""
 
 from __future__ import annotations
 
@@ -67,6 +71,8 @@ from pistage.master.state.queries.retry_obstacles import load_retry_obstacle
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import asdict
 
+#: Takes a run id and the position of a queued task. Returns why the task has not started, and whether any known agent
+#: could ever run it.
 WhyWaiting = Callable[[str, int], tuple[str, bool]]
 _EXPLAINED_MAX = 20  # waiting tasks to explain; the `why` route explains all of them
 
@@ -149,8 +155,12 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     tests = await counts_of_tests(snapshot, run_id) if attempts else {}
     approvals = await approvals_of(snapshot, run_id) if any(row["is_late"] for row in rows) else {}
     reuses = await reuse_queries.of_run(snapshot, run_id) if any(row["reuse_state"] for row in rows) else {}
-    has_ends = any(row["finished_at"] for row in rows)
-    times = await phase_queries.load_times(snapshot, run_id, task_name) if has_ends else phase_queries.RunTimes(())
+    has_finished_tasks = any(row["finished_at"] for row in rows)
+    times = (
+        await phase_queries.load_times(snapshot, run_id, task_name)
+        if has_finished_tasks
+        else phase_queries.RunTimes(())
+    )
     for task, row_of_task in zip(tasks, rows, strict=True):
         task["phases"] = [_phase(one) for one in times.phases_of(task["name"])]
         task["reuse"] = reuses.get(row_of_task["position"])
@@ -162,8 +172,9 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
     notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
-    may_ask = task_name is not None or any(one["is_late"] for one in rows)  # a task with `approve` is a late task
-    warnings = await warnings_of(snapshot, row) if may_ask else warnings_view(row)
+    # Only a late task can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
+    may_need_approval = task_name is not None or any(one["is_late"] for one in rows)
+    warnings = await warnings_of(snapshot, row) if may_need_approval else warnings_view(row)
     if any(one["has_awaited_runs"] for one in rows):
         warnings += map(plan_warning_view, await add_awaited_runs(snapshot, row, tasks))
     body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
@@ -297,8 +308,9 @@ def _task(
 ) -> TaskAnswer:
     spec = with_runtime_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
+    # A task that has been expanded into jobs is stored as pending while they run.
     state = State.RUNNING if row["is_split"] and row["state"] == State.PENDING else row["state"]
-    if row["unplaced_at"] is not None:
+    if row["unplaced_at"] is not None:  # it was assigned, but still waits for capacity on its agent
         state = State.QUEUED
         waiting = sentence_of(row["reason"])
     elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
@@ -345,8 +357,10 @@ def _cleanup_until(row: Row, spec: Task) -> int | None:
 
     Return None if the task has already finished or has nothing to clean up.
     """
+    # A task with a deadline but no cancel reason is a cleanup task of a cancelled run.
     is_cleaning = row["cancel_reason"] is None or spec.body.cleans_up
-    return None if State(row["state"]).is_terminal or not is_cleaning else row["cleanup_until"]
+    is_finished = State(row["state"]).is_terminal
+    return row["cleanup_until"] if is_cleaning and not is_finished else None
 
 
 def _planned_steps(spec: Task) -> list[PlannedStep]:
@@ -465,18 +479,19 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
     of_context = {context.id: context.resources for context in spec.contexts}
     reserved = {step.id: of_context[step.context] for step in spec.steps() if step.id in measured}
     loads = {step_id: StepLoad.of(measured[step_id], _ran_ms(steps[step_id])) for step_id in reserved}
-    most: dict[Resources, StepLoad] = defaultdict(StepLoad)
+    # Steps with the same reservation get a hint that is based on the highest load among them.
+    peak_loads: dict[Resources, StepLoad] = defaultdict(StepLoad)
     for step_id, resources in reserved.items():
-        most[resources] = most[resources].or_more(loads[step_id])
+        peak_loads[resources] = peak_loads[resources].or_more(loads[step_id])
     # In an unsuccessful attempt, the step that needs the most resources may not have run.
-    is_whole = attempt_state == State.SUCCEEDED
+    all_steps_ran = attempt_state == State.SUCCEEDED
     return {
         step_id: {
             "cpu_s": measured[step_id].cpu_ms / 1000,
             "memory_bytes": measured[step_id].memory_bytes,
             "cpus_reserved": resources.cpus_milli and resources.cpus_milli / 1000,
             "memory_reserved_bytes": resources.memory_bytes,
-            "hint": usage_hint(loads[step_id], resources, most[resources] if is_whole else None),
+            "hint": usage_hint(loads[step_id], resources, peak_loads[resources] if all_steps_ran else None),
         }
         for step_id, resources in reserved.items()
     }

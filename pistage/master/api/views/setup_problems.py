@@ -18,8 +18,10 @@ def forge_problems(name: str, forge: Forge, public_url: str, now_ms: int) -> lis
     """Return the problems that reconnecting a Git provider solves."""
     remedy = RemedyCode.RECONNECT_PROVIDER.of(provider=name)
     problems = [_problem("expiry", message, remedy) for message in expiry_messages(name, forge, now_ms)]
-    moved = address_problem(name, forge, public_url)
-    return [*([moved] if moved else _login_problems(forge, public_url)), *problems]
+    outdated_address = address_problem(name, forge, public_url)
+    if outdated_address:
+        return [outdated_address, *problems]
+    return [*_login_problems(forge, public_url), *problems]
 
 
 def address_problem(name: str, forge: Forge, public_url: str) -> SetupProblem | None:
@@ -33,11 +35,12 @@ def address_problem(name: str, forge: Forge, public_url: str) -> SetupProblem | 
 
 def public_url_known_to(forge: Forge) -> str:
     """Return the masters' address that a Git provider was given, or "" if it is unknown."""
-    return forge.hook_url.partition(FORGE_HOOK_PATH)[0] or forge.public_url
+    base_of_hook_url, _, _ = forge.hook_url.partition(FORGE_HOOK_PATH)
+    return base_of_hook_url or forge.public_url
 
 
 def hook_problems(name: str, settings: Repository, forge: Forge) -> list[SetupProblem]:
-    """Return why a repository is polled although it should have a webhook, if it is."""
+    """Return a problem if a repository should rely on a webhook but is being polled. Otherwise return an empty list."""
     state = hook_state_of(settings)
     if state in {None, HookState.CONFIRMED}:
         return []

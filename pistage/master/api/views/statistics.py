@@ -1,4 +1,8 @@
-"""Computes pipeline statistics from database rows, and converts them to their API form."""
+"""Computes pipeline statistics from database rows, and converts them to their API form.
+
+A "hit" is a task that reused an earlier result instead of running. Hits shorten a run, so the durations of runs with
+hits are reported separately. `usual_s` is a typical duration in seconds.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +93,10 @@ def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
     found: dict[str, str] = {}
     for row in schedules:
         schedule = codec.from_json_or_none(Schedule, row["spec"])
-        for at in filter(None, next_times(schedule, max(row["decided_until"], now - 1), 1) if schedule else ()):
+        if not schedule:
+            continue
+        after = max(row["decided_until"], now - 1)  # occurrences up to `decided_until` have been processed
+        for at in filter(None, next_times(schedule, after, count=1)):
             found[row["pipeline"]] = min(at, found.get(row["pipeline"], at))
     return found
 
@@ -138,13 +145,14 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
 
     Steps are matched across runs by task and name, because their ids may change.
     """
-    names = {spec: _step_names(spec) for spec in {task["spec"] for task in tasks}}
+    step_keys_by_spec = {spec: _step_names(spec) for spec in {task["spec"] for task in tasks}}
     task_of = {task["attempt_id"]: task for task in tasks}
     by_name: dict[tuple[str, str, int], list[Row]] = defaultdict(list)
     for step in steps:
         task = task_of[step["attempt_id"]]
-        if (name := names[task["spec"]].get(step["id"])) is not None:
-            by_name[task["name"], *name].append(step)
+        step_key = step_keys_by_spec[task["spec"]].get(step["id"])  # (step name, counter)
+        if step_key is not None:
+            by_name[task["name"], *step_key].append(step)
     found: list[SlowStep] = []
     for (task_name, step_name, _), rows in by_name.items():
         usual_s = statistics.typical_duration_s([_timing(row) for row in rows])
@@ -170,6 +178,7 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
     """
     found = flaky_runs(runs, reports)
     number_of = {run["id"]: run["number"] for run in runs}
+    # Sort by the number of flaky runs, and break ties by the id of the latest one.
     worst = sorted(found.items(), key=lambda one: (len(one[1]), one[1][-1]), reverse=True)[:_TESTS_SHOWN]
     return [
         {"name": name, "runs": len(run_ids), "last_run": {"id": run_ids[-1], "number": number_of[run_ids[-1]]}}
@@ -179,9 +188,16 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
 
 def flaky_runs(runs: Sequence[Row], reports: Sequence[Row]) -> dict[str, list[str]]:
     """Map each flaky test to the ids of the `runs` in which it passed after a failure, oldest first."""
+    # Runs with the same subject tested the same code. The subject is the run's commit. Without a commit, it is the id
+    # of the original run, which its retries inherit.
     subject_of: dict[str, str] = {}
     for run in reversed(runs):
-        subject_of[run["id"]] = run["git_commit"] or subject_of.get(run["retry_of"], run["retry_of"] or run["id"])
+        if run["git_commit"]:
+            subject_of[run["id"]] = run["git_commit"]
+        elif run["retry_of"]:
+            subject_of[run["id"]] = subject_of.get(run["retry_of"], run["retry_of"])
+        else:
+            subject_of[run["id"]] = run["id"]
     return statistics.flaky_tests(
         ReportOfRun(run_id=run_id, subject=subject_of[run_id], task=task, summary=json.loads(summary))
         for run_id, task, _, summary in sorted(reports, key=lambda row: (row["run_id"], row["attempt"]))

@@ -1,4 +1,8 @@
-"""Converts the stop of a repository, trigger or token to its API form, with a message and a remedy."""
+"""Converts the stop of a repository, trigger or token to its API form, with a message and a remedy.
+
+A "stop" says that such an object no longer works, or soon will not. Either the user who set it up has lost the
+required role (`OwnerStop`), or something has expired (`ExpiryNotice`).
+"""
 
 from __future__ import annotations
 
@@ -20,18 +24,22 @@ async def load_stop(snapshot: Snapshot, kind: DependentKind, project: str, name:
 
 
 async def load_stop_of_run(snapshot: Snapshot, head: Row) -> OwnedStop | None:
-    """Return the field `stop` of a run: that of its repository, while it has stopped, if the run was refused."""
+    """Return the field `stop` of a run, given its row `head`.
+
+    If the run was refused and its repository is still stopped, this is the repository's stop. Otherwise it is None.
+    """
     stop = await StopFinder(snapshot, head["project"]).of_run(head["id"]) if head["is_refused"] else None
     return None if stop is None else stop_view(stop)
 
 
 def stop_view(stop: OwnerStop) -> OwnedStop:
     """Convert a stop to its API form."""
-    # The former owner may control a channel's URL, and knows a token.
-    is_replaced = stop.kind in {DependentKind.RECEIVER, DependentKind.TOKEN}
-    code = RemedyCode.SET_UP_AGAIN if is_replaced else RemedyCode.TAKE_OVER
+    # Another user cannot safely take over a notification channel or a token, because the former owner may control the
+    # channel's URL, and knows the token's value.
+    must_be_replaced = stop.kind in {DependentKind.RECEIVER, DependentKind.TOKEN}
+    code = RemedyCode.SET_UP_AGAIN if must_be_replaced else RemedyCode.TAKE_OVER
     remedy = code.of(kind=stop.kind.value, name=stop.name)
-    if stop.is_outside:
+    if stop.is_outside:  # the repository belongs to no organization whose members can log in
         remedy = RemedyCode.TAKE_OVER_OR_REMOVE.of(repository=stop.name, user=stop.user)
     return {
         "cause": "role",

@@ -71,13 +71,12 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
     limit, window_ms = schedule.catch_up_bounds
     stopped = await dependent_queries.stop_reason_of_schedule(snapshot, row)
     owned_kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
+    is_standalone = row["definition"].endswith(STANDALONE_SCHEDULE_SUFFIX)
     return {
         "id": row["id"],
         "name": row["name"],
         "project": row["project"],
-        "definition": None
-        if row["file"] or row["definition"].endswith(STANDALONE_SCHEDULE_SUFFIX)
-        else row["definition"],
+        "definition": None if row["file"] or is_standalone else row["definition"],
         "repository": row["repository"],
         "file": row["file"],
         "action": row["action"],
@@ -200,6 +199,7 @@ def _after(after: After) -> AfterRun:
 
 
 def _latest(row: Row) -> FollowedRun:
+    """Describe one firing of a rule: the `ended` run that triggered it, and the `made` run that it created, if any."""
     return {
         "at": rfc3339(row["at"]),
         "after": _run(row, "ended"),
@@ -210,10 +210,10 @@ def _latest(row: Row) -> FollowedRun:
     }
 
 
-def _run(row: Row, which: str) -> RunReference:
+def _run(row: Row, column_prefix: str) -> RunReference:
     return {
-        "id": row[f"{which}_id"],
-        "name": row[f"{which}_name"],
-        "number": row[f"{which}_number"],
-        "state": row[f"{which}_state"],
+        "id": row[f"{column_prefix}_id"],
+        "name": row[f"{column_prefix}_name"],
+        "number": row[f"{column_prefix}_number"],
+        "state": row[f"{column_prefix}_state"],
     }

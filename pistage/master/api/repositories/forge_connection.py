@@ -37,7 +37,7 @@ from pistage.master.state.queries.repositories import forge_queries, repository_
 from pistage.master.web import http
 from pistage.value import Mutable, field, replace
 
-_WARNINGS_TIMEOUT_S = 5.0
+_SCOPES_S = 5.0  # the timeout of the optional requests that check token scopes and teams
 
 
 class ForgeConnection(Mutable):
@@ -260,7 +260,7 @@ async def group_warnings(api: ForgeApi, groups: Iterable[str]) -> list[str]:
     # A group is either a whole organization or one of its teams. Only the teams are looked up.
     unknown = {group.lower() for group in groups if group.lower() != organization_of(group)}
     with suppress(TimeoutError):
-        async with asyncio.timeout(_WARNINGS_TIMEOUT_S):
+        async with asyncio.timeout(_SCOPES_S):
             for team in sorted(unknown):
                 with suppress(PistageError):
                     await api.fetch_group_id(team)
@@ -275,7 +275,7 @@ async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[
     """Warn of a token that may do too little, and of a clone token that is wrong or may do too much."""
     warnings = []
     with suppress(PistageError, TimeoutError):  # older servers do not report scopes
-        async with asyncio.timeout(_WARNINGS_TIMEOUT_S):
+        async with asyncio.timeout(_SCOPES_S):
             if credentials.token and await api.fetch_may_write(credentials.token) is False:
                 warnings.append("the token cannot write, so Pistage can neither post statuses nor create webhooks")
             try:

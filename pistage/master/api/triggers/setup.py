@@ -42,49 +42,51 @@ async def set_up_triggers(
 
     If `may_replace` is false and existing triggers would change, raises PistageError `conflict` with the `changes`.
     """
-    found = await planner.lint(submission, project)
-    if found.name is None or not (found.schedules or found.afters):
+    lint = await planner.lint(submission, project)
+    if lint.name is None or not (lint.schedules or lint.afters):
         return None
-    warnings = await _check(replica, planner, submission, found, project)
+    warnings = await _check(replica, planner, submission, lint, project)
     async with replica.reader.single() as snapshot:
-        has_rule = await after_queries.rule(snapshot, project, found.name) is not None
-        has_schedules = bool(found.schedules) or await schedule_queries.has_schedules(snapshot, project, found.name)
+        has_rule = await after_queries.rule(snapshot, project, lint.name) is not None
+        has_schedules = bool(lint.schedules) or await schedule_queries.has_schedules(snapshot, project, lint.name)
     put = PutSchedules(
         since=wire.now_ms(),
         project=project,
         owner=owner,
         known_by=known_by,
-        definition=found.name,
+        definition=lint.name,
         schedules=tuple(
-            new_schedule(replica, name, one, submission.parameters) for name, one in found.schedules.items()
+            new_schedule(replica, name, one, submission.parameters) for name, one in lint.schedules.items()
         ),
         source=submission.text,
         start_node=submission.start_node,
     )
     put_after = None
-    if found.afters:
+    if lint.afters:
+        # Masters of the first release cannot store the exact spelling of a number such as 3.10.
         stored = to_stored(submission.parameters, is_exact=replica.command_version > versions.FIRST)
-        rule = AfterRule(afters=tuple(found.afters), **stored)
+        rule = AfterRule(afters=tuple(lint.afters), **stored)
         put_after = PutAfter(
             id=wire.new_id(),
             project=project,
             owner=owner,
             known_by=known_by,
-            definition=found.name,
+            definition=lint.name,
             rule=rule,
             source=submission.text,
         )
     changes = await load_trigger_changes(replica, put, put_after)
     if changes and not may_replace:
-        message = f"this would change the triggers of {found.name!r}; nothing was changed"
+        message = f"this would change the triggers of {lint.name!r}; nothing was changed"
         hint = "omit ?create_only= to replace them, or add ?now=1 to run it"
         raise PistageError(Code.CONFLICT, message, hint=hint, details={"changes": changes})
     if put_after is not None or has_rule:
-        await replica.propose(put_after or DeleteAfter(project=project, definition=found.name))
-    after = None if put_after is None else await show_rule(replica, project, found.name)
-    if has_schedules:
+        # If the file no longer declares `after`, the stored rule is deleted.
+        await replica.propose(put_after or DeleteAfter(project=project, definition=lint.name))
+    after = None if put_after is None else await show_rule(replica, project, lint.name)
+    if has_schedules:  # in the file, or stored ones that must now be removed
         await replica.propose(put)
-    shown = [await show_schedule(replica, project, name) for name in found.schedules]
+    shown = [await show_schedule(replica, project, name) for name in lint.schedules]
     return {"schedules": shown, "after": after, "warnings": warnings, "changes": changes}
 
 
@@ -99,7 +101,7 @@ def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping
 
 
 async def _check(
-    replica: Replica, planner: Planner, submission: Submission, found: Lint, project: str
+    replica: Replica, planner: Planner, submission: Submission, lint: Lint, project: str
 ) -> list[FindingAnswer]:
     """Check a pipeline before its triggers are set up, by planning the runs that they would start.
 
@@ -113,18 +115,18 @@ async def _check(
         )
     if (problem := problem_of_stored(submission.parameters)) is not None:
         raise PistageError(Code.INVALID, f"among the parameters, {problem}", hint="put it in quotes")
-    given = [submission.parameters | dict(schedule.parameters) for schedule in found.schedules.values()]
+    of_schedules = [submission.parameters | dict(schedule.parameters) for schedule in lint.schedules.values()]
     plans = []
-    parameter_sets = [*given, submission.parameters] if found.afters else given
+    parameter_sets = [*of_schedules, submission.parameters] if lint.afters else of_schedules
     for parameters in parameter_sets:
         planned, _ = await planner.plan(replace(submission, parameters=parameters, keeps_parameters=True), project)
         plans.append(planned.plan)
-    warnings = [finding_view(finding) for finding in found.findings]
+    warnings = [finding_view(finding) for finding in lint.findings]
     warnings += await missing_secrets(replica, plans, project)
     warnings += await missing_approvers(replica, plans, project)
     warnings += await missing_receivers(replica, plans[0].notify, project)
-    warnings += await unknown_pipelines(replica, [one.pipeline for one in found.afters], project, "after")
-    return warnings + _overridden(submission.parameters, found.schedules)
+    warnings += await unknown_pipelines(replica, [one.pipeline for one in lint.afters], project, "after")
+    return warnings + _overridden(submission.parameters, lint.schedules)
 
 
 def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> list[FindingAnswer]:
@@ -140,9 +142,9 @@ def _overridden(given: Mapping[str, Any], schedules: Mapping[str, Schedule]) -> 
                 path=f"with.{name}",
                 hint="change it in the file",
                 line=0,
-                message=f"the schedule {own!r} keeps the value that its own 'with' gives {name!r}",
+                message=f"the schedule {schedule_name!r} keeps the value that its own 'with' gives {name!r}",
             )
         )
-        for own, schedule in schedules.items()
+        for schedule_name, schedule in schedules.items()
         for name in sorted(given.keys() & schedule.parameters.keys())
     ]

@@ -61,7 +61,7 @@ class Delivery(Frozen):
     """A webhook delivery as it was received, before its signature is verified."""
 
     proof: Proof
-    name: str
+    name: str  # the id that the sender gave the delivery, or ""
     event: str | None
     content_type: str
     body: bytes
@@ -80,8 +80,9 @@ class Delivery(Frozen):
         The comparison runs in constant time.
         """
         if self.proof.is_secret:  # compare digests, so that timing does not reveal the secret's length
-            given, known = (hashlib.sha256(text).digest() for text in (self.proof.text, secret.encode()))
-            return hmac.compare_digest(given, known)
+            presented = hashlib.sha256(self.proof.text).digest()
+            expected = hashlib.sha256(secret.encode()).digest()
+            return hmac.compare_digest(presented, expected)
         signed = hmac.new(secret.encode(), self._signed_prefix, hashlib.sha256)
         signed.update(self.body)
         return hmac.compare_digest(signed.hexdigest().encode(), self.proof.text)
@@ -99,12 +100,12 @@ class Delivery(Frozen):
         If the sender gave the request an id, a digest of that id is a key. A digest of the body and the signed
         timestamp is another key, except for requests that have an id but no signed timestamp.
         """
-        named = hashlib.sha256(b"named\0" + _bytes_of(self.name)).hexdigest()
+        id_key = hashlib.sha256(b"named\0" + _bytes_of(self.name)).hexdigest()
         if self.name and not self.signed_at:
-            return (named,)
+            return (id_key,)
         signed = hashlib.sha256(f"signed\0{self.signed_at}\0".encode())
         signed.update(self.body)
-        return (signed.hexdigest(), named) if self.name else (signed.hexdigest(),)
+        return (signed.hexdigest(), id_key) if self.name else (signed.hexdigest(),)
 
     def payload(self) -> bytes:
         """Return the webhook request's JSON object as bytes, from the body or from the form field `payload`.
@@ -113,7 +114,8 @@ class Delivery(Frozen):
         when its values are read.
         """
         try:
-            text = self.body if encoding_of(self.body) == (b"", "utf-8") else decode_text(self.body).encode()
+            is_plain_utf8 = encoding_of(self.body) == (b"", "utf-8")  # without a byte-order mark
+            text = self.body if is_plain_utf8 else decode_text(self.body).encode()
             if self.content_type == FORM and not text.lstrip().startswith(b"{"):  # `curl -d` labels JSON as a form
                 text = _form_payload(text)
             if len(text) <= limits.WEBHOOK_SMALL_BYTES_MAX:
@@ -225,7 +227,10 @@ def delivery_of(request: web.Request, proof: Proof, body: bytes) -> Delivery:
 
 
 def _event_in(headers: Mapping[str, str], proof: Proof) -> str | None:
-    """Return the event name in GitHub's spelling. For example, GitLab's `Push Hook` becomes `push`."""
+    """Return the event name in GitHub's spelling. For example, GitLab's `Push Hook` becomes `push`.
+
+    Only GitLab sends the secret itself, so `proof.is_secret` identifies its deliveries.
+    """
     event = headers.get(GITLAB_EVENT if proof.is_secret else GITHUB_EVENT)
     if event is None:
         return None
@@ -235,12 +240,12 @@ def _event_in(headers: Mapping[str, str], proof: Proof) -> str | None:
 
 def _cause_of(error: json.JSONDecodeError) -> str:
     """Describe a JSON syntax error and its position, quoting at most one character of the payload."""
-    came = error.doc[error.pos : error.pos + 1]
+    character = error.doc[error.pos : error.pos + 1]
     before = error.doc[: error.pos].rstrip()
-    if "trailing comma" in error.msg or (came in {"}", "]"} and before.endswith(",")):
+    if "trailing comma" in error.msg or (character in {"}", "]"} and before.endswith(",")):
         cause = "trailing ',' before a closing bracket"
     else:
-        cause = f"JSON cannot have {describe_character(came)} there" if came else "it ends too early"
+        cause = f"JSON cannot have {describe_character(character)} there" if character else "it ends too early"
     return f"line {error.lineno}, column {error.colno}: {cause}"
 
 

@@ -81,7 +81,8 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
     returns the reason for skipping it.""")
     async def receive(self, request: web.Request) -> web.StreamResponse:
         try:
-            answer = await self._make_run(_project_in(request), *await self._accept(request))
+            accepted, original, wait_s = await self._accept(request)
+            answer = await self._make_run(_project_in(request), accepted, original, wait_s)
         except _SkippedError as skipped:
             return http.answer({"skipped": str(skipped)}, status=202)
         except PistageError as error:
@@ -112,6 +113,7 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         """
         proof = proof_in(request.headers)
         async with self._slots.of(request):
+            # Percent-encoding makes a form larger than the JSON that it carries.
             bytes_max = limits.WEBHOOK_BODY_BYTES_MAX * (2 if request.content_type == FORM else 1)
             body = await http.read_body(request, bytes_max=bytes_max, rate=limits.WEBHOOK_BODY_RATE_MIN_BYTES_S)
             delivery = delivery_of(request, proof, body)
@@ -120,8 +122,9 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             original = None
             if self.replica.command_version == versions.FIRST and len(body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
                 original = OriginalDelivery(request.path_qs, dict(request.headers), body)
-            patience_s = 0.0 if self._has_no_leader_for_long() else _LEADER_WAIT_S
-            return accepted, original, limits.WEBHOOK_ANSWER_S if is_fresh else patience_s
+            stale_wait_s = 0.0 if self._has_no_leader_for_long() else _LEADER_WAIT_S
+            wait_s = limits.WEBHOOK_ANSWER_S if is_fresh else stale_wait_s
+            return accepted, original, wait_s
 
     async def _is_fresh(self) -> bool:
         """Wait briefly for this master's state to catch up with the leader, and return whether it has.
@@ -152,10 +155,10 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         project = _project_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             row = await webhook_queries.signing(snapshot, project, request.match_info["name"])
-            known = None if row is None else await self.credentials.secret_of(snapshot, row)
-        secret = known or _DUMMY_SECRET
+            stored_secret = None if row is None else await self.credentials.secret_of(snapshot, row)
+        secret = stored_secret or _DUMMY_SECRET
         is_signed = await asyncio.to_thread(delivery.is_proven_by, secret)
-        if row is None or known is None or not is_signed or project not in self.directory.projects:
+        if row is None or stored_secret is None or not is_signed or project not in self.directory.projects:
             if is_fresh:
                 raise wrong_signature()
             raise no_leader("the signature cannot be checked without a leader")
@@ -172,20 +175,21 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             address=address_of(request),
         )
         if len(payload) > limits.WEBHOOK_SMALL_BYTES_MAX:
+            # The delivery carries its error to the leader, which records it as a failed run.
             accepted = replace(accepted, payload="", refusal=_too_much(payload).to_problem())
         return accepted.proven(secret)
 
     async def _make_run(
-        self, project: str, accepted: AcceptedDelivery, original: OriginalDelivery | None, patience_s: float
+        self, project: str, accepted: AcceptedDelivery, original: OriginalDelivery | None, wait_s: float
     ) -> DeliveryResponse:
         """Ask the leader to create the run for a webhook delivery, and return the response for the sender.
 
-        If that does not succeed within `patience_s` seconds, store the delivery in this master's inbox for later, and
+        If that does not succeed within `wait_s` seconds, store the delivery in this master's inbox for later, and
         return status 202.
         """
         inbox = self.inbox
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(wait_s):
                 while True:
                     try:
                         return await self.delivery_runs.make_run_on_leader(accepted, original)

@@ -90,7 +90,7 @@ class DeliveryRuns(Frozen, kw_only=False):
             earlier = await webhook_queries.earlier_delivery(snapshot, row["id"], accepted.keys, self.replica.now_ms())
         if earlier is not None:
             return _run_answer(earlier["run_id"], earlier["number"], earlier["name"], is_new=False)
-        known = _StoredWebhook(
+        stored = _StoredWebhook(
             row["id"],
             row["project"],
             row["name"],
@@ -100,10 +100,10 @@ class DeliveryRuns(Frozen, kw_only=False):
             codec.from_json(Webhook, row["spec"]),
         )
         try:
-            return await self._propose_run(known, accepted)
+            return await self._propose_run(stored, accepted)
         except PistageError as refusal:
             if refusal.code in _PERMANENT_CODES:
-                await self._record_refusal(refusal, known, accepted)
+                await self._record_refusal(refusal, stored, accepted)
             raise
 
     async def make_run_on_leader(
@@ -111,24 +111,24 @@ class DeliveryRuns(Frozen, kw_only=False):
     ) -> DeliveryResponse:
         """Have the leader, which may be this master, create the run for a delivery. Raises PistageError on failure."""
         url = await leader_url(self.masters)
-        if url is None:
+        if url is None:  # this master is the leader
             return await self.make_run(accepted)
         if original is not None:
             answer = DeliveryResponse(
                 *await post_to_leader(self.masters, url, original.path, original.body, original.headers)
             )
         else:
-            status, said = await post_to_leader(self.masters, url, DELIVERY_PATH, pack_accepted(accepted))
+            status, body = await post_to_leader(self.masters, url, DELIVERY_PATH, pack_accepted(accepted))
             if status != 200:
                 raise no_leader(
                     f"the master at {url} accepts no forwarded deliveries: it is no longer the leader, or is too old"
                 )
-            answer = DeliveryResponse(said["status"], said["said"])
+            answer = DeliveryResponse(body["status"], body["said"])
         if answer.status >= 400:
             raise PistageError.from_problem(answer.said)
         return answer
 
-    async def _propose_run(self, known: _StoredWebhook, accepted: AcceptedDelivery) -> DeliveryResponse:
+    async def _propose_run(self, stored: _StoredWebhook, accepted: AcceptedDelivery) -> DeliveryResponse:
         if accepted.refusal is not None:
             raise PistageError.from_problem(accepted.refusal)
         if accepted.event == PING:
@@ -137,39 +137,41 @@ class DeliveryRuns(Frozen, kw_only=False):
             payload = loads(accepted.payload, has_constants=False)
         except UnreadableError:
             raise not_an_object() from None
-        reason = reason_to_skip(known.webhook, payload, accepted.event)
+        reason = reason_to_skip(stored.webhook, payload, accepted.event)
         if reason is not None:
             return DeliveryResponse(202, {"skipped": reason.encode("utf-8", "replace").decode()})
         self.refuse_unless_space()
-        given = inputs_from(known.webhook, payload)
-        names = tuple(known.webhook.inputs)
-        is_of_stranger = is_untrusted(known.webhook, payload, accepted.event)
+        inputs = inputs_from(stored.webhook, payload)
+        names = tuple(stored.webhook.inputs)
+        is_external = is_untrusted(stored.webhook, payload, accepted.event)
         submission = Submission(
-            known.source, known.action, given, is_stored=True, from_payload=names, has_untrusted_trigger=is_of_stranger
+            stored.source, stored.action, inputs, is_stored=True, from_payload=names, has_untrusted_trigger=is_external
         )
-        planned = await self.planner.plan_unattended(submission, known.project)
+        planned = await self.planner.plan_unattended(submission, stored.project)
         if isinstance(planned, PistageError):
+            # The sender must not learn about another repository's private files from the error.
             hidden = PistageError(planned.code, "the pipeline is rejected; members can see why with pistage plan")
             raise hidden if "has_private_files" in planned.details else planned
-        plan = planned[0].plan
-        text = planned[1]
-        if is_of_stranger and plan.has_private_files:
+        result, text = planned
+        plan = result.plan
+        if is_external and plan.has_private_files:
             raise PistageError(Code.INVALID, "an untrusted run cannot call a private repository")
-        are_apart = is_of_stranger and self.replica.command_version >= versions.CONTRIBUTOR_ISOLATION_SINCE
+        # Naming the pull request keeps external contributors apart from each other. Older masters cannot store it.
+        isolates_contributors = is_external and self.replica.command_version >= versions.CONTRIBUTOR_ISOLATION_SINCE
         command = DeliverWebhook(
-            webhook_id=known.id,
-            fence=known.fence,
+            webhook_id=stored.id,
+            fence=stored.fence,
             keys=accepted.keys,
             run_id=wire.new_id(),
             plan=plan,
-            source="" if known.action is None else text,
-            is_untrusted=is_of_stranger,
-            pull_request=pull_request_in(payload, accepted.event) if are_apart else None,
+            source="" if stored.action is None else text,
+            is_untrusted=is_external,
+            pull_request=pull_request_in(payload, accepted.event) if isolates_contributors else None,
         )
-        made = await self._propose(command, known, accepted, AuditOutcome.DONE)
+        made = await self._propose(command, stored, accepted, AuditOutcome.DONE)
         return _run_answer(str(made["run_id"]), int(str(made["number"])), plan.name, is_new=bool(made["is_new"]))
 
-    async def _record_refusal(self, refusal: PistageError, known: _StoredWebhook, accepted: AcceptedDelivery) -> None:
+    async def _record_refusal(self, refusal: PistageError, stored: _StoredWebhook, accepted: AcceptedDelivery) -> None:
         """Create a failed run for a webhook delivery that could not start a real one.
 
         This makes the error visible to users, because the systems that send webhooks do not read the response.
@@ -178,28 +180,29 @@ class DeliveryRuns(Frozen, kw_only=False):
         """
         plan = await refused_run.plan_for(
             refusal,
-            Submission(known.source, known.action),
-            project=known.project,
-            name=known.name,
+            Submission(stored.source, stored.action),
+            project=stored.project,
+            name=stored.name,
             planner=self.planner,
             replica=self.replica,
         )
         if plan is not None:
+            # The prefix keeps this failed run from counting as the delivery's real run.
             keys = tuple(f"refused {key}" for key in accepted.keys)
             # Pass on `is_untrusted` even for this failed run. It can trigger downstream runs, and the rejected delivery
             # may be from an external contributor.
             command = DeliverWebhook(
-                webhook_id=known.id,
-                fence=known.fence,
+                webhook_id=stored.id,
+                fence=stored.fence,
                 keys=keys,
                 run_id=wire.new_id(),
                 plan=plan,
-                is_untrusted=bool(known.webhook.untrusted),
+                is_untrusted=bool(stored.webhook.untrusted),
             )
-            await self._propose(command, known, accepted, AuditOutcome.FAILED)
+            await self._propose(command, stored, accepted, AuditOutcome.FAILED)
 
     async def _propose(
-        self, command: DeliverWebhook, known: _StoredWebhook, accepted: AcceptedDelivery, outcome: AuditOutcome
+        self, command: DeliverWebhook, stored: _StoredWebhook, accepted: AcceptedDelivery, outcome: AuditOutcome
     ) -> Mapping[str, object]:
         """Submit the Raft command that creates a run for a webhook delivery, and return the command's result.
 
@@ -207,12 +210,12 @@ class DeliveryRuns(Frozen, kw_only=False):
         current HTTP request, but a webhook's request may have gone to another master or finished long ago.
         """
         entry = AuditEntry(
-            user=printable(f"webhook:{known.name}"),
+            user=printable(f"webhook:{stored.name}"),
             credential="signature",
             address=printable(accepted.address),
-            project=known.project,
+            project=stored.project,
             action=DELIVERY_ACTION,
-            target=printable(known.name),
+            target=printable(stored.name),
             details=details_of(command),
             outcome=outcome,
         )

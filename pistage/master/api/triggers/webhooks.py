@@ -122,6 +122,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         secret_if_new = secrets.token_urlsafe(32)
         owner = self.callers.owner_of(request)
         is_renewed = await self._needs_new_secret(project, name, sent.secret)
+        # Masters of the first release cannot store the exact spelling of a number such as 3.10.
         is_exact = self.replica.command_version > versions.FIRST
         source = await self.given_values.take_passwords(sent.definition or "", project, owner)
         command = PutWebhook(
@@ -139,9 +140,11 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         )
         is_new = bool((await self.credentials.put_webhook(command)).value["is_new"])
         is_secret_generated = is_renewed or (is_new and sent.secret is None)
-        made: WebhookAnswer = {"secret": secret_if_new} if is_secret_generated else {}
+        secret_field: WebhookAnswer = {"secret": secret_if_new} if is_secret_generated else {}
         shown = await self._shown(project, name)
-        return http.answer(shown | {"is_new": is_new, "warnings": warnings} | made, status=201 if is_new else 200)
+        return http.answer(
+            shown | {"is_new": is_new, "warnings": warnings} | secret_field, status=201 if is_new else 200
+        )
 
     @Route("DELETE", "/api/v1/webhooks/{name}", Permission.EDITOR, By.LEADER, answers={204: None})
     @summary("Delete a webhook and its secret; its runs stay.")
@@ -242,13 +245,16 @@ def _refusal(message: str, hint: str | None, findings: Iterable[Finding]) -> Pis
 
 
 async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
-    about = (row["project"], row["name"], *credential_holders(row["owner"], row["known_by"]))
-    return await dependent_queries.stop_reason(snapshot, DependentKind.WEBHOOK, *about)
+    """Return why a webhook was stopped, such as its owner's loss of access, or "" if it is not stopped."""
+    holders = credential_holders(row["owner"], row["known_by"])
+    return await dependent_queries.stop_reason(snapshot, DependentKind.WEBHOOK, row["project"], row["name"], *holders)
 
 
 async def _view(snapshot: Snapshot, row: Row) -> WebhookAnswer:
     webhook: Webhook = codec.from_json(Webhook, row["spec"])
-    definition = (await asyncio.to_thread(name_and_notify, row["source"]))[0] if row["action"] is None else None
+    definition = None
+    if row["action"] is None:
+        definition, _ = await asyncio.to_thread(name_and_notify, row["source"])
     return {
         "id": row["id"],
         "name": row["name"],

@@ -24,7 +24,8 @@ async def unknown_approvers(snapshot: Snapshot, project: str, by: Iterable[str],
     if not named:
         return []
     pool = await approval_queries.pool(snapshot, project, ())
-    if path == IN_PIPELINE and not pool.has_people:  # the cluster token approves, whatever the file says
+    # While there are no people to approve, the cluster token does so, whichever approvers the file names.
+    if path == IN_PIPELINE and not pool.has_people:
         return []
     people = [who for who in pool.users if who.is_person and who.has(Role.RUNNER)]
     known: set[str] = set()

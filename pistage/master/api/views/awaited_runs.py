@@ -1,4 +1,8 @@
-"""Converts the runs that waits accepted to their API form, and warns about those that were replaced afterwards."""
+"""Converts the runs that tasks waited for to their API form, and warns about those that were replaced afterwards.
+
+A task can wait for scheduled runs of other pipelines. The runs that ended its wait are its "accepted" runs. Such a run
+is "replaced" if its scheduled time has a newer run, or if a backfill is still going to run that time.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,9 @@ async def _views(snapshot: Snapshot, accepted: Sequence[AcceptedRun]) -> list[Aw
 
 
 def _view(accepted: AcceptedRun, row: Row | None) -> AwaitedRun:
-    time: ScheduledTime | None = codec.from_json_or_none(ScheduledTime, row["scheduled"] or "") if row else None
+    time: ScheduledTime | None = None
+    if row:
+        time = codec.from_json_or_none(ScheduledTime, row["scheduled"] or "")
     return {
         "id": accepted.run_id,
         "pipeline": accepted.pipeline,

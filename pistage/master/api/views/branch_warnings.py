@@ -19,7 +19,9 @@ async def branch_warnings(
 ) -> list[FindingAnswer]:
     """Poll the repositories of a rule that was just stored, and return a warning for each unprotected branch."""
     async with replica.reader.single() as snapshot:
+        # A rule that names no branches needs no repository to be polled.
         named = [await repository_queries.named(snapshot, project, name) for name in repositories if branches]
+    # Only a Git provider (`forge`) can tell which branches are protected.
     found = [one for one in named if one is not None and one.settings.forge]
     if watcher is not None:
         await asyncio.gather(*(watcher.refresh(one.id) for one in found))

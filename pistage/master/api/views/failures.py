@@ -39,7 +39,7 @@ _Summaries = Mapping[str, Mapping[str, Any]]  # the latest test summary of each 
 
 
 async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedTask]) -> None:
-    """Set `failure` in the first few of a run's `tasks` that failed in an attempt."""
+    """Set `failure` in the first few of a run's `tasks` that failed in an attempt. `head` is the run's row."""
     failed = [task for task in tasks if task["state"] == State.FAILED and task["attempts"]][:_FAILURES_MAX]
     if not failed:
         return
@@ -57,10 +57,14 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         attempt = attempts[row["position"]][-1]
         step = first_failed_step_of(spec, attempt, steps.get(attempt["id"], {}))
         problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
+        # `declared` is the task's name in the plan, which for a matrix job is that of its matrix. `only` is what the
+        # command that reproduces the failure selects with `--only`.
         declared = row["leg_of"] or task["name"]
-        only = declared if spec.split else task["name"]  # without the cluster's timings, a job would get other files
+        # A split task is selected as a whole: without the cluster's timings, one job would get other test files.
+        only = declared if spec.split else task["name"]
         for item in calls_around(declared, callers):
-            if callers.get(item) in matrices:  # an item that is made during the run can only be selected as a whole
+            # The items of a call with a matrix are created during the run, so a task inside one cannot be selected.
+            if callers.get(item) in matrices:
                 declared = callers[item]
                 only = item
         # A local run would not repeat a failure that came before the first step, such as that of the checkout.
@@ -95,10 +99,11 @@ class _Baseline(Frozen):
     def results_of(self, task: str, summary: Mapping[str, Any]) -> Iterator[DefaultBranchResult]:
         """Compare each test that failed in `task`, whose report is `summary`, with the same task on the branch."""
         title = None
-        same = {}
+        same = {}  # the summaries that cover the same tests, from the newest compared run that has any
         is_complete = False
         for run in self.compared:
-            if same := counterparts(run.summaries, task, summary):
+            same = counterparts(run.summaries, task, summary)
+            if same:
                 title = run.title
                 is_complete = is_conclusive(same, run.succeeded)
                 break
@@ -137,6 +142,7 @@ async def _load_compared(snapshot: Snapshot, run: Row, pipeline: str) -> _Compar
 
 
 def _latest(reports: Sequence[TestReport]) -> _Summaries:
+    """Return each task's latest summary that has test results."""
     return {report["task"]: report["summary"] for report in reports if "tests" in report["summary"]}
 
 
@@ -149,6 +155,7 @@ async def _problems(
     shown = [one for one in items if one["test"] is None][:_PROBLEMS_MAX]
     summary = summaries.get(task, {})
     tests = [one for one in items if one["test"] is not None][:_PROBLEMS_MAX]
+    # Each failed test among the problems is paired with the summary's failure at the same position.
     for problem, failure in zip(tests, summary.get("failures", ()), strict=False):
         problem["text"] = shortened(failure["text"], _TEXT_CHARS_MAX)
     if tests and baseline is not None:
@@ -168,17 +175,20 @@ def _deploys(plan: Plan, name: str) -> bool:
 
 
 def _commands(plan: Plan, only: str, head: Row) -> list[str]:
-    """Return the shell commands that run the task `only` in a clone of the run's repository."""
+    """Return the shell commands that run the task `only` in a clone of the run's repository, or [] if there are none.
+
+    A run of a working tree (`git.directory` or `git.remote`) needs no commands to check out its commit.
+    """
     git = plan.git
     if git is None or not git.file:
         return []
-    if any(pin.commit for pin in plan.pins):
+    if any(pin.commit for pin in plan.pins):  # the run calls a file of another repository
         return []
     words = ["pistage", "run", f"{git.directory}/{git.file}" if git.directory else git.file, "--like", head["id"]]
     if head["project"] != DEFAULT_PROJECT:
         words += ["--project", head["project"]]
     if git.directory:
-        words.append("--server=")
+        words.append("--server=")  # an empty value overrides a configured server
     words += ["--only", only]
     for name, value in supplied_parameters(plan_for_display(plan).tasks).items():
         if isinstance(value, str):

@@ -16,7 +16,9 @@ def git_view(stored: str | None, *, with_message: bool = False) -> RunGit | None
     git: GitFacts | None = codec.from_json_or_none(GitFacts, stored) if stored else None
     if git is None:
         return None
-    return git_context_view(git) | {"message": git.message} if with_message else git_context_view(git)
+    if with_message:
+        return git_context_view(git) | {"message": git.message}
+    return git_context_view(git)
 
 
 def git_context_view(git: GitFacts) -> RunGit:

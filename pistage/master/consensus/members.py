@@ -37,9 +37,9 @@ log = logging.getLogger(__name__)
 
 JOIN_PATH: Final = "/raft/v1/join"
 _REFRESH_EVERY_S = 0.5
-_INTRODUCTION_S: Final = 3.0
+_VERSIONS_WAIT_S: Final = 3.0
 _JOIN_EVERY_S = 1.0
-_ASK_EVERY_S = 5.0
+_ASK_EVERY_S = 5.0  # after this long without a leader, the other masters are queried at this interval
 _DUPLICATE_EVERY_S = 2.0
 
 
@@ -59,13 +59,12 @@ class Members:
         self._peers = peers
         self._seeds = {seed.rstrip("/") for seed in seeds}
         self._joining = asyncio.Lock()
-        self._is_introduced = asyncio.Event()  # set permanently soon after this master first leads
+        self._knows_versions = asyncio.Event()  # set for good once, as leader, it knows all versions or gives up
         self.registered: Mapping[str, Registration] = {}
         self.is_removed = False  # whether this master knows that it was removed from the cluster
         self._moved_from = ""  # the URL at which it was registered before this start, if different
-        self._duplicate_path = MasterPath.DUPLICATE_URL.within(
-            data_dir
-        )  # holds the URL of another process with this master's id
+        # This file holds the URL of another process with this master's id.
+        self._duplicate_path = MasterPath.DUPLICATE_URL.within(data_dir)
         peers.learn_urls(replica.identity.founders)
 
     # --- on every master -----------------------------------------------------------------------------------------
@@ -76,7 +75,8 @@ class Members:
             index = self._replica.applied_index
             await self._refresh()
             if not self._replica.membership.members and self._replica.leader is None:
-                if (refusal := await self._key_refusal()) is not None:
+                refusal = await self._key_refusal()
+                if refusal is not None:
                     self._replica.stop(refusal)
                     return
                 await self._request_to_join()
@@ -167,10 +167,10 @@ class Members:
         await self._refresh()
         ours = self._peers.hello()
         registered = self.registered.get(self._replica.node_id)
-        known = self._replica.identity.founders.get(ours.node_id, "") if registered is None else registered.url
+        last_url = self._replica.identity.founders.get(ours.node_id, "") if registered is None else registered.url
         if self._duplicate_path.exists():  # found earlier, when this master was already registered at its new URL
-            known = self._duplicate_path.read_text(encoding="utf-8")
-        self._moved_from = "" if known == ours.url else known
+            last_url = self._duplicate_path.read_text(encoding="utf-8")
+        self._moved_from = "" if last_url == ours.url else last_url
         if self._moved_from and await has_duplicate(self._peers.http, ours, self._moved_from):
             raise duplicate_id_error(self._moved_from)
         self._duplicate_path.unlink(missing_ok=True)
@@ -199,8 +199,8 @@ class Members:
                 await self._refresh()
                 await self._register_all()
                 await self._raise_version()
-                if self._common_version() or asyncio.get_running_loop().time() > began + _INTRODUCTION_S:
-                    self._is_introduced.set()
+                if self._common_version() or asyncio.get_running_loop().time() > began + _VERSIONS_WAIT_S:
+                    self._knows_versions.set()
                 await self._promote()
             except PistageError as refusal:  # the leader changed, or another membership change is in progress
                 log.debug("members: %s", refusal)
@@ -242,9 +242,9 @@ class Members:
 
     async def until_known(self) -> None:
         """Wait briefly until a newly elected leader knows which Raft command version each master supports."""
-        if self._is_introduced.is_set():
+        if self._knows_versions.is_set():
             return
-        await wait_at_most(self._is_introduced, _INTRODUCTION_S)
+        await wait_at_most(self._knows_versions, _VERSIONS_WAIT_S)
 
     async def until_news(self) -> None:
         """Wait until this master's view of which other masters are reachable is up to date.
@@ -252,7 +252,8 @@ class Members:
         This takes one election timeout, after which a master that has just died is detected as unreachable.
         """
         node = self._replica.node
-        await asyncio.sleep(self._replica.elapsed_ms(node.now - node.settings.election_ticks) / 1000)
+        election_timeout_ms = self._replica.elapsed_ms(node.now - node.settings.election_ticks)
+        await asyncio.sleep(election_timeout_ms / 1000)
 
     def _common_version(self) -> int | None:
         """Return the newest version of the Raft command format that all masters support.
@@ -271,6 +272,7 @@ class Members:
             log.info("all masters support command version %d", common)
 
     async def _promote(self) -> None:
+        """Ask Raft to promote each live learner that has received entries. Raft refuses one that is still behind."""
         for learner in self._replica.membership.learners:
             if self._replica.live_followers.get(learner):
                 await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.PROMOTE, node_id=learner))

@@ -56,7 +56,7 @@ class NextState:
     async def catch_up(self, load: Callable[[int], Awaitable[Sequence[raft.Entry]]], progress: ProgressLog) -> None:
         """Apply the entries that `load` returns for the state's index, until the state is nearly up to date.
 
-        That is the case after a small batch, because only few entries are committed while it is applied.
+        A small batch is the last one: it is applied so quickly that few new entries are committed in the meantime.
         """
         assert self.state is not None, "opened first"
         while True:

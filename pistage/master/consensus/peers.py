@@ -66,9 +66,12 @@ _CLOCK_EVERY_S = 2.0
 _IDLE_S = 60.0  # a link to a non-member is closed after being idle this long
 _UNANSWERED_MS = 3_000  # TCP_USER_TIMEOUT, so that a severed link is detected and reconnected
 _SILENCE_S = 30.0  # a download fails if no byte arrives for this long
-_OFFER_SILENCE_S = 600.0  # on an earlier release, each repeated request for a manifest would occupy a thread
+# The read timeout for a snapshot's manifest. It is long because a master of an earlier release answers only once the
+# snapshot is complete, and each repeated request would occupy one of its threads.
+_OFFER_SILENCE_S = 600.0
 _PARTS_AT_ONCE = 4
 _PART_TRIES = 5
+# aiohttp's `receive_bytes` raises TypeError for a frame that is not binary, such as a close frame.
 _LINK_ERRORS: Final = (*UNREACHABLE, PistageError, TypeError)
 
 
@@ -200,7 +203,8 @@ class Peers:
                 if frame.type is not WSMsgType.BINARY:
                     break
                 now_ms = clock.machine_ms()
-                if (answer := pack_clock_answer(frame.data, now_ms, now_ms)) is not None:
+                answer = pack_clock_answer(frame.data, now_ms, now_ms)
+                if answer is not None:  # the frame asks for this master's time, and is not a Raft message
                     await stream.send_bytes(answer)
                     continue
                 message = unpack_peer_message(frame.data)
@@ -281,7 +285,8 @@ class Peers:
             progress.report(answer.done_bytes, answer.total_bytes, "the other master has copied")
 
     async def _fetch_parts(self, url: str, manifest: snapshots.Manifest, fd: int, progress: ProgressLog) -> None:
-        numbers = iter(range(len(manifest.sha256)))
+        """Download the missing or corrupt parts of a snapshot into the file `fd`, several at a time."""
+        numbers = iter(range(len(manifest.sha256)))  # the workers share this iterator, so each part is taken once
         present_bytes = os.fstat(fd).st_size
 
         async def fetch_some() -> None:
@@ -294,12 +299,13 @@ class Peers:
         await run_concurrently(*(fetch_some() for _ in range(_PARTS_AT_ONCE)))
 
     async def _fetch_part(self, url: str, manifest: snapshots.Manifest, number: int, fd: int) -> None:
-        for left in reversed(range(_PART_TRIES)):
+        for tries_left in reversed(range(_PART_TRIES)):
             try:
                 part = await self._fetch(f"{url}{SNAPSHOT_PATH}/{manifest.index}", {"part": str(number)})
                 return await run_in_thread(snapshots.write_part, manifest, number, part, fd)
             except (aiohttp.ClientError, TimeoutError, PistageError) as error:
-                if not left or (isinstance(error, PistageError) and error.code is Code.NOT_FOUND):
+                is_gone = isinstance(error, PistageError) and error.code is Code.NOT_FOUND
+                if tries_left == 0 or is_gone:
                     raise
                 await asyncio.sleep(_BACKOFF_MAX_S)
 

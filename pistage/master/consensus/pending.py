@@ -35,6 +35,8 @@ class _LoggedProposal(Mutable, kw_only=False):
 
 
 class _Waiter(Mutable, kw_only=False, order=True):
+    """A wait for a log index. The unique `number` breaks ties in the heap, so that futures are never compared."""
+
     index: int
     number: int
     future: asyncio.Future[None]
@@ -44,26 +46,26 @@ class PendingRequests:
     """Tracks the proposals and reads that are waiting for Raft, and completes each when the Raft node replies or the
     relevant log entry is applied.
 
-    Use it from one event loop only.
+    A token is the id that matches a request to the node's reply. Use this class from one event loop only.
     """
 
     def __init__(self) -> None:
-        self._tokens = 0
+        self._last_token = 0
         self._reply_handlers: dict[int, Callable[[raft.Reply], None]] = {}
-        self._reads: dict[int, asyncio.Future[int]] = {}
-        self._logged: dict[int, _LoggedProposal] = {}
-        self._waiters: list[_Waiter] = []
+        self._reads: dict[int, asyncio.Future[int]] = {}  # by token
+        self._logged: dict[int, _LoggedProposal] = {}  # by log index: the accepted proposals that are not yet applied
+        self._waiters: list[_Waiter] = []  # a heap, with the lowest index first
         self._waiters_max = _WAITERS_MIN  # cancelled waiters are purged when the heap reaches this size
-        self._numbers = 0
+        self._last_waiter_number = 0
 
     def register(self, answered: Callable[[raft.Reply], None]) -> int:
         """Register a request that is about to be submitted to the Raft node, and return a new id for it.
 
         The callback `answered` is called with the node's reply.
         """
-        self._tokens += 1
-        self._reply_handlers[self._tokens] = answered
-        return self._tokens
+        self._last_token += 1
+        self._reply_handlers[self._last_token] = answered
+        return self._last_token
 
     def register_read(self) -> tuple[int, asyncio.Future[int]]:
         """Register a linearizable read that is about to be submitted to the Raft node.
@@ -111,13 +113,13 @@ class PendingRequests:
     def settle(self, entries: Sequence[raft.Entry], outcomes: Iterable[Outcome]) -> None:
         """Complete the proposals of applied entries, and wake everything that waits for those indexes."""
         for entry, outcome in zip(entries, outcomes, strict=True):
-            placed = self._logged.pop(entry.index, None)
-            if placed is None:
+            logged = self._logged.pop(entry.index, None)
+            if logged is None:
                 continue
-            if placed.term != entry.term:
-                fail_future(placed.proposal.answer, _lost())
-            elif not placed.proposal.answer.done():
-                placed.proposal.answer.set_result(outcome)
+            if logged.term != entry.term:
+                fail_future(logged.proposal.answer, _lost())
+            elif not logged.proposal.answer.done():
+                logged.proposal.answer.set_result(outcome)
         self._wake_through(entries[-1].index)
 
     def installed(self, index: int) -> None:
@@ -141,13 +143,13 @@ class PendingRequests:
 
         The error is "outcome unknown", because a later leader may still commit them.
         """
-        for index in [index for index, placed in self._logged.items() if placed.term <= term]:
+        for index in [index for index, logged in self._logged.items() if logged.term <= term]:
             fail_future(self._logged.pop(index).proposal.answer, outcome_unknown())
 
     def wait_for_index(self, index: int) -> asyncio.Future[None]:
         """Return a future that completes once the state has reached `index`."""
-        self._numbers += 1
-        waiter = _Waiter(index, self._numbers, asyncio.get_running_loop().create_future())
+        self._last_waiter_number += 1
+        waiter = _Waiter(index, self._last_waiter_number, asyncio.get_running_loop().create_future())
         if len(self._waiters) >= self._waiters_max:  # cancelled waiters for a distant index would otherwise accumulate
             self._waiters = [one for one in self._waiters if not one.future.done()]
             heapq.heapify(self._waiters)
@@ -157,8 +159,8 @@ class PendingRequests:
 
     def fail_all(self, refusal: PistageError) -> None:
         """Fail every pending request with `refusal`, because this master is stopping."""
-        for placed in self._logged.values():
-            fail_future(placed.proposal.answer, refusal)
+        for logged in self._logged.values():
+            fail_future(logged.proposal.answer, refusal)
         for future in self._reads.values():
             fail_future(future, refusal)
         for waiter in self._waiters:

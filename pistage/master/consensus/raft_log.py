@@ -2,6 +2,10 @@
 
 The file `raft.mark` counts the durable writes. SQLite silently drops its write-ahead log from the first corrupt byte
 onward, and the count reveals whether a vote or an entry was lost that way.
+
+The base is the last entry that compaction or a snapshot has removed. Each entry's CRC also covers the previous CRC,
+starting from that of the base, so a missing or reordered entry is detected too. The generation is the number of the
+directory under `state/` that belongs to this log. It increases whenever the state is replaced.
 """
 
 from __future__ import annotations
@@ -94,9 +98,13 @@ class RaftLog:
             ) from None
         self._mark_fd = os.open(self._mark_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)
         self.forgotten_to = 0  # entries up to this index must be securely erased when they are removed
-        self._has_traces = self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'zeros'").fetchone() is not None
+        # The table `zeros` exists only while a secure erase is unfinished. See `_begin_secure_erase`.
+        zeros_table = self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'zeros'").fetchone()
+        self._must_erase_free_pages = zeros_table is not None
         (self._secure_delete,) = self._db.execute("PRAGMA secure_delete").fetchone()  # the default of this SQLite build
-        self._unmoved_bytes = _CHECKPOINT_BYTES  # unknown, so the first write makes a checkpoint
+        # An estimate of the bytes in SQLite's write-ahead log that no checkpoint has moved to the database file. It is
+        # unknown at first, so it starts at the limit, and the first write makes a checkpoint.
+        self._unmoved_bytes = _CHECKPOINT_BYTES
 
     @staticmethod
     def create(path: Path, identity: Identity, base: raft.Base, *, term: int = 0, generation: int = 1) -> None:
@@ -133,7 +141,10 @@ class RaftLog:
         self._writes = row[10]
         self.entries = self._verified(db)
         self.last_index = self.entries[-1].index if self.entries else self.base.index
-        if self._mark_path.exists() and self._writes < (known := _number_in(self._mark_path)):
+        if not self._mark_path.exists():
+            return
+        known = _number_in(self._mark_path)
+        if self._writes < known:
             gone = known - self._writes
             raise damaged(self._path, f"its last {gone} writes are missing: {self._mark_path.name} counts {known}")
 
@@ -142,12 +153,13 @@ class RaftLog:
         return self._sums.path
 
     def _verified(self, db: sqlite3.Connection) -> list[raft.Entry]:
+        """Read all entries, check their indexes and CRCs, and set `_last_crc`."""
         index = self.base.index
         crc = self._base_crc
         entries = []
         for row in db.execute("SELECT idx, term, kind, payload, crc FROM entries ORDER BY idx"):
             entry = raft.Entry(index=row[0], term=row[1], kind=raft.EntryKind(row[2]), payload=row[3])
-            crc = _chained(crc, entry)
+            crc = _chained_crc(crc, entry)
             if entry.index != index + 1 or crc != row[4]:
                 raise damaged(self._path, f"the checksum of its entry {entry.index} does not match")
             index = entry.index
@@ -185,9 +197,9 @@ class RaftLog:
             raise disk_full() from None
         self._writes += 1
         self._write_mark()
-        if self._has_traces:
+        if self._must_erase_free_pages:
             self._overwrite_free_pages()
-        self._unmoved_bytes += size + 16384
+        self._unmoved_bytes += size + 16384  # the payloads, plus an estimate for the other pages that changed
         if self._unmoved_bytes > _CHECKPOINT_BYTES:
             self._checkpoint()
 
@@ -203,6 +215,7 @@ class RaftLog:
     def _overwrite_free_pages(self) -> None:
         """Overwrite the file's free pages with zeros, because they still contain removed entries.
 
+        Rows of zeros are inserted until no page is free, and their table is then dropped.
         If the disk is full or the process exits, the next write resumes this work.
         """
         db = self._db
@@ -218,10 +231,10 @@ class RaftLog:
             if not is_disk_full(error, self._path):
                 raise
             return
-        self._has_traces = False
+        self._must_erase_free_pages = False
         self._unmoved_bytes = _CHECKPOINT_BYTES
 
-    def _leave_no_trace(self) -> None:
+    def _begin_secure_erase(self) -> None:
         """Make sure that deleted Raft entries cannot be recovered from the database file.
 
         This makes SQLite overwrite whatever the current transaction deletes. The remains of earlier deletions are
@@ -230,7 +243,7 @@ class RaftLog:
         """
         self._db.execute("PRAGMA secure_delete = ON")
         self._db.execute("CREATE TABLE IF NOT EXISTS zeros (filling BLOB NOT NULL)")
-        self._has_traces = True
+        self._must_erase_free_pages = True
 
     def _write_mark(self) -> None:
         try:
@@ -242,11 +255,12 @@ class RaftLog:
                 raise
 
     def _execute(self, write: raft.Persist) -> int:
+        """Perform one write in the open transaction, and return the payload bytes of the entries that it appends."""
         db = self._db
         if write.hard_state is not None:
             db.execute("UPDATE node SET term = ?, vote = ?", (write.hard_state.term, write.hard_state.vote))
         if write.install is not None:
-            self._leave_no_trace()  # the installed state may require these entries to be erased
+            self._begin_secure_erase()  # the installed state may require these entries to be erased
             db.execute("DELETE FROM entries")
             self._set_base(write.install, 0)
             self.last_index = write.install.index
@@ -254,7 +268,7 @@ class RaftLog:
             self.generation += 1
         if write.base is not None:
             if db.execute("SELECT base_index FROM node").fetchone()[0] < self.forgotten_to:
-                self._leave_no_trace()
+                self._begin_secure_erase()
             row = db.execute("SELECT crc FROM entries WHERE idx = ?", (write.base.index,)).fetchone()
             self._set_base(write.base, row[0])
             db.execute("DELETE FROM entries WHERE idx <= ?", (write.base.index,))
@@ -266,7 +280,7 @@ class RaftLog:
         rows = []
         size = 0
         for entry in write.entries:
-            crc = _chained(crc, entry)
+            crc = _chained_crc(crc, entry)
             rows.append((entry.index, entry.term, entry.kind, entry.payload, crc))
             size += len(entry.payload)
         if rows:
@@ -285,7 +299,8 @@ class RaftLog:
 
     def _crc_at(self, index: int) -> int:
         row = self._db.execute("SELECT crc FROM entries WHERE idx = ?", (index,)).fetchone()
-        row = row or self._db.execute("SELECT base_crc FROM node WHERE base_index = ?", (index,)).fetchone()
+        if row is None:
+            row = self._db.execute("SELECT base_crc FROM node WHERE base_index = ?", (index,)).fetchone()
         return int(row[0])
 
     def _checkpoint(self) -> None:
@@ -313,7 +328,7 @@ def _opened(sums: PageChecksums) -> ChecksummedConnection:
     return db
 
 
-def _chained(previous: int, entry: raft.Entry) -> int:
+def _chained_crc(previous: int, entry: raft.Entry) -> int:
     head = b"%d.%d.%d.%b." % (previous, entry.index, entry.term, entry.kind.encode())
     return zlib.crc32(entry.payload, zlib.crc32(head))
 

@@ -20,12 +20,12 @@ from typing import Any, Final
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 
-_ANSWER: Final = timedelta(seconds=30)  # timeout of a small request
+_REQUEST_TIMEOUT: Final = timedelta(seconds=30)  # timeout of a small request
 _RETRIES_MAX: Final = 3
-_PATIENCE: Final = timedelta(seconds=60)  # timeout of all retries together
+_RETRY_TIMEOUT: Final = timedelta(seconds=60)  # timeout of all retries together
 _PART_BYTES: Final = 5 * limits.MIB  # the smallest part that S3 accepts
 _PARTS_AT_ONCE: Final = 2
-_PARTS: Final = timedelta(minutes=10)  # timeout of the parts uploaded concurrently; enough at 150 kbit/s
+_TRANSFER_TIMEOUT: Final = timedelta(minutes=10)  # timeout of the parts uploaded concurrently; enough at 150 kbit/s
 #: Set this event to abort an upload in this context between two parts. It exists because threads cannot be cancelled.
 STOP_UPLOAD: Final[ContextVar[threading.Event | None]] = ContextVar("STOP_UPLOAD", default=None)
 #: The environment variables from which obstore takes its endpoint.
@@ -52,15 +52,19 @@ class Archive:
         """
         self.url = url
         self._obstore = _package()
-        self._store, self._uploads = self._opened(_ANSWER), self._opened(_PARTS)
+        self._store = self._open_store(_REQUEST_TIMEOUT)
+        self._transfer_store = self._open_store(_TRANSFER_TIMEOUT)  # for uploads, and downloads of whole objects
 
-    def _opened(self, answer: timedelta) -> Any:
-        options: dict[str, Any] = {"timeout": answer} | ({"allow_http": True} if _is_plain() else {})
+    def _open_store(self, timeout: timedelta) -> Any:
+        options: dict[str, Any] = {"timeout": timeout}
+        if _is_plain_http():
+            options["allow_http"] = True
+        is_local = self.url.startswith("file")  # a local directory has no HTTP client to configure
         try:
             return self._obstore.store.from_url(
                 self.url,
-                client_options=options if "file" not in self.url[:4] else None,
-                retry_config={"max_retries": _RETRIES_MAX, "retry_timeout": _PATIENCE},
+                client_options=None if is_local else options,
+                retry_config={"max_retries": _RETRIES_MAX, "retry_timeout": _RETRY_TIMEOUT},
             )
         except Exception as error:  # obstore raises many exception types for a bad URL
             raise PistageError(
@@ -78,7 +82,7 @@ class Archive:
         size = path.stat().st_size
         with self._translating_errors(f"{name} could not be stored"):
             what = path if size <= _PART_BYTES else _parts(path, STOP_UPLOAD.get())
-            self._obstore.put(self._uploads, name, what, chunk_size=_PART_BYTES, max_concurrency=_PARTS_AT_ONCE)
+            self._obstore.put(self._transfer_store, name, what, chunk_size=_PART_BYTES, max_concurrency=_PARTS_AT_ONCE)
             stored = self._obstore.head(self._store, name)["size"]
         if stored != size:
             raise PistageError(Code.UNAVAILABLE, f"the archive {self.url} holds {stored:,} bytes of {name}")
@@ -86,13 +90,13 @@ class Archive:
     def put_bytes(self, name: str, data: bytes) -> None:
         """Upload a small object from memory, replacing any object with the same name."""
         with self._translating_errors(f"{name} could not be stored"):
-            self._obstore.put(self._uploads, name, data)
+            self._obstore.put(self._transfer_store, name, data)
 
     def get(self, name: str) -> bytes | None:
         """Return the content of an object, or None if it does not exist."""
         with self._translating_errors(f"{name} could not be read"):
             try:
-                return bytes(self._obstore.get(self._uploads, name).bytes())
+                return bytes(self._obstore.get(self._transfer_store, name).bytes())
             except FileNotFoundError:
                 return None
 
@@ -189,7 +193,7 @@ def _parts(path: Path, stop: threading.Event | None) -> Iterator[bytes]:
             yield part
 
 
-def _is_plain() -> bool:
+def _is_plain_http() -> bool:
     """Return whether the configured endpoint uses plain http://, as is common for a store on the local network."""
     return any(os.environ.get(name, "").startswith("http://") for name in _ENDPOINTS)
 

@@ -3,6 +3,9 @@
 The leader uploads a run's compacted files and index, and then records in the state that they are archived. Each master
 retains the index and, once the compacted files are old enough, replaces them with stubs that point to the archive. If
 no master has the index, the leader restores it from the archive.
+
+A run's objects are named `CLUSTER_ID/RUN_ID/PLACE/FILE`, where the "place" is a random id of the pass that uploaded
+them. "Sealed" means compacted, and "dropped" logs are those that retention has deleted.
 """
 
 from __future__ import annotations
@@ -82,14 +85,16 @@ class Archiver:
         self._wake_up = asyncio.Event()
         self.last_error = ""  # error of the last pass, or "" if it succeeded
         if url:
-            Archive(url)
+            Archive(url)  # raises if the URL is invalid
         self._ended: deque[str] = deque(maxlen=_INHERITED_MAX)
         self._dropped: deque[str] = deque(maxlen=_INHERITED_MAX)
         self._is_leading = False
         self._unreachable: dict[str, PistageError] = {}  # archives in which a deletion failed in this round, by URL
+        # Each scan passes batches of run ids to its callback: recent runs, runs that were marked for another check,
+        # and eventually all runs. The callback returns how many needed work, from which the scan detects a backlog.
         self._evictions = RunScan(directory, "log-eviction", lambda: replica.reader, self._replace_old_files)
         self._uploads = RunScan(directory, "log-upload", lambda: replica.reader, self._upload_sealed)
-        self._downloads = RunScan(directory, "log-download", lambda: replica.reader, self._bring_back)
+        self._downloads = RunScan(directory, "log-download", lambda: replica.reader, self._restore_indexes)
         self._deletions = RunScan(
             directory,
             "log-deletion",
@@ -159,7 +164,7 @@ class Archiver:
             except PistageError as refusal:
                 errors.append(str(refusal))
         last_error = "; ".join(dict.fromkeys(errors))
-        if last_error not in {"", self.last_error}:
+        if last_error and last_error != self.last_error:
             log.warning("archive: %s", last_error)
         self.last_error = last_error
 
@@ -205,8 +210,9 @@ class Archiver:
         if not paths:
             return False
         async with self._replica.reader.single() as snapshot:
-            printed = await log_queries.attempts_with_logs(snapshot, run_id)
-        if not printed <= {path.stem for path in paths}:  # a new leader may not have all the logs yet
+            with_logs = await log_queries.attempts_with_logs(snapshot, run_id)
+        present = {path.stem for path in paths}  # a compacted file is named after its attempt
+        if not with_logs <= present:  # a new leader may not have all the logs yet
             return False
         stop = threading.Event()
         STOP_UPLOAD.set(stop)
@@ -215,7 +221,7 @@ class Archiver:
         finally:
             stop.set()  # shutdown or loss of leadership must not wait for a slow upload
 
-    async def _bring_back(self, run_ids: Sequence[str]) -> int:
+    async def _restore_indexes(self, run_ids: Sequence[str]) -> int:
         """Download the log index of each archived run that no master has any more. Return how many were restored."""
         archived = [run for run in await self._ended_among(run_ids) if run.url and run.run_id not in self._lost]
         if self._replication is None or not archived:
@@ -225,11 +231,11 @@ class Archiver:
         missing = await asyncio.to_thread(_without_index, self._directory, archived)
         for run in missing:
             if not await self._replication.readable(run.run_id):
-                await self._bring_back_run(run.run_id, run.url, f"{cluster_id}/{run.run_id}/{run.place}")
+                await self._restore_index(run.run_id, run.url, f"{cluster_id}/{run.run_id}/{run.place}")
                 self._replication.drop([run.run_id])  # forces replication to determine the log's length again
         return sum(run.run_id not in self._lost for run in missing)
 
-    async def _bring_back_run(self, run_id: str, url: str, name: str) -> None:
+    async def _restore_index(self, run_id: str, url: str, name: str) -> None:
         fresh = self._directory / f"{run_id}.fetching"
         try:
             await run_in_thread(fetch_stubs, url, name, fresh)
@@ -282,7 +288,11 @@ class Archiver:
         return ids.make_id(max(0, self._replica.now_ms() - self._after_ms), bytes(10))
 
     async def _replace_old_files(self, run_ids: Sequence[str]) -> int:
-        """Replace the old archived files of these runs with stubs. Return for how many runs that is done or planned."""
+        """Replace the old archived files of these runs with stubs.
+
+        A run that finished too recently, or whose archive is unreachable, is marked for a later check. Return the
+        number of runs whose files were replaced, plus the number that were newly postponed in this way.
+        """
         archived = [run for run in await self._ended_among(run_ids) if run.url and run.run_id < self._first_recent_id()]
         local = await asyncio.to_thread(
             lambda: [run for run in archived if _sealed_files_in(self._directory / run.run_id)]
@@ -291,11 +301,13 @@ class Archiver:
         count = 0
         for run in local:
             if run.url in unreachable or run.finished_at + self._after_ms > self._replica.now_ms():
-                count += not self._evictions.is_marked(run.run_id)
+                if not self._evictions.is_marked(run.run_id):
+                    count += 1
                 self._evictions.mark((run.run_id,))
                 continue
             try:
-                count += await self._replace_files(run)
+                if await self._replace_files(run):
+                    count += 1
             except PistageError as refusal:
                 log.warning("run=%s could not remove archived logs; will retry: %s", run.run_id, refusal)
                 self._evictions.mark((run.run_id,))
@@ -347,7 +359,13 @@ def fetch_stubs(url: str, name: str, into: Path) -> None:
 
 
 def _without_index(directory: Path, runs: Sequence[ArchivableRun]) -> list[ArchivableRun]:
-    return [run for run in runs if not run_index.extent(directory / run.run_id / "index")[0]]
+    """Return the runs whose local log index is missing or empty."""
+    missing = []
+    for run in runs:
+        record_count, _ = run_index.extent(directory / run.run_id / "index")
+        if not record_count:
+            missing.append(run)
+    return missing
 
 
 def _files_in(directory: Path) -> list[Path]:

@@ -39,7 +39,7 @@ from pistage.wire.codecs import Codec, compress, decompress
 BLOCK_BYTES: Final = 256 * limits.KIB
 _MAGIC = b"sealed1\n"
 _STUB_MAGIC = b"stub..1\n"
-_NAMES = struct.Struct("<HH")
+_NAMES = struct.Struct("<HH")  # in a stub: the lengths of the archive URL and of the object name
 _STREAM = struct.Struct("<HBxIQ32s")  # step, stream, number of blocks, length, SHA-256; followed by the blocks
 _BLOCK = struct.Struct("<QIIB")  # offset in the file, stored length, CRC32, codec
 _TAIL = struct.Struct("<IQ8s")  # CRC32 and length of the directory, magic
@@ -171,7 +171,7 @@ class CompactedFile:
         """
         self.path = path
         self._fd = fd
-        self._number = next(_numbers)
+        self._number = next(_numbers)  # identifies this reader's blocks in the shared block cache
         status = os.fstat(fd)
         self.identity = _identity(status)
         self._archived, directory = _read_directory(path, fd, status.st_size)
@@ -326,10 +326,12 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
     if magic == _MAGIC:
         return None, body
     try:
-        of_url, of_name = _NAMES.unpack_from(body)
-        names = body[_NAMES.size :][: of_url + of_name]
-        directory = body[_NAMES.size + of_url + of_name :]
-        return (names[:of_url].decode(), names[of_url:].decode()), directory
+        url_length, name_length = _NAMES.unpack_from(body)
+        name_at = _NAMES.size + url_length
+        directory_at = name_at + name_length
+        url = body[_NAMES.size : name_at].decode()
+        name = body[name_at:directory_at].decode()
+        return (url, name), body[directory_at:]
     except (struct.error, ValueError):
         raise _damaged(path, "it does not name an object in an archive") from None
 
@@ -343,13 +345,13 @@ def _parse_directory(path: Path, directory: bytes) -> dict[StepStream, _StreamEn
     streams: dict[StepStream, _StreamEntry] = {}
     at = 0
     while len(directory) - at >= _STREAM.size:
-        step, stream, number, length, sha256 = _STREAM.unpack_from(directory, at)
+        step, stream, block_count, length, sha256 = _STREAM.unpack_from(directory, at)
         at += _STREAM.size
-        streams[str(step), stream] = _StreamEntry(length, sha256, directory[at : at + number * _BLOCK.size])
-        at += number * _BLOCK.size
-        if number != -(-length // BLOCK_BYTES):
-            at = -1
-            break
+        streams[str(step), stream] = _StreamEntry(length, sha256, directory[at : at + block_count * _BLOCK.size])
+        at += block_count * _BLOCK.size
+        expected_block_count = (length + BLOCK_BYTES - 1) // BLOCK_BYTES  # rounded up
+        if block_count != expected_block_count:
+            raise _damaged(path, "its directory is inconsistent")
     if at != len(directory):
         raise _damaged(path, "its directory is inconsistent")
     return streams
@@ -405,10 +407,12 @@ def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, CompactedSt
     respond.
     """
     archive = archive_at(url)
-    at = (archive.size(name) or 0) - _TAIL.size
-    check, length, end = _TAIL.unpack(archive.read(name, at, _TAIL.size) if at >= 0 else bytes(_TAIL.size))
-    directory = archive.read(name, at - length, length) if end == _MAGIC and length <= at else b""
-    if end != _MAGIC or zlib.crc32(directory) != check:
+    tail_at = (archive.size(name) or 0) - _TAIL.size
+    # For an object that is missing or too short, use a tail of zeros, which fails the check of the magic below.
+    tail = archive.read(name, tail_at, _TAIL.size) if tail_at >= 0 else bytes(_TAIL.size)
+    checksum, length, magic = _TAIL.unpack(tail)
+    directory = archive.read(name, tail_at - length, length) if magic == _MAGIC and length <= tail_at else b""
+    if magic != _MAGIC or zlib.crc32(directory) != checksum:
         raise _damaged(Path(name), f"it is incomplete in the archive {url}")
     names = url.encode(), name.encode()
     body = _NAMES.pack(*map(len, names)) + b"".join(names) + directory

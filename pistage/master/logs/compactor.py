@@ -3,6 +3,9 @@
 It runs in the background on every master. The logs are first compared with the lengths and SHA-256 digests that the
 agent reported. If data is missing, compaction waits; damage is repaired from another master or logged. The plain files
 are deleted only after the compacted file has been read back and synced.
+
+An uncompacted attempt has a directory of "plain" files named `STEP.STREAM`. A "part" is one such (step, stream) pair.
+`ATTEMPT.sealing` is a compacted file that is being written, and `ATTEMPT.mending` holds copies fetched for a repair.
 """
 
 from __future__ import annotations
@@ -138,7 +141,8 @@ class LogCompactor:
         self._stopping = threading.Event()
         self._due: list[tuple[float, str]] = []  # a heap of (monotonic seconds, attempt id)
         self._pauses: dict[str, float] = {}  # next retry delay in seconds, for each attempt in the heap
-        # For each attempt in the heap, the runs among which it is found after history compaction.
+        # For each attempt in the heap, the ids of the runs to which it may belong. They are needed to find the
+        # attempt's rows once history compaction has compressed its run's details.
         self._scopes: dict[str, tuple[str, ...]] = {}
         self._has_queued = asyncio.Event()
         self._has_room = asyncio.Event()
@@ -185,9 +189,10 @@ class LogCompactor:
             self._has_queued.clear()
             batch = self._pop_due()
             if not batch:
-                wait_s = min(
-                    _CHECK_EVERY_S, max(0.0, self._due[0][0] - time.monotonic()) if self._due else _CHECK_EVERY_S
-                )
+                wait_s = _CHECK_EVERY_S
+                if self._due:
+                    next_due_at, _ = self._due[0]
+                    wait_s = min(wait_s, max(0.0, next_due_at - time.monotonic()))
                 await wait_at_most(self._has_queued, wait_s)
                 continue
             since = time.monotonic()
@@ -199,7 +204,7 @@ class LogCompactor:
             for attempt_id in batch:
                 self._reschedule(attempt_id, outcomes.get(attempt_id, CompactionOutcome.LATER))
             self._has_room.set()
-            await asyncio.sleep(min(time.monotonic() - since, 1.0))
+            await asyncio.sleep(min(time.monotonic() - since, 1.0))  # rest for as long as the batch took, up to 1 s
 
     def _pop_due(self) -> list[str]:
         batch: list[str] = []
@@ -233,7 +238,10 @@ class LogCompactor:
                 del self.damaged[attempt_id]
 
     async def _queue_plain(self, run_ids: Sequence[str]) -> int:
-        """Queue the finished attempts of these runs that have plain files. Return how many such runs are new."""
+        """Queue the finished attempts of these runs that have plain files.
+
+        Return how many runs have plain files and were not yet marked for another check by the scan.
+        """
         by_run = await self._in_thread(lambda: self._plain_attempts(run_ids))
         new_count = sum(not self._runs.is_marked(run_id) for run_id in by_run)
         self._runs.mark(by_run)  # until all their attempts are compacted
@@ -244,10 +252,13 @@ class LogCompactor:
                     asked = plain[start : start + _ROWS_AT_ONCE]
                     over = await log_queries.ended_among(details, asked)
                     ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
-                if ended_at is not None:  # the plain files of deleted probes would keep the run out of the archive
+                if ended_at is not None:
+                    # This finished run has logs of probes whose attempts were deleted from the state. The queue could
+                    # not look them up, so compact them here. Their plain files would keep the run out of the archive.
                     probes = [_EndedAttempt(one, run_id, ended_at, {}) for one in asked if one not in over]
                     async with self._sealing:
                         await self._seal_run(run_id, probes)
+                # Leave half of the queue for attempts that have just finished.
                 while len(self._pauses) + len(over) > _WAITING_MAX // 2:
                     self._has_room.clear()
                     await self._has_room.wait()
@@ -325,7 +336,11 @@ class LogCompactor:
                 rest.append(attempt)
         streams = await self._streams(directory, {attempt.id for attempt in rest}) if rest else {}
         for attempt in rest:
-            parts = {key[1:]: stream for key, stream in streams.items() if key[0] == attempt.id}
+            parts = {
+                (step, stream_number): stream
+                for (attempt_id, step, stream_number), stream in streams.items()
+                if attempt_id == attempt.id
+            }
             if attempt.is_complete(parts, wire.now_ms()):
                 outcomes[attempt.id] = await self._seal_attempt(attempt, seen[attempt.id], parts)
             else:
@@ -333,6 +348,7 @@ class LogCompactor:
         return outcomes
 
     async def _streams(self, directory: Path, attempt_ids: Collection[str]) -> Mapping[StreamKey, Stream]:
+        """Return the state of these attempts' log streams, from the store if it has it, or else from the index."""
         known = await self._store.streams(directory.name, attempt_ids)
         if known is not None:
             return known
@@ -407,8 +423,9 @@ class LogCompactor:
             return CompactionOutcome.DAMAGED, streams.keys()
         damaged = [part for part, stream in sealed.items() if attempt.differs(part, streams[part], stream.sha256)]
         if damaged:
-            of = "; ".join(f"step={part[0]} stream={part[1]} SHA-256 {sealed[part].sha256}" for part in damaged)
-            self._report_damaged(attempt, f"{where} stored logs do not match the agent's digests; not compacted: {of}")
+            found = "; ".join(f"step={part[0]} stream={part[1]} SHA-256 {sealed[part].sha256}" for part in damaged)
+            message = f"{where} stored logs do not match the agent's digests; not compacted: {found}"
+            self._report_damaged(attempt, message)
         return (CompactionOutcome.DAMAGED if damaged else CompactionOutcome.SEALED), damaged
 
     async def _seal_repaired(

@@ -27,6 +27,7 @@ class FeedPolicy(Mutable, kw_only=False):
 
     slow_follower_s: float  # after this long without progress, the other followers are fed too
     feeds: dict[str, FollowerFeed] = field(default_factory=dict)
+    #: By run id: the run, and the monotonic time at which its data was first postponed.
     _postponed: dict[str, tuple[ReplicatedRun, float]] = field(default_factory=dict)
 
     def offer(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> None:
@@ -83,5 +84,6 @@ class FeedPolicy(Mutable, kw_only=False):
         healthy = sorted(node_id for node_id, feed in self.feeds.items() if node_id in voters and not feed.last_error)
         if len(healthy) < others_needed:
             return set(self.feeds)
-        turn = sum(run.run_id.encode()) % max(1, len(healthy))
-        return set([*healthy[turn:], *healthy[:turn]][:others_needed])
+        start = sum(run.run_id.encode()) % max(1, len(healthy))  # a simple, stable hash of the run id
+        rotated = healthy[start:] + healthy[:start]
+        return set(rotated[:others_needed])

@@ -25,40 +25,53 @@ def describe_reverted_changes(db: sqlite3.Connection) -> Iterator[str]:
     effects = backup_queries.restore_effects(db, mark)
     yield f"everything that happened after {rfc3339(mark.state_at)} is undone:"
     yield "- later runs are lost, and a repeated request or webhook delivery starts its run again"
-    if runs := effects.unfinished_runs:
-        yield f"- these runs had not finished, and may repeat work that they did since: {_listed(runs)}"
-    if runs := effects.cancelled_runs:
-        yield f"- these runs had not finished, and are cancelled: {_listed(runs)}"
-    if tasks := effects.waiting_approvals:
-        yield f"- these tasks wait for an approval, even if they were approved or rejected since: {_listed(tasks)}"
+    if effects.unfinished_runs:
+        yield (
+            "- these runs had not finished, and may repeat work that they did since:"
+            f" {_listed(effects.unfinished_runs)}"
+        )
+    if effects.cancelled_runs:
+        yield f"- these runs had not finished, and are cancelled: {_listed(effects.cancelled_runs)}"
+    if effects.waiting_approvals:
+        yield (
+            "- these tasks wait for an approval, even if they were approved or rejected since:"
+            f" {_listed(effects.waiting_approvals)}"
+        )
     yield "- later deployments are unknown, so the next one of each environment needs an admin's approval"
-    if count := effects.due_count:
-        yield f"- notifications and downstream runs that were pending then are repeated: {count}"
-    if count := effects.skipping_schedule_count:
-        yield f"- schedules skip their occurrences until now, because these may have run already: {count}"
-    if names := effects.unseen_repositories:
+    if effects.due_count:
+        yield f"- notifications and downstream runs that were pending then are repeated: {effects.due_count}"
+    if effects.skipping_schedule_count:
+        yield (
+            "- schedules skip their occurrences until now, because these may have run already:"
+            f" {effects.skipping_schedule_count}"
+        )
+    if effects.unseen_repositories:
         yield (
             "- commits pushed to these repositories before the masters read them again get cancelled runs,"
-            f" because they may have run already; retry the runs that you need: {_listed(names)}"
+            f" because they may have run already; retry the runs that you need: {_listed(effects.unseen_repositories)}"
         )
-    if agents := effects.admitted_agents:
-        yield f"- these agents are admitted; revoke any that you revoked since: {_listed(agents)}"
-    if count := effects.open_invitation_count:
-        yield f"- join tokens are valid again, even if they were used or revoked since: {count}"
+    if effects.admitted_agents:
+        yield f"- these agents are admitted; revoke any that you revoked since: {_listed(effects.admitted_agents)}"
+    if effects.open_invitation_count:
+        yield f"- join tokens are valid again, even if they were used or revoked since: {effects.open_invitation_count}"
     yield "- agents that joined later need a new join token"
-    if users := effects.users:
+    if effects.users:
         yield (
             "- these users have the passwords, roles and tokens that they had then; remove any that you "
-            f"removed since: {_listed(users)}"
+            f"removed since: {_listed(effects.users)}"
         )
     yield "- if the cluster token was retired since, it is accepted again"
-    if projects := effects.public_projects:
-        yield f"- anybody can read these projects, even if they were made private since: {_listed(projects)}"
+    if effects.public_projects:
+        yield (
+            "- anybody can read these projects, even if they were made private since:"
+            f" {_listed(effects.public_projects)}"
+        )
     yield (
         "- secrets, environments, branch suspensions, actions, triggers, notification channels, pins and "
         "retention are as they were then: repeat later changes"
     )
-    if number := meta.counted_from(db):
+    number = meta.counted_from(db)  # a restore skips ahead, so that no number issued since the backup is reused
+    if number:
         yield f"runs, and versions of actions and secrets, are numbered from {number + 1}"
 
 

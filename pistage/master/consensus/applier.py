@@ -78,7 +78,7 @@ class EntryApplier:
             self.apply_next()
 
     async def vacuum(self) -> VacuumResult:
-        """Return some of the state's free space, between two batches."""
+        """Give some of the state's free space back to the file system, between two batches."""
         async with self.paused():
             stepping = asyncio.get_running_loop().run_in_executor(self._thread, self.state.vacuum)
             return await finish_even_if_cancelled(stepping)
@@ -105,7 +105,10 @@ class EntryApplier:
             return
         loop = asyncio.get_running_loop()
         with self._driver.stop_on_error():
-            if self.state.prepare(batch, min(max(time.monotonic() - queued_at, _SLICE_MIN_S), _SLICE_MAX_S)):
+            waited_s = time.monotonic() - queued_at
+            slice_s = min(max(waited_s, _SLICE_MIN_S), _SLICE_MAX_S)
+            needs_another_slice = self.state.prepare(batch, slice_s)
+            if needs_another_slice:
                 loop.call_soon(self._prepare, batch, time.monotonic())
                 return
             applying = loop.run_in_executor(self._thread, self.state.apply, batch)
@@ -118,7 +121,8 @@ class EntryApplier:
     def _handle_apply(self, batch: Sequence[raft.Entry], done: asyncio.Future[AppliedBatch]) -> None:
         self._is_applying = False
         self._apply_idle.set()
-        if (error := done.exception()) is not None:
+        error = done.exception()
+        if error is not None:
             if self._driver.is_closed:
                 return
             log.critical("entries %d to %d cannot be applied: %s", batch[0].index, batch[-1].index, error)

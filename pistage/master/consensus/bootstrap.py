@@ -95,8 +95,8 @@ def _master_url(settings: MasterConfig, key: str, text: str) -> str:
         raise PistageError(
             Code.USAGE, f"{key}: expected the URL of a master, got {text!r}", hint="for example http://10.0.0.1:8470"
         )
-    is_plain = url.scheme == "http" and settings.tls == "on"
-    return text.rstrip("/").replace("http", "https", 1) if is_plain else text.rstrip("/")
+    needs_https = url.scheme == "http" and settings.tls == "on"
+    return text.rstrip("/").replace("http", "https", 1) if needs_https else text.rstrip("/")
 
 
 def peer_urls(settings: MasterConfig) -> frozenset[str]:
@@ -113,9 +113,8 @@ def founder_of(
     """
     url = advertised_url(settings)
     peers = tuple(sorted({*peer_urls(settings), url}))
-    is_founded = MasterPath.RAFT_LOG.within(
-        settings.data_dir
-    ).exists()  # `peers` may have changed since bootstrap, to add masters
+    # `bootstrap_expect` is checked only before bootstrap, because `peers` may change later to add masters.
+    is_founded = MasterPath.RAFT_LOG.within(settings.data_dir).exists()
     if not is_founded and settings.bootstrap_expect not in (None, len(peers)):
         raise PistageError(
             Code.USAGE,
@@ -144,19 +143,20 @@ async def open_log(founder: Founder, on_waiting: Callable[[], None] = lambda: No
     master may not join.
     """
     path = MasterPath.RAFT_LOG.within(founder.data_dir)
-    candidacy = MasterPath.FOUNDER_ID.within(founder.data_dir)
+    id_path = MasterPath.FOUNDER_ID.within(founder.data_dir)
     if not path.exists():
+        # These files exist only alongside a Raft log. If one is there, the log was lost and this master is not new.
         states = (entry.within(founder.data_dir) for entry in (MasterPath.STATE, MasterPath.SNAPSHOTS))
-        for left in (path.with_suffix(".mark"), *states):
-            if left.exists():
-                raise damaged(path, f"it is missing, but {left} exists")
+        for leftover in (path.with_suffix(".mark"), *states):
+            if leftover.exists():
+                raise damaged(path, f"it is missing, but {leftover} exists")
         _refuse_data_without_state(founder.data_dir)
-        identity = await _found_group(founder, candidacy, on_waiting)
+        identity = await _found_group(founder, id_path, on_waiting)
         is_founder = identity.node_id in identity.founders  # otherwise it cannot vote until the leader promotes it
         base = raft.Base(config=raft.Membership(voters=tuple(identity.founders))) if is_founder else raft.Base()
         await asyncio.to_thread(RaftLog.create, path, identity, base)
     # From here on, this master may vote. Delete the saved node id, so that it is never reused without this Raft log.
-    candidacy.unlink(missing_ok=True)
+    id_path.unlink(missing_ok=True)
     opening = asyncio.get_running_loop().run_in_executor(None, RaftLog, path)
     return await finish_even_if_cancelled(opening, discard=RaftLog.close)
 
@@ -175,11 +175,15 @@ def _refuse_data_without_state(data_dir: Path) -> None:
         )
 
 
-async def _found_group(founder: Founder, candidacy: Path, on_waiting: Callable[[], None]) -> Identity:
+async def _found_group(founder: Founder, id_path: Path, on_waiting: Callable[[], None]) -> Identity:
+    """Form a Raft group with the peers, or adopt the one that they have formed, and return this master's identity.
+
+    Until then, this master's handshake has the `group_id` "", which means that it belongs to no cluster yet.
+    """
     if len(founder.peers) <= 1:
         node_id = wire.new_id()
         return Identity(node_id=node_id, group_id=wire.new_id(), founders={node_id: founder.url})
-    node_id = _candidate_id(candidacy)
+    node_id = _candidate_id(id_path)
     ours = Identity(node_id=node_id, group_id="", founders={})
     hello = hello_of(ours, founder.url, founder.peers, cluster_keys=founder.cluster_keys)
     headers = headers_of_master(founder.token, founder.key_proofs)
@@ -196,8 +200,10 @@ def _candidate_id(path: Path) -> str:
 
     It is stored on disk, because the peers may form the cluster with it while this master restarts.
     """
-    if path.exists() and ids.is_id(known := path.read_text(encoding="ascii").strip()):
-        return known
+    if path.exists():
+        saved = path.read_text(encoding="ascii").strip()
+        if ids.is_id(saved):
+            return saved
     made = wire.new_id()
     with path.open("w", encoding="ascii") as file:
         file.write(made + "\n")
@@ -213,9 +219,10 @@ async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohtt
     while True:
         answers = await asyncio.gather(*(_fetch_founder(session, url, hello) for url in others))
         known = {url: one for url, one in zip(others, answers, strict=True) if isinstance(one, PeerHello)}
-        if identity := _group_of_another_founder(founder, hello, known) or _group_of_all_founders(
-            founder, hello, known
-        ):
+        identity = _group_of_another_founder(founder, hello, known)
+        if identity is None:
+            identity = _group_of_all_founders(founder, hello, known)
+        if identity is not None:
             if identity.node_id in identity.founders:
                 log.info("cluster bootstrapped with masters: %s", ", ".join(sorted(identity.founders.values())))
             else:
@@ -238,7 +245,10 @@ async def _fetch_founder(session: aiohttp.ClientSession, url: str, ours: PeerHel
     mismatch must not stop this master, because the wrong key may be on either side.
     """
     theirs = await fetch_hello(session, url)
-    return theirs if isinstance(theirs, PistageError) else key_mismatch_error(ours, theirs) or theirs
+    if isinstance(theirs, PistageError):
+        return theirs
+    mismatch = key_mismatch_error(ours, theirs)
+    return theirs if mismatch is None else mismatch
 
 
 def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping[str, PeerHello]) -> Identity | None:
@@ -247,7 +257,8 @@ def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping
     Returns this master's identity in that cluster, or None if no peer has formed a cluster. Raises PistageError
     `conflict` unless this master is one of the cluster's initial members or is allowed to join it.
     """
-    if founder.may_join and len({one.group_id for one in known.values()} - {""}) > 1:
+    group_ids = {one.group_id for one in known.values() if one.group_id}
+    if founder.may_join and len(group_ids) > 1:
         raise PistageError(
             Code.CONFLICT,
             f"the peers belong to different clusters: {', '.join(sorted(known))}",
@@ -285,6 +296,7 @@ def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[st
         raise PistageError(
             Code.CONFLICT, "two of the URLs in peers lead to the same master", hint="name each master once"
         )
+    # Derive the group's id from its members, so that all founders compute the same id without another exchange.
     listed = "\n".join(f"{node_id} {url}" for node_id, url in sorted(founders.items()))
     group_id = ids.make_id(0, hashlib.sha256(listed.encode()).digest()[:10])
     return Identity(node_id=hello.node_id, group_id=group_id, founders=founders)

@@ -3,6 +3,9 @@
 A leader whose clock is an hour off therefore keeps leading, using the others' time. An uncorrected clock, in a
 single-master cluster or on masters of an older version, may have written future timestamps to the Raft log. The next
 leader then turns the log's time back.
+
+A clock is described by its *base*: the time that it showed when this machine booted. Its current time is the base plus
+the time since boot. The base changes only when the clock is set, so clocks are compared by their bases.
 """
 
 from __future__ import annotations
@@ -70,8 +73,10 @@ class MasterClock:
         self._file = file
         self._saved_base_ms = self._load()
         self._agreement = ClockAgreement(self._saved_base_ms)
+        # The base that the Raft log's newest timestamp implies. It breaks a tie between clocks that disagree.
         self._witness = replica.newest_ms - machine.boottime_ms() if replica.newest_ms else None
-        self._sure = ConservativeBase(machine.own_base_ms() if self._witness is None else self._witness)
+        # The base of `earliest_ms`, which lags behind forward jumps.
+        self._conservative = ConservativeBase(machine.own_base_ms() if self._witness is None else self._witness)
         self._base_ms = 0
         self._is_warned = False
         self._log_is_wrong = asyncio.Event()
@@ -94,10 +99,11 @@ class MasterClock:
         others = [one.base_ms for one in self._others().values()]
         self._base_ms = self._agreement.look(self._machine.own_base_ms(), others, now, witness=self._witness)
         self._machine.go_by(self._base_ms)
-        self._sure.follow(self._base_ms, now)
+        self._conservative.follow(self._base_ms, now)
         if self._saved_base_ms is None or abs(self._base_ms - self._saved_base_ms) > limits.CLOCK_OFF_MS:
             self._save()
-        if (is_off := abs(self.offset_ms) > limits.CLOCK_OFF_MS) and not self._is_warned:
+        is_off = abs(self.offset_ms) > limits.CLOCK_OFF_MS
+        if is_off and not self._is_warned:
             why = (
                 "the other masters agree on another time; correct it with NTP"
                 if others
@@ -115,7 +121,8 @@ class MasterClock:
         """
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             known = json.loads(self._file.read_text(encoding="utf-8"))
-            if known["boot_id"] == self._machine.boot_id() != "":
+            boot_id = self._machine.boot_id()
+            if boot_id != "" and known["boot_id"] == boot_id:
                 return int(known["base_ms"])
         return None
 
@@ -161,7 +168,7 @@ class MasterClock:
         """
         # The base is the difference of two clock readings that were each rounded down, so it may be one millisecond too
         # high.
-        return self._sure.base_ms + self._machine.boottime_ms() - 1
+        return self._conservative.base_ms + self._machine.boottime_ms() - 1
 
     # --- on the leader -------------------------------------------------------------------------------------------
 
@@ -191,5 +198,5 @@ class MasterClock:
         return (
             self._replica.newest_ms > self.now_ms() + AHEAD_MAX_MS
             and self._agreement.is_sure(self._machine.boottime_ms())
-            and self._replica.command_version > versions.FIRST
+            and self._replica.command_version > versions.FIRST  # the first version has no `TurnBack`
         )

@@ -102,7 +102,8 @@ class Driver:
         self._led_at_s = -math.inf
         self._wants_ticks = asyncio.Event()
         self.is_closed = False
-        self._lag_s = self._lag_until = 0.0
+        self._lag_s = 0.0  # the longest recent delay of a tick
+        self._lag_until = 0.0  # the monotonic time at which `_lag_s` expires
 
     @property
     def state(self) -> StateDatabase:
@@ -192,7 +193,8 @@ class Driver:
                 self._wants_ticks.clear()
                 await self._wants_ticks.wait()
                 due = time.monotonic()
-            due = max(due, time.monotonic() - self._timing.tick_s) + self._timing.tick_s  # missed ticks are skipped
+            previous_due = max(due, time.monotonic() - self._timing.tick_s)  # missed ticks are skipped
+            due = previous_due + self._timing.tick_s
             await asyncio.sleep(due - time.monotonic())
             late_s = time.monotonic() - due
             if late_s > _LATE_TICKS * self._timing.tick_s:
@@ -292,6 +294,7 @@ class Driver:
     def _handle_applied(self, batch: Sequence[raft.Entry], applied: AppliedBatch) -> None:
         self._observer.applied(batch, applied.outcomes)
         leadership = self.node.leadership
+        # A new leader's state is up to date once the first entry of its own term has been applied.
         has_caught_up = leadership is not None and batch[0].index <= leadership.first_index <= batch[-1].index
         if has_caught_up or any(entry.kind is raft.EntryKind.CONFIG for entry in batch):
             self._observer.role_changed()

@@ -41,9 +41,9 @@ class DueWork:
         self._waiting = waiting
         self._has_new = asyncio.Event()
         self.due_in_s: float | None = None  # `do` sets this if it knows when work will be due
-        replica.on_applied(self._note)
+        replica.on_applied(self._wake_if_new)
 
-    def _note(self, outcome: Outcome) -> None:
+    def _wake_if_new(self, outcome: Outcome) -> None:
         if self._is_new(outcome):
             self._has_new.set()
 
@@ -80,7 +80,9 @@ class DueWorkers(Generic[K]):
         self._due = due
         self._do = do
         self._waiting = waiting
-        self._busy: dict[K, bool] = {}  # subject -> whether more work may have become due since its last round started
+        # Has an entry for each key with a running task. The value is true if more work may have become due since that
+        # task last called `do`, so that it must call `do` again before it ends.
+        self._needs_round: dict[K, bool] = {}
         self._start: Callable[[K], object] = lambda _: None
         self._work = DueWork(replica, self._start_due, is_new=is_new, waiting=waiting)
 
@@ -89,28 +91,29 @@ class DueWorkers(Generic[K]):
 
         Runs until cancelled.
         """
-        self._busy.clear()
+        self._needs_round.clear()
         async with asyncio.TaskGroup() as group:
-            self._start = lambda subject: group.create_task(self._follow(subject))
+            self._start = lambda key: group.create_task(self._work_on(key))
             await self._work.serve()
 
     async def _start_due(self) -> bool:
-        for subject in await self._due():
-            if subject not in self._busy:
-                self._start(subject)
-            self._busy[subject] = True
+        """Hand each due key to its task, starting one if necessary. Return False, so that `DueWork` then sleeps."""
+        for key in await self._due():
+            if key not in self._needs_round:
+                self._start(key)
+            self._needs_round[key] = True
         return False
 
-    async def _follow(self, subject: K) -> None:
-        while self._busy[subject]:
-            self._busy[subject] = False
+    async def _work_on(self, key: K) -> None:
+        while self._needs_round[key]:
+            self._needs_round[key] = False
             try:
-                is_more = await self._do(subject)
+                is_more = await self._do(key)
             except PistageError as refusal:
                 await wait_after(refusal, self._waiting)
                 is_more = True
-            self._busy[subject] |= is_more
-        del self._busy[subject]
+            self._needs_round[key] |= is_more
+        del self._needs_round[key]
 
 
 async def wait_after(refusal: PistageError, waiting: str) -> None:

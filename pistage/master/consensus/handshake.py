@@ -85,7 +85,8 @@ def key_mismatch_error(ours: PeerHello, theirs: PeerHello) -> PistageError | Non
     `ours` and `theirs` are their handshake messages. A master that has no key at all is accepted, because a cluster's
     first key is installed on one master at a time.
     """
-    if not ours.cluster_keys or not theirs.cluster_keys or set(ours.cluster_keys) & set(theirs.cluster_keys):
+    shared_keys = set(ours.cluster_keys) & set(theirs.cluster_keys)
+    if shared_keys or not ours.cluster_keys or not theirs.cluster_keys:
         return None
     return PistageError(
         Code.USAGE,
@@ -101,10 +102,13 @@ async def has_duplicate(session: aiohttp.ClientSession, hello: PeerHello, url: s
 
     `hello` is this master's own handshake message.
     """
-    found = await fetch_hello(session, url) if hello.incarnation else None
-    return isinstance(found, PeerHello) and (
-        found.node_id == hello.node_id and found.incarnation not in {"", hello.incarnation}
-    )
+    # Two processes can be told apart only if both state their incarnation.
+    if not hello.incarnation:
+        return False
+    found = await fetch_hello(session, url)
+    if not isinstance(found, PeerHello) or not found.incarnation:
+        return False
+    return found.node_id == hello.node_id and found.incarnation != hello.incarnation
 
 
 def duplicate_id_error(url: str) -> PistageError:

@@ -2,6 +2,9 @@
 
 The receiver applies these entries to its download before it installs it. However long the transfer takes, the installed
 state is therefore recent enough for the log in memory. The files are temporary, like the snapshot itself.
+
+`live` is the Raft log in memory, which starts after the index `live.base.index`. Each file holds one batch of older
+entries, and is named after the index that precedes them: the file `100` starts with entry 101.
 """
 
 from __future__ import annotations
@@ -65,15 +68,22 @@ class KeptLog:
         Raise PistageError `not_found` if they have been deleted.
         """
         entries: list[raft.Entry] = []
+        # The receiver takes a small batch to be the last one. Keep adding until it is large, or really is the last.
         while after < applied() and is_last_batch(entries):
-            entries += _batch(live, after, applied()) if after >= live.base.index else await self._load_file(after)
+            if after >= live.base.index:
+                entries += _batch(live, after, applied())
+            else:
+                entries += await self._load_file(after)
             after = entries[-1].index
         return entries
 
     async def _load_file(self, after: int) -> list[raft.Entry]:
-        if position := bisect_right(self._starts, after):
+        """Return the entries after the index `after`, from the file that holds the first of them."""
+        file_number = bisect_right(self._starts, after) - 1  # the last file that starts at or before `after`
+        if file_number >= 0:
+            path = self._path(self._starts[file_number])
             try:
-                entries = await asyncio.wrap_future(self._thread.submit(_read, self._path(self._starts[position - 1])))
+                entries = await asyncio.wrap_future(self._thread.submit(_read, path))
                 return [entry for entry in entries if entry.index > after]
             except (OSError, zlib.error) as error:
                 self._give_up(error)
@@ -99,7 +109,8 @@ class KeptLog:
         self._path(after).write_bytes(zlib.compress(pack_entries(entries), 1))  # zlib also adds a checksum
 
     def _clear_if_failed(self, writing: asyncio.Future[None]) -> None:
-        if (error := writing.exception()) is not None:
+        error = writing.exception()
+        if error is not None:
             self._give_up(error)
 
     def _give_up(self, error: BaseException) -> None:

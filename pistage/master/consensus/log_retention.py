@@ -44,9 +44,13 @@ class RaftLogRetention:
         """Delete old Raft log entries whose effects are safely on disk in the state database.
 
         The newest entries are retained, because a lagging follower may still need them.
+
+        Entries up to the index `forgotten` may hold plaintext secrets. They are deleted even if they are new, and must
+        not survive in `kept_log` either.
         """
         durable = self._applier.state.durable_index
-        self._log.forgotten_to = forgotten = min(self._applier.state.log_forgotten_to, durable)
+        forgotten = min(self._applier.state.log_forgotten_to, durable)
+        self._log.forgotten_to = forgotten
         live = self._driver.node.log
         kept = self.kept_log
         through = self._trimming.cut(
@@ -55,7 +59,8 @@ class RaftLogRetention:
         if forgotten > kept.oldest_index(live):  # these entries may hold secrets
             kept.clear()
         if through is not None:
-            if forgotten <= live.base.index:
+            may_trim_secrets = forgotten > live.base.index
+            if not may_trim_secrets:
                 kept.keep(live, through, bytes_max=max(size_of(self._applier.state.path), _KEPT_BYTES_MIN))
             self._driver.step(raft.Compact(index=through))
 

@@ -80,11 +80,11 @@ class RaftLogWriter:
     def _handle_write(self, batch: Sequence[raft.Persist], error: BaseException | None) -> None:
         self._writing = 0
         self.run_deferred_calls()
-        if isinstance(error, PistageError):
+        if isinstance(error, PistageError):  # the disk is full; any other error is fatal
             # Retry the same write: the log in memory already holds it, so no other write may take its place.
             if not self._driver.node.writes.is_disk_full:
                 log.error("the disk is full: raft.db cannot be written until space is freed")
-            self._writing = len(batch)
+            self._writing = len(batch)  # blocks `write_next` until `_retry_write`
             self._driver.step(raft.DiskFault(fault=raft.FaultKind.FULL))
             asyncio.get_running_loop().call_later(_SPACE_RETRY_S, self._retry_write)
             return

@@ -250,19 +250,19 @@ class LogCompactor:
                 async with self._reader().snapshot() as snapshot:
                     details = await snapshot.of_runs([run_id])
                     asked = plain[start : start + _ROWS_AT_ONCE]
-                    over = await log_queries.ended_among(details, asked)
+                    ended_ids = await log_queries.ended_among(details, asked)
                     ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
                 if ended_at is not None:
                     # This finished run has logs of probes whose attempts were deleted from the state. The queue could
                     # not look them up, so compact them here. Their plain files would keep the run out of the archive.
-                    probes = [_EndedAttempt(one, run_id, ended_at, {}) for one in asked if one not in over]
+                    probes = [_EndedAttempt(one, run_id, ended_at, {}) for one in asked if one not in ended_ids]
                     async with self._sealing:
                         await self._seal_run(run_id, probes)
                 # Leave half of the queue for attempts that have just finished.
-                while len(self._pauses) + len(over) > _WAITING_MAX // 2:
+                while len(self._pauses) + len(ended_ids) > _WAITING_MAX // 2:
                     self._has_room.clear()
                     await self._has_room.wait()
-                for attempt_id in over:
+                for attempt_id in ended_ids:
                     if not self.damaged.get(attempt_id):
                         self._enqueue(attempt_id, run_ids=(run_id,))
         return new_count
@@ -322,11 +322,11 @@ class LogCompactor:
             return {}
         # Record each file's size and modification time before reading the stream lengths. Any later write is then
         # detected before the compacted file replaces these files.
-        seen = {attempt.id: await asyncio.to_thread(file_stamps, directory / attempt.id) for attempt in attempts}
+        stamps = {attempt.id: await asyncio.to_thread(file_stamps, directory / attempt.id) for attempt in attempts}
         outcomes: dict[str, CompactionOutcome] = {}
         rest: list[_EndedAttempt] = []
         for attempt in attempts:
-            files = seen[attempt.id]
+            files = stamps[attempt.id]
             # Plain files next to a compacted file were left by a crash. Next to a stub, they are logs that arrived
             # later.
             if files and run_index.compacted_path(directory, attempt.id).exists():
@@ -342,7 +342,7 @@ class LogCompactor:
                 if attempt_id == attempt.id
             }
             if attempt.is_complete(parts, wire.now_ms()):
-                outcomes[attempt.id] = await self._seal_attempt(attempt, seen[attempt.id], parts)
+                outcomes[attempt.id] = await self._seal_attempt(attempt, stamps[attempt.id], parts)
             else:
                 outcomes[attempt.id] = CompactionOutcome.LATER
         return outcomes
@@ -370,7 +370,7 @@ class LogCompactor:
         return await self._in_thread(read)
 
     async def _seal_attempt(
-        self, attempt: _EndedAttempt, seen: FileStamps, streams: Mapping[StepStream, Stream]
+        self, attempt: _EndedAttempt, stamps: FileStamps, streams: Mapping[StepStream, Stream]
     ) -> CompactionOutcome:
         fresh = self._directory / f"{attempt.id}.sealing"
         if not any(stream.kept for stream in streams.values()):
@@ -379,10 +379,10 @@ class LogCompactor:
             outcome, damaged = await self._write_sealed(attempt, streams, fresh, {})
             if outcome is CompactionOutcome.DAMAGED:
                 outcome = await self._seal_repaired(attempt, streams, fresh, damaged)
-            if outcome is CompactionOutcome.SEALED and not await self._store.seal(
-                attempt.run_id, attempt.id, fresh, seen
-            ):
-                return CompactionOutcome.LATER
+            if outcome is CompactionOutcome.SEALED:
+                is_in_place = await self._store.seal(attempt.run_id, attempt.id, fresh, stamps)
+                if not is_in_place:
+                    return CompactionOutcome.LATER
         finally:
             fresh.unlink(missing_ok=True)
         return outcome
@@ -392,16 +392,16 @@ class LogCompactor:
         attempt: _EndedAttempt,
         streams: Mapping[StepStream, Stream],
         fresh: Path,
-        instead: Mapping[StepStream, Path],
+        repaired_paths: Mapping[StepStream, Path],
     ) -> tuple[CompactionOutcome, Collection[StepStream]]:
         """Compress an attempt's log streams into the new compacted file `fresh`.
 
-        `instead` maps streams to repaired copies, which are used in place of the local files. Returns the outcome, and
-        the streams that were found to be damaged.
+        `repaired_paths` maps streams to repaired copies, which are used in place of the local files. Returns the
+        outcome, and the streams that were found to be damaged.
         """
         plain = self._directory / attempt.run_id / attempt.id
         sources = [
-            StreamFile(*part, instead.get(part, plain / f"{part[0]}.{part[1]}"), stream.kept)
+            StreamFile(*part, repaired_paths.get(part, plain / f"{part[0]}.{part[1]}"), stream.kept)
             for part, stream in sorted(streams.items())  # sorted, so that every master writes the same file
             if stream.kept
         ]
@@ -446,8 +446,8 @@ class LogCompactor:
                     log.info("%s master=%s cannot repair it now: %s", where, node_id, refusal)
                     is_hopeless = False
                     continue
-                instead = {part: into / f"{part[0]}.{part[1]}" for part in damaged}
-                outcome, _ = await self._write_sealed(attempt, streams, fresh, instead)
+                repaired_paths = {part: into / f"{part[0]}.{part[1]}" for part in damaged}
+                outcome, _ = await self._write_sealed(attempt, streams, fresh, repaired_paths)
                 if outcome is CompactionOutcome.SEALED:
                     log.warning("%s repaired from master=%s", where, node_id)
                     return outcome

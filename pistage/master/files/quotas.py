@@ -33,9 +33,9 @@ class FileQuotas:
         self._free_bytes_min = free_bytes_min
         #: Sizes of the artifacts being uploaded, by run and then by attempt and name. The most recently active run is
         #: last.
-        self._under_way: OrderedDict[str, dict[tuple[str, str], int]] = OrderedDict()
+        self._pending_uploads: OrderedDict[str, dict[tuple[str, str], int]] = OrderedDict()
         # Matrix jobs request uploads concurrently, and each check must count what the others are about to store.
-        self._in_turn = asyncio.Lock()
+        self._check_lock = asyncio.Lock()
 
     async def check(self, upload: UploadRequest, agent_id: str | None) -> None:
         """Check that an upload may start.
@@ -43,41 +43,48 @@ class FileQuotas:
         Raises PistageError `too_large` if the files would exceed a quota, or `stale_fence` if the attempt has finished.
         The attempt must belong to `agent_id`; None allows any attempt.
         """
-        async with self._in_turn:
+        async with self._check_lock:
             await self._check(upload, agent_id)
 
     async def _check(self, upload: UploadRequest, agent_id: str | None) -> None:
         async with self._replica.reader.snapshot() as snapshot:
             attempt = await file_queries.storing_attempt(snapshot, upload.attempt_id, upload.fence, agent_id)
             stored = await file_queries.artifact_bytes(snapshot, attempt, upload.artifact)
-            expected = await file_queries.unstored(snapshot, attempt.run_id, self._under_way.get(attempt.run_id, {}))
-        if not upload.artifact:
+            pending = await file_queries.unstored(
+                snapshot, attempt.run_id, self._pending_uploads.get(attempt.run_id, {})
+            )
+        if not upload.artifact:  # only a cache has no artifact name
             return self._check_cache(upload.size)
         if upload.artifact.startswith(STORED_CHECKOUT):
             return self._check_checkout(upload.size)
-        expected = {one: size for one, size in expected.items() if one != (upload.attempt_id, upload.artifact)}
-        total = stored + sum(expected.values()) + upload.size
+        this_upload = (upload.attempt_id, upload.artifact)
+        pending = {key: size for key, size in pending.items() if key != this_upload}  # a repeated request counts once
+        total = stored + sum(pending.values()) + upload.size
         if total > self._run_bytes_max:
             raise _too_large(
                 f"the artifacts of this run would have {_size(total)}, but the limit is {_size(self._run_bytes_max)}",
                 "run_artifacts_max",
             )
-        self._under_way[attempt.run_id] = expected | {(upload.attempt_id, upload.artifact): upload.size}
-        self._under_way.move_to_end(attempt.run_id)
-        if len(self._under_way) > _RUNS_MAX:
-            self._under_way.popitem(last=False)
+        self._pending_uploads[attempt.run_id] = pending | {this_upload: upload.size}
+        self._pending_uploads.move_to_end(attempt.run_id)
+        if len(self._pending_uploads) > _RUNS_MAX:
+            self._pending_uploads.popitem(last=False)
 
     def _check_checkout(self, size: int) -> None:
-        """Check a checkout by itself. It must neither displace artifacts nor make a deployment wait for space."""
+        """Check the upload of a stored checkout, which does not count towards the total of the run's artifacts.
+
+        It is refused at once if the disk is nearly full, so that a deployment does not wait for free space.
+        """
         if size > self._run_bytes_max:
             raise _too_large(f"it has {_size(size)}, which is more than run_artifacts_max", "run_artifacts_max")
         if shutil.disk_usage(self._directory).free - size < self._free_bytes_min:
             raise PistageError(Code.TOO_LARGE, "the master's disk is nearly full", hint="free some space")
 
     def _check_cache(self, size: int) -> None:
-        if size > (most := self.cache_bytes_max()):
+        bytes_max = self.cache_bytes_max()
+        if size > bytes_max:
             raise _too_large(
-                f"the cache has {_size(size)}, but the limit for all caches is {_size(most)}", "cache_share"
+                f"the cache has {_size(size)}, but the limit for all caches is {_size(bytes_max)}", "cache_share"
             )
 
     def cache_bytes_max(self) -> int:
@@ -87,8 +94,8 @@ class FileQuotas:
         master's disk is as large as this master's disk.
         """
         members = len(self._replica.membership.members)
-        room = shutil.disk_usage(self._directory).total * members // min(COPIES, members)
-        return int(room * self._cache_share)
+        capacity = shutil.disk_usage(self._directory).total * members // min(COPIES, members)
+        return int(capacity * self._cache_share)
 
 
 def _too_large(message: str, key: str) -> PistageError:

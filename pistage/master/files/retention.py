@@ -19,7 +19,7 @@ from pistage.master.state.queries.restore_queries import unconfirmed_restore
 log = logging.getLogger(__name__)
 
 _EVERY_S: Final = 60.0
-_USE_KNOWN_MS: Final = 6 * 3_600_000  # a cache's use is recorded at most once in this interval
+_RECORD_USE_EVERY_MS: Final = 6 * 3_600_000  # a cache's use is recorded at most once in this interval
 
 
 class FileRetention:
@@ -33,7 +33,7 @@ class FileRetention:
         self._replica = replica
         self._quotas = quotas
         self._earliest_ms = earliest_ms
-        self._used: dict[CacheKey, None] = {}
+        self._used: dict[CacheKey, None] = {}  # an ordered set of the caches whose use is not recorded yet
         self._bytes = self._count = 0  # totals of all caches
         self._are_totals_stale = True
         replica.on_applied(lambda outcome: self._forget_totals() if outcome.bundles else None)
@@ -44,7 +44,7 @@ class FileRetention:
 
     def note_use(self, cache: Row) -> None:
         """Note that a step restored this cache, so that other caches are evicted before it."""
-        if cache["used_at"] + _USE_KNOWN_MS < self._replica.now_ms():
+        if cache["used_at"] + _RECORD_USE_EVERY_MS < self._replica.now_ms():
             self._used[file_queries.cache_key(cache)] = None
 
     async def serve(self) -> None:
@@ -65,7 +65,8 @@ class FileRetention:
         await self._remove_caches()
 
     async def _record_use(self) -> None:
-        while keys := tuple(self._used)[: limits.STORED_REMOVALS_MAX]:
+        while self._used:
+            keys = tuple(self._used)[: limits.STORED_REMOVALS_MAX]
             await self._replica.propose(UseCaches(keys=keys))
             for key in keys:
                 self._used.pop(key, None)
@@ -77,8 +78,12 @@ class FileRetention:
                 keys = await file_queries.expired_artifacts(snapshot, now)
             if not keys:
                 return
-            by = now if self._replica.command_version >= versions.RESULTS_SINCE else 0
-            await self._replica.propose(RemoveArtifacts(keys=tuple(keys), reason="it expired ('keep')", expired_by=by))
+            # `expired_by` spares an artifact whose `keep` period result reuse has extended since the query. The value 0
+            # turns that check off, for masters that do not support it.
+            expired_by = now if self._replica.command_version >= versions.RESULTS_SINCE else 0
+            await self._replica.propose(
+                RemoveArtifacts(keys=tuple(keys), reason="it expired ('keep')", expired_by=expired_by)
+            )
             log.info("removed %d expired artifacts", len(keys))
 
     async def _remove_caches(self) -> None:

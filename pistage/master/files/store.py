@@ -78,7 +78,7 @@ class BlockStore:
         self._away_until: dict[str, float] = {}  # by node id, monotonic seconds
         #: Blocks that recently could not be read from the archive. They are remembered because an existence check alone
         #: would report a damaged object as present.
-        self._not_given: deque[bytes] = deque(maxlen=_REMEMBERED_MAX)
+        self._failed_archive_reads: deque[bytes] = deque(maxlen=_REMEMBERED_MAX)
         #: A request must hold a slot while it has a block in memory. Other requests wait, which stalls their
         #: connections.
         self.slots = asyncio.Semaphore(limits.BLOCKS_AT_ONCE)
@@ -116,7 +116,7 @@ class BlockStore:
             try:
                 if node_id == self._group.node_id:
                     return await self.put_here(digest, data)
-                return await self._asked(node_id, self._transport.put(node_id, digest, data))
+                return await self._await_master(node_id, self._transport.put(node_id, digest, data))
             except PistageError as error:
                 log.warning("master=%s did not store a block: %s", node_id, error)
                 if error.code is not Code.UNAVAILABLE:
@@ -132,10 +132,11 @@ class BlockStore:
         Raises PistageError `not_found` if the block is lost, or `unavailable` if a source that may have the block does
         not respond.
         """
-        if (data := await self.get_here(digest, as_stored=as_stored)) is not None:
+        data = await self.get_here(digest, as_stored=as_stored)
+        if data is not None:
             return data
         refusal = self._lost(digest)
-        for node_id in (*self._others(digest), None):
+        for node_id in (*self._others(digest), None):  # None stands for the archive, which is tried last
             try:
                 data = await (self._get_archived(digest) if node_id is None else self._get_from(node_id, digest))
             except PistageError as error:
@@ -143,11 +144,12 @@ class BlockStore:
                 continue
             if data is None:
                 continue
-            if (plain := await self.run(plain_block, digest, data)) is None:
+            plain = await self.run(plain_block, digest, data)
+            if plain is None:
                 refusal = _sent_damaged(node_id)
                 continue
             if belongs_to(self._group.node_id, digest, self._group.membership.members):
-                await self._mend(digest, data)
+                await self._restore_local_copy(digest, data)
             return data if as_stored else plain
         raise refusal
 
@@ -159,9 +161,13 @@ class BlockStore:
         """
         absent = set(digests).difference(await self.present_here(digests))
         refusal: PistageError | None = None
-        for node_id in self._others(min(absent)) if absent else ():
+        if not absent:
+            return
+        for node_id in self._others(min(absent)):  # any digest would do: it only decides the order of the masters
             try:
-                absent.difference_update(await self._asked(node_id, self._transport.held(node_id, sorted(absent))))
+                absent.difference_update(
+                    await self._await_master(node_id, self._transport.held(node_id, sorted(absent)))
+                )
             except PistageError as error:
                 refusal = error
             if not absent:
@@ -171,7 +177,8 @@ class BlockStore:
                 raise refusal or self._lost(digest)
 
     async def _is_archived(self, digest: bytes) -> bool:
-        if self._archive is None or digest in self._not_given:
+        """Return whether the archive has a block. If a recent read of it failed, only a new read counts as proof."""
+        if self._archive is None or digest in self._failed_archive_reads:
             return await self._get_archived(digest) is not None
         return await asyncio.to_thread((await self._archive()).has, digest)
 
@@ -189,13 +196,13 @@ class BlockStore:
     async def _get_archived(self, digest: bytes) -> bytes | None:
         data = None if self._archive is None else await asyncio.to_thread((await self._archive()).get, digest)
         if data is None:
-            self._not_given.append(digest)
+            self._failed_archive_reads.append(digest)
         return data
 
     async def _get_from(self, node_id: str, digest: bytes) -> bytes | None:
-        return await self._asked(node_id, self._transport.get(node_id, digest))
+        return await self._await_master(node_id, self._transport.get(node_id, digest))
 
-    async def _mend(self, digest: bytes, data: bytes) -> None:
+    async def _restore_local_copy(self, digest: bytes, data: bytes) -> None:
         try:
             await self.put_here(digest, data)
         except PistageError as refusal:  # the read itself has succeeded
@@ -233,7 +240,7 @@ class BlockStore:
         if self._is_away(node_id):  # avoid repeated timeouts: an upload makes this call every few blocks
             return ()
         try:
-            return await self._asked(node_id, self._transport.held(node_id, digests))
+            return await self._await_master(node_id, self._transport.held(node_id, digests))
         except PistageError:
             return ()
 
@@ -247,9 +254,10 @@ class BlockStore:
     def _is_away(self, node_id: str) -> bool:
         return self._away_until.get(node_id, 0.0) > time.monotonic()
 
-    async def _asked(self, node_id: str, question: Awaitable[T]) -> T:
+    async def _await_master(self, node_id: str, call: Awaitable[T]) -> T:
+        """Await a call to another master. If it does not respond, mark it as away for `_AWAY_S` seconds."""
         try:
-            return await question
+            return await call
         except PistageError as error:
             if error.code is Code.UNAVAILABLE:
                 self._away_until[node_id] = time.monotonic() + _AWAY_S

@@ -5,7 +5,12 @@ is the time that an upload has to finish, the block is deleted unless the block 
 disk space is low, an unreferenced block is retained only as long as an attempt that could have uploaded it is still
 running.
 
-Two slow full checks find what the queue misses: blocks that no bundle references, and bundles that lack blocks.
+A bundle is the set of blocks of one artifact or cache. The sweeper alternates between two kinds of work:
+
+- A round retries the failed repairs, and deletes the queued blocks that are due. It runs about once a minute.
+- A step advances one of three slow passes by a page, and is followed by a pause. The comparison brings the block index
+  in line with the state after a restart or a snapshot. The other two are the full checks, which find what the queue
+  misses: the block scan finds blocks that no bundle references, and the bundle check finds bundles that lack blocks.
 """
 
 from __future__ import annotations
@@ -38,11 +43,15 @@ _EVERY_S: Final = 60.0
 _SOON_S: Final = 2.0  # interval between checks of free disk space, and between rounds while it is low
 _REST: Final = 4  # while disk space is low, pause for this multiple of the time spent working
 _CHECK_EVERY_S: Final = 7 * 86_400.0
-_SHORT_SCAN_EVERY_S: Final = 86_400.0
-_IDLE_SHARE: Final = SHARE / 10  # an idle master uses only about twice as much for everything else
+_SHORT_SCAN_EVERY_S: Final = 86_400.0  # interval between block scans while disk space is low
+# The fraction of the time that steps may take when nothing is urgent. It is this small because all other work of an
+# idle master takes only about twice as much.
+_IDLE_SHARE: Final = SHARE / 10
 _PAUSE_MAX_S: Final = 600.0
 _HURRY_S: Final = 60.0  # how long checks run without pauses after a sign that this master lacks blocks
-_RESTART: Final = "0"  # a position before every digest and block directory
+# A position before every digest and block directory. Setting it starts a full check; the position "" means that the
+# check is not under way.
+_RESTART: Final = "0"
 _CLOCK_SET_S: Final = 60.0  # a larger jump of the wall clock means that it was set
 _COARSE_S: Final = 2.0  # timestamp resolution of some file systems
 
@@ -76,11 +85,15 @@ class BlockSweeper:
         self._block_scan = FullCheck(checks / "blocks", interval_s=_CHECK_EVERY_S)
         self._members: Sequence[str] = ()
         self._wake_up = asyncio.Event()
-        self._in_turn = asyncio.Lock()
-        self._round_at_s = self._short_round_at_s = self._step_at_s = 0.0  # these and the next are monotonic times
-        self._short_scan_at_s = self._hurry_until_s = 0.0
+        self._work_lock = asyncio.Lock()
+        # The monotonic times at which work is next due. The value 0.0 means at once.
+        self._round_at_s = 0.0
+        self._step_at_s = 0.0
+        self._short_round_at_s = 0.0  # an extra round of deletions, while disk space is low
+        self._short_scan_at_s = 0.0  # an extra block scan, while disk space is low
+        self._hurry_until_s = 0.0  # until this monotonic time, steps run without pauses
         self._clock = _WallClock()
-        self._has_told_of_restore = False
+        self._has_warned_of_restore = False
         replica.on_applied(self._on_applied)
         replica.on_installed(self._hurry)
 
@@ -103,7 +116,7 @@ class BlockSweeper:
             rest_s = _SOON_S
             try:
                 if self._replica.node_id in self._replica.membership.members:
-                    async with self._in_turn:
+                    async with self._work_lock:
                         await self._work()
                     rest_s = min(rest_s, self._step_at_s - time.monotonic())
             except (PistageError, OSError) as error:  # no quorum, or a disk failure
@@ -119,7 +132,7 @@ class BlockSweeper:
         """
         if self._replica.node_id not in self._replica.membership.members:
             return False
-        async with self._in_turn:
+        async with self._work_lock:
             await self._tracker.catch_up()
             await self._tracker.compare_all()
             position = _RESTART
@@ -137,7 +150,13 @@ class BlockSweeper:
         if written := self._files.take_written():
             self._index.enqueue(BlockQueue.DELETE, dict.fromkeys(written, time.time()))
 
+    def _start_block_scan(self) -> None:
+        """Start the block scan, unless it is already under way."""
+        if not self._block_scan.position:
+            self._block_scan.position = _RESTART
+
     async def _work(self) -> None:
+        """Run a step and then a round, each only if it is due."""
         if self._replica.membership.members != self._members:
             await self._note_members()
         began_s = time.monotonic()
@@ -145,7 +164,7 @@ class BlockSweeper:
         if is_short and began_s >= self._short_scan_at_s:  # a crash may have left blocks that are not queued
             self._short_scan_at_s = began_s + _SHORT_SCAN_EVERY_S
             self._step_at_s = 0.0
-            self._block_scan.position = self._block_scan.position or _RESTART
+            self._start_block_scan()
         if began_s >= self._step_at_s:
             self._step_at_s = await self._step(is_short=is_short)
         began_s = time.monotonic()
@@ -162,21 +181,24 @@ class BlockSweeper:
     # --- full checks ---
 
     async def _note_members(self) -> None:
-        """Restart the full checks if the members have changed, or if a sample at startup finds blocks to fetch.
+        """Decide which full checks to run, at startup and whenever the members change.
 
-        A second sample shows whether an interrupted check was a repair, which continues without pauses.
+        Both checks restart, without pauses, if the members have changed or if a sample of the bundles needs repairs.
+        Otherwise, if a bundle check was interrupted, a second sample is taken at its saved position. If that one needs
+        repairs, the check continues without pauses.
         """
         await self._tracker.catch_up()
         members = self._replica.membership.members
-        repairs = self._tracker.repairs
+        have_members_changed = bool(self._members)  # it is empty at startup
+        repairs_before = self._tracker.repairs
         has_more = await self._tracker.check("", SAMPLE)
-        if self._members or self._tracker.repairs > repairs:
+        if have_members_changed or self._tracker.repairs > repairs_before:
             self._bundle_check.position = self._block_scan.position = _RESTART
-        elif not has_more:
-            self._block_scan.position = self._block_scan.position or _RESTART
+        elif not has_more:  # the sample covered every bundle
+            self._start_block_scan()
         elif self._bundle_check.position:
             await self._tracker.check(self._bundle_check.position, SAMPLE)
-        if self._members or self._tracker.repairs > repairs:
+        if have_members_changed or self._tracker.repairs > repairs_before:
             self._hurry()
         self._members = members
 
@@ -184,19 +206,21 @@ class BlockSweeper:
         """Advance the most urgent check by one step, and return the monotonic time at which the next step is due."""
         began_s = time.monotonic()
         fetched = self._tracker.fetched
-        rest = 1 / _IDLE_SHARE
-        if self._index.compared_to is not None:
+        pause_factor = 1 / _IDLE_SHARE  # the pause, as a multiple of the time that this step takes
+        if self._index.compared_to is not None:  # the comparison with the state is not finished
             await self._tracker.compare()
             has_more = self._index.compared_to is not None
             if is_short:
-                rest = _REST
+                pause_factor = _REST
             elif await self._blocks.run(self._index.due, BlockQueue.DELETE, time.time() - self._grace_s, 1):
-                rest = 1 / SHARE  # deletions wait for the comparison
-        elif not self._block_scan.due_in_s and (is_short or self._bundle_check.due_in_s):  # repair before cleanup
+                pause_factor = 1 / SHARE  # deletions wait for the comparison
+        elif self._block_scan.due_in_s == 0 and (is_short or self._bundle_check.due_in_s > 0):
+            # If both checks are due, the bundle check goes first, unless disk space is low.
             await self._block_scan.advance(lambda after: self._blocks.run(self._scan, after, False))
             has_more = bool(self._block_scan.position)
-            rest = _REST if is_short else rest
-        elif not self._bundle_check.due_in_s:
+            if is_short:
+                pause_factor = _REST
+        elif self._bundle_check.due_in_s == 0:
             await self._bundle_check.advance(self._tracker.check)
             has_more = bool(self._bundle_check.position)
         else:
@@ -206,10 +230,15 @@ class BlockSweeper:
         if not has_more:
             self._round_at_s = 0.0
         now_s = time.monotonic()
-        return now_s + min(_PAUSE_MAX_S, rest * (now_s - began_s)) if has_more and now_s >= self._hurry_until_s else 0.0
+        if not has_more or now_s < self._hurry_until_s:
+            return 0.0
+        return now_s + min(_PAUSE_MAX_S, pause_factor * (now_s - began_s))
 
     def _scan(self, after: str, is_due: bool) -> str:
-        """Queue the unneeded blocks of some directories. With `is_due`, queued blocks become due too. This blocks."""
+        """Queue the unneeded blocks of the next directories for immediate deletion, and return the new position.
+
+        Blocks that are already queued keep their time, unless `is_due` is set. This method blocks.
+        """
         digests, last = self._files.listed(after, PAGE)
         unreferenced, surplus = self._unneeded(digests)
         self._index.enqueue(BlockQueue.DELETE, dict.fromkeys((*unreferenced, *surplus), 0.0), replaces=is_due)
@@ -218,6 +247,11 @@ class BlockSweeper:
     # --- deletion ---
 
     async def _remove_unneeded(self) -> None:
+        """Delete the queued blocks that are due.
+
+        Nothing is deleted while the index is incomplete, for `grace_s` after a jump of the clock, or while a restore of
+        the cluster is unconfirmed.
+        """
         began_s = time.time() - _COARSE_S
         await until_fresh(self._replica)
         # Read this first: an attempt may finish, and reference its blocks, before the blocks are deleted.
@@ -228,8 +262,8 @@ class BlockSweeper:
         if not await self._tracker.knows_all_blocks() or self._clock.steady_s() < self._grace_s:
             return
         if await unconfirmed_restore(self._replica.reader):
-            if self._is_short() and not self._has_told_of_restore:
-                self._has_told_of_restore = True
+            if self._is_short() and not self._has_warned_of_restore:
+                self._has_warned_of_restore = True
                 log.warning("disk space is low, but this cluster was restored: %s", CONFIRM)
         elif self._is_short():
             await self._remove_due(began_s, began_s - min(uploading_s, self._grace_s))
@@ -265,7 +299,10 @@ class BlockSweeper:
             log.info("removed %d unreferenced blocks", total)
 
     def _unneeded(self, digests: Sequence[bytes]) -> tuple[set[bytes], list[bytes]]:
-        """Return the blocks that nothing references, and the other data blocks that belong elsewhere. This blocks."""
+        """Return the blocks that nothing references, and the surplus blocks. This method blocks.
+
+        A surplus block is referenced, but belongs on other masters. The root block of a bundle is never surplus.
+        """
         node_id = self._replica.node_id
         members = self._replica.membership.members
         unreferenced = self._index.unreferenced(digests)

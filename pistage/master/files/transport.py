@@ -18,6 +18,7 @@ BLOCKS_PATH: Final = "/raft/v1/blocks"
 _CONNECT_S: Final = 1.0
 _ANSWER_S: Final = 20.0  # timeout for a 4 MiB block; a slower master is treated as unavailable
 _MISSING: Final = 404
+_PACKED_EMPTY_LIST: Final = b"\x90"  # in MessagePack
 
 
 class HttpBlockTransport:
@@ -35,9 +36,14 @@ class HttpBlockTransport:
         return await self._ask("GET", node_id, f"/{digest.hex()}")
 
     async def held(self, node_id: str, digests: Sequence[bytes]) -> Collection[bytes]:
-        return unpack_digests(await self._ask("POST", node_id, "", wire.pack_value(digests)) or b"\x90")
+        packed = await self._ask("POST", node_id, "", wire.pack_value(digests))
+        return unpack_digests(packed or _PACKED_EMPTY_LIST)
 
     async def _ask(self, method: str, node_id: str, path: str, body: bytes | None = None) -> bytes | None:
+        """Send a request to another master. Return the response body, or None for status 404.
+
+        A master responds with 404 if it lacks the block, or if it is too old to have these routes.
+        """
         url = self._peers.url_of(node_id)
         if url is None:
             raise PistageError(Code.UNAVAILABLE, f"the address of master {node_id} is not known")
@@ -51,11 +57,11 @@ class HttpBlockTransport:
                 headers=headers,
                 timeout=aiohttp.ClientTimeout(total=_ANSWER_S, sock_connect=_CONNECT_S),
             ) as answer:
-                said = await answer.read()
+                content = await answer.read()
                 if answer.status == _MISSING:
                     return None
                 if answer.status >= 300:
-                    raise http.error_in(said)
-                return said
+                    raise http.error_in(content)
+                return content
         except (*UNREACHABLE, TimeoutError) as error:
             raise PistageError(Code.UNAVAILABLE, f"{url}: {error or type(error).__name__}") from None

@@ -56,5 +56,8 @@ class UnsubmittedBlocks:
     def _expire(self) -> None:
         before_s = time.monotonic() - self._kept_s
         for holder, uploads in list(self._uploads.items()):
-            while uploads and uploads[oldest := next(iter(uploads))].at_s < before_s:
+            while uploads:
+                oldest = next(iter(uploads))
+                if uploads[oldest].at_s >= before_s:
+                    break
                 self._remove(holder, oldest)

@@ -3,8 +3,11 @@
 A block counts as present for a user only if that user has a receipt for it in the project, or if it is in one of the
 user's recent trees. No answer depends on what anybody else has stored.
 
-A receipt names the block's length, so that a root cannot understate its size. It also expires, so that nobody can keep
-blocks without a run by asking for them.
+A tree is stored as a bundle. Its root is a block that lists the other blocks with their lengths: `contents` has the
+files' data, and `entries` has the index of the files. The root's digest is the name of the bundle.
+
+A receipt includes the block's length, so that a root cannot understate the size of its tree. Asking whether a block is
+present postpones its deletion, so receipts expire: otherwise a user could keep blocks forever without starting a run.
 """
 
 from __future__ import annotations
@@ -37,7 +40,8 @@ _CACHED_BYTES_MAX: Final = 16 * limits.MIB
 _CACHED_BLOCK_BYTES: Final = 200
 # An abandoned upload must leave room for another one.
 _UNSUBMITTED_TREES: Final = 2
-_ANY_LENGTH: Final = 0  # a submission names its root by the digest alone
+# A submission names its root by the digest alone, so a root gets a second receipt with this in place of its length.
+_ANY_LENGTH: Final = 0
 
 
 class TreeLimit(Frozen):
@@ -218,7 +222,7 @@ class UploadedTrees:
         try:
             self._unsubmitted.add(uploader.name, block, size, bytes_max=bytes_max)
         except PistageError:
-            await self._submitted(uploader)
+            await self._submitted(uploader)  # releases the blocks that runs have come to refer to
             self._unsubmitted.add(uploader.name, block, size, bytes_max=bytes_max)
 
     def _refuse_unless_space(self) -> None:

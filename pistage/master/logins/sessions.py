@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 USES_PATH: Final = "/raft/v1/logins"
 _COOKIE_CHARS: Final = 8  # characters of the Raft group id in the cookie's name
 _REPORT_EVERY_S: Final = 60.0
-_LOOK_EVERY_S: Final = 60.0
+_POLL_EVERY_S: Final = 60.0
 _ANSWER_S: Final = 10.0
 _SECRET_BYTES: Final = 32
 _SECRET: Final = re.compile(r"[A-Za-z0-9_-]{20,100}")
@@ -60,7 +60,7 @@ class Logins:
         self._peers = peers
         self._now_ms = now_ms
         self._token = (token or "").encode("utf-8", "surrogateescape")
-        self._used: dict[str, None] = {}  # digests whose use has not been reported yet
+        self._used: dict[str, None] = {}  # an ordered set of the digests whose use has not been reported yet
         self.cookie = COOKIE + replica.identity.group_id[-_COOKIE_CHARS:]
 
     def is_token(self, text: str) -> bool:
@@ -114,7 +114,7 @@ class Logins:
             login = await self._read(digest)
             if login is None or login.ends_at <= self._now_ms():
                 return
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_POLL_EVERY_S)
 
     async def _read(self, digest: str) -> Login | None:
         if self._directory is not None:
@@ -162,7 +162,7 @@ class Logins:
             if tokens:
                 await self._replica.propose(RefreshTokens(used=tokens))
             logins = tuple(digest for digest in used if digest not in known_tokens)
-            if logins or await self._has_ended():
+            if logins or await self._has_expired_sessions():
                 await self._replica.propose(
                     RefreshLogins(used=logins, idle_ms=limits.LOGIN_IDLE_MS, age_ms=limits.LOGIN_AGE_MS)
                 )
@@ -173,7 +173,7 @@ class Logins:
         for digest in used:
             self._used.pop(digest, None)
 
-    async def _has_ended(self) -> bool:
+    async def _has_expired_sessions(self) -> bool:
         async with self._replica.reader.single() as snapshot:
             return await invitation_queries.has_ended_logins(snapshot, self._replica.now_ms())
 

@@ -41,8 +41,8 @@ OUTCOME_WAIT_S: Final = 15.0
 READ_WAIT_S: Final = 5.0
 _HANDOVER_WAIT_S = 3.0
 _APPLY_WAIT_S = 10.0  # a batch of the largest submissions takes half this time
-_HEARD_TICKS = 8  # four heartbeats
-_DOUBT_AFTER_S = 1.0
+_HEARD_TICKS = 8  # a follower counts as live if it has responded within this many ticks, which is four heartbeats
+_FAIL_PENDING_AFTER_S = 1.0  # how long pending proposals may still get an outcome after this master loses leadership
 #: How far the log's newest timestamp may be ahead of the clock because of normal clock skew. More is an error.
 AHEAD_MAX_MS: Final = 10_000
 _HALF_PACE: Final = 500  # milliseconds per second
@@ -53,15 +53,19 @@ class LogClock:
     """Generates monotonic timestamps for commands that stay close to the wall clock.
 
     If the log's newest timestamp is ahead of the clock, time advances at half speed until the clock has caught up.
+
+    A wrong clock can put a timestamp far in the future into the log, and a `TurnBack` command corrects that. Until the
+    command is applied, the log still reports the wrong timestamp, which must be ignored. If the log is turned back from
+    18:00 to 12:00, its timestamps from the midpoint, 15:00, onward are ignored until the wall clock reaches 15:00.
     """
 
     def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
         self._wall_ms = wall_ms
         self._monotonic_s = monotonic_s
-        self._newest_ms = 0
-        self._since_s = monotonic_s()
-        self._least_ms = 0
-        self._void_ms = math.inf  # timestamps at or after this were wrong and have been turned back
+        self._newest_ms = 0  # the latest result
+        self._since_s = monotonic_s()  # the monotonic time at which `_newest_ms` was set
+        self._least_ms = 0  # the log's newest timestamp at the previous call
+        self._wrong_from_ms = math.inf  # timestamps at or after this were wrong and have been turned back
 
     def now_ms(self, least_ms: int) -> int:
         """Return the timestamp for the next Raft command, in milliseconds UTC.
@@ -71,9 +75,9 @@ class LogClock:
         """
         wall_ms = self._wall_ms()
         now_s = self._monotonic_s()
-        if wall_ms >= self._void_ms:
-            self._void_ms = math.inf
-        if least_ms >= self._void_ms:  # the TurnBack command is not applied here yet
+        if wall_ms >= self._wrong_from_ms:
+            self._wrong_from_ms = math.inf
+        if least_ms >= self._wrong_from_ms:  # the TurnBack command is not applied here yet
             least_ms = 0
         else:
             if least_ms < self._least_ms - AHEAD_MAX_MS:  # another leader has turned the log back
@@ -94,7 +98,7 @@ class LogClock:
         self._newest_ms = to_ms
         self._since_s = self._monotonic_s()
         self._least_ms = to_ms
-        self._void_ms = (to_ms + was_ms) // 2
+        self._wrong_from_ms = (to_ms + was_ms) // 2
 
 
 class AuditEntrySource(Protocol):
@@ -370,7 +374,7 @@ class Replica:
         self._waiting_bytes += len(payload)
         # Release the bytes when the proposal completes. It stays queued even if the proposer is cancelled.
         proposal.answer.add_done_callback(lambda _: self._release_bytes(len(payload)))
-        if not self._queued:
+        if not self._queued:  # proposals that arrive while the log writer is busy are proposed as one batch
             self._driver.writer.call_when_idle(self._propose_queued)
         self._queued.append(proposal)
         try:
@@ -489,11 +493,11 @@ class Replica:
 
     async def hand_over(self) -> None:
         """Transfer leadership to the most up-to-date follower, which is faster than an election timeout."""
-        heard = self.live_followers
-        voters = [voter for voter in self.membership.voters if voter in heard]
+        match_index = self.live_followers
+        voters = [voter for voter in self.membership.voters if voter in match_index]
         if voters and not self._driver.is_closed:
             try:
-                await self.transfer(max(voters, key=lambda voter: heard[voter]))
+                await self.transfer(max(voters, key=lambda voter: match_index[voter]))
             except PistageError as error:
                 log.warning("leadership was not handed over: %s", error)
 
@@ -566,7 +570,7 @@ class Replica:
         elif self._led_term and not self._driver.is_closed:
             # This master has lost leadership. Wait briefly, because most pending proposals still get an outcome. Then
             # fail the rest, so that their callers can retry with the next leader.
-            asyncio.get_running_loop().call_later(_DOUBT_AFTER_S, self._pending.fail_unapplied, self._led_term)
+            asyncio.get_running_loop().call_later(_FAIL_PENDING_AFTER_S, self._pending.fail_unapplied, self._led_term)
             self._led_term = 0
         self._role_changed.set()
         self._role_changed = asyncio.Event()

@@ -38,7 +38,12 @@ _REBUILD_RETRY_S = 600.0
 
 
 class StateUpkeep:
-    """Prepares the next generation of the state, from a snapshot or by a rebuild, and switches to it."""
+    """Prepares the next generation of the state, from a snapshot or by a rebuild, and switches to it.
+
+    A generation is a numbered copy of the state database in its own directory, and the Raft log records which one is in
+    use. The next generation is first made durable, then recorded in the Raft log, and only then used. The former one is
+    deleted last, so the recorded generation exists after any crash.
+    """
 
     def __init__(
         self,
@@ -64,7 +69,7 @@ class StateUpkeep:
         self._snapshot_wanted = asyncio.Event()
         self.fetch_progress: ProgressLog | None = None
         self._next = NextState(state_path(data_dir, durable_log.generation + 1))
-        self._next_used_s = time.monotonic()
+        self._next_used_s = time.monotonic()  # when the last fetch ended; a download that stays idle is discarded
         self._rebuild_after_s = 0.0
         self._needs_upkeep = asyncio.Event()
 
@@ -88,11 +93,14 @@ class StateUpkeep:
             if self._snapshot_wanted.is_set():
                 self._snapshot_wanted.clear()
                 assert self._wanted_snapshot is not None, "set before the event"
-                if state := await _unless_set(self._snapshot_wanted, self._fetch(self._wanted_snapshot)):
-                    await self._install(state)
+                fetched = await _unless_set(self._snapshot_wanted, self._fetch(self._wanted_snapshot))
+                if fetched:
+                    await self._install(fetched)
                 self._next_used_s = time.monotonic()
-            elif state := await _unless_set(self._snapshot_wanted, self._free_space()):
-                await self._use_rebuilt(state)
+            else:
+                rebuilt = await _unless_set(self._snapshot_wanted, self._free_space())
+                if rebuilt:
+                    await self._use_rebuilt(rebuilt)
 
     def remove_other_generations(self) -> None:
         """Delete all copies of the state database except the one in use and a download that may be resumed."""
@@ -102,10 +110,11 @@ class StateUpkeep:
                 shutil.rmtree(directory, ignore_errors=True)
 
     async def _fetch(self, wanted: raft.InstallSnap) -> StateDatabase | None:
-        """Download a snapshot and bring it up to date, or continue to. Return None after a failure.
+        """Download a snapshot, or resume an earlier download, and bring it up to date. Return None after a failure.
 
-        The installation is acknowledged to the source as a match of its log. An earlier download may come from another
-        leader, so the source must confirm with `fetch_entries` that it has applied as much.
+        Installing the snapshot tells the source that this master's log matches its own up to the snapshot's index. An
+        earlier download may come from another leader, so the source must confirm, by answering `fetch_entries`, that it
+        has applied that index too.
         """
         log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
         progress = self.fetch_progress = ProgressLog("catching up from a snapshot")
@@ -119,6 +128,7 @@ class StateUpkeep:
             except PistageError as error:
                 if error.code is not Code.NOT_FOUND:
                     raise
+                # The source no longer has the later entries. A new download that is recent enough needs none of them.
                 if is_resumed or state.position.index < wanted.index:
                     await self._next.discard()
                     raise
@@ -145,8 +155,9 @@ class StateUpkeep:
         async with self._applier.paused():
             before = self._driver.node.writes.last_seq
             self._driver.step(raft.SnapInstalled(base=base, digest=position.digest))
-            taken = [write.seq for write in self._writer.writes if write.install is not None and write.seq > before]
-            if not taken:
+            # The node accepts the snapshot by queueing a log write that records its installation.
+            installs = [write.seq for write in self._writer.writes if write.install is not None and write.seq > before]
+            if not installs:
                 # If the snapshot is still needed, the leader has changed, and the next request resumes the download.
                 if self._driver.node.commit >= base.index:
                     await self._next.discard()
@@ -155,14 +166,17 @@ class StateUpkeep:
             self._applier.queue.clear()
             self._retention.kept_log.clear()
             with self._close_if_interrupted():
-                await self._writer.wait_until_durable(taken[0])
+                await self._writer.wait_until_durable(installs[0])
                 former = await self._switch_to(state)
             log.info("installed a snapshot at index=%d", base.index)
             self._observer.installed(base.index)
         await self._delete_former(former)
 
     async def _free_space(self) -> StateDatabase:
-        """Delete unused temporary files and vacuum the state, after each change. Return only with a rebuilt state."""
+        """Delete unused temporary files and vacuum the state, after each change.
+
+        This runs until it is cancelled, unless the state needs a rebuild. It then returns the rebuilt copy.
+        """
         result = VacuumResult.DONE
         kept = self._retention.kept_log
         while True:
@@ -190,6 +204,7 @@ class StateUpkeep:
         self._rebuild_after_s = time.monotonic() + _REBUILD_RETRY_S
         log.info("rebuilding %s to return its free space", self._applier.state.path)
         progress = ProgressLog("rebuilding the state")
+        # Like a follower that receives a snapshot, this master needs the entries that are applied during the copy.
         self._retention.kept_log.receivers.add(self._driver.node.id)
         try:
             state = await self._next.open(lambda path: write_rebuilt(self._applier.state, path, progress), progress)

@@ -47,9 +47,13 @@ class LogTrimming:
         base = log.base.index
         through = durable - kept
         is_large = self._grown_bytes >= bytes_kept // 2
-        if not (is_large or forgotten > base or through - base >= kept // 2):
+        is_long = through - base >= kept // 2
+        is_forced = forgotten > base
+        if not (is_large or is_long or is_forced):
             return None
-        self._grown_bytes = size = 0
+        self._grown_bytes = 0
+        # Go back from the newest durable entry, and keep fewer entries if the byte budget runs out.
+        size = 0
         for entry in reversed(log.entries(max(through, base) + 1, max(durable, base))):
             size += len(entry.payload)
             if size > bytes_kept:

@@ -1,6 +1,10 @@
 """Copies artifact blocks to the archive, and deletes archived blocks that no artifact references.
 
 The masters retain their own copies. Caches are not archived, because they can be rebuilt.
+
+A *bundle* is the files of one artifact or cache, and is named by the hex digest of its *root* block, which lists its
+other blocks. A block is *released* when no bundle references it any more. A *round* handles the queues of new bundles
+and released blocks. The weekly *full check* finds what the rounds have missed, in small steps.
 """
 
 from __future__ import annotations
@@ -29,7 +33,9 @@ log = logging.getLogger(__name__)
 _EVERY_S: Final = 60.0
 _LOST_AGAIN_S: Final = 3_600.0  # retry delay for an artifact whose blocks are lost
 _CHECK_EVERY_S: Final = 7 * 86_400.0
-# Positions of the full check, which lists the archive and then checks the bundles in the order of their names.
+# Positions of the full check, which lists the archive and then checks the bundles in the order of their names. The
+# position goes from "" (not started) to `_LISTING`, to `_LISTED` (which sorts before every bundle name), to the name of
+# the last bundle checked, and back to "".
 _LISTING: Final = "listing"
 _LISTED: Final = "0"
 
@@ -53,8 +59,8 @@ class BlockArchiver:
         self._index = tracker.index
         self._check = FullCheck(checks / "archived-blocks", interval_s=_CHECK_EVERY_S)
         self._listing: Iterator[tuple[bytes, float]] | None = None
-        self._in_turn = asyncio.Lock()  # a deletion must not overlap the upload of a bundle with the same block
-        self._uploads = 0
+        self._lock = asyncio.Lock()  # a deletion must not overlap the upload of a bundle with the same block
+        self._uploads = 0  # blocks uploaded so far, by which callers of `_store` tell whether any were missing
         self.last_error = ""  # error of the last round, or "" if it succeeded
 
     async def lead(self) -> None:
@@ -62,7 +68,7 @@ class BlockArchiver:
         round_at_s = 0.0
         step_at_s = 0.0
         is_sampled = False
-        while self._url:
+        while self._url:  # the URL never changes, and is empty if there is no archive
             try:
                 if time.monotonic() >= round_at_s:
                     await self.store_new()
@@ -85,7 +91,7 @@ class BlockArchiver:
     async def store_new(self) -> None:
         """Upload the artifacts that were stored recently."""
         await self._tracker.catch_up()
-        async with self._in_turn:
+        async with self._lock:
             while due := await self._blocks.run(self._index.due, BlockQueue.ARCHIVE, time.time(), SAMPLE):
                 lost = await self._store([digest.hex() for digest in due])
                 postponed = dict.fromkeys(lost, time.time() + _LOST_AGAIN_S)
@@ -95,7 +101,7 @@ class BlockArchiver:
         """Run the full check without pauses: upload what the archive lacks, and delete old unreferenced blocks."""
         await self._tracker.catch_up()
         await self._tracker.compare_all()
-        async with self._in_turn:
+        async with self._lock:
             position = await self._step("")
             while position:
                 position = await self._step(position)
@@ -105,7 +111,7 @@ class BlockArchiver:
         """Restart the full check if the archive lacks one of a few artifacts, as a new archive does."""
         async with self._replica.reader.single() as snapshot:
             names = await file_queries.bundle_names(snapshot, "", SAMPLE)
-        async with self._in_turn:
+        async with self._lock:
             uploads = self._uploads
             await self._store(names)
             if self._uploads > uploads:
@@ -114,14 +120,16 @@ class BlockArchiver:
 
     async def _advance(self) -> float:
         """Run one step of the full check if it is due, and return the seconds until the next."""
-        if self._check.due_in_s or self._index.compared_to is not None:
+        is_index_incomplete = self._index.compared_to is not None
+        if self._check.due_in_s or is_index_incomplete:
             return _EVERY_S
-        async with self._in_turn:
+        async with self._lock:
             uploads = self._uploads
             pause_s = await self._check.advance(self._step)
-            return 0.0 if self._uploads > uploads else pause_s
+            return 0.0 if self._uploads > uploads else pause_s  # do not pause while the archive lacks blocks
 
     async def _step(self, after: str) -> str:
+        """Run the step of the full check that follows the position `after`, and return the new position."""
         if after in {"", _LISTING}:
             return await self._list(None if after == "" else self._listing)
         async with self._replica.reader.single() as snapshot:
@@ -130,7 +138,10 @@ class BlockArchiver:
         return names[-1] if len(names) == PAGE else ""
 
     async def _list(self, begun: Iterator[tuple[bytes, float]] | None) -> str:
-        """Record the next page of the archive's listing, and queue its unreferenced blocks for deletion."""
+        """Record the next page of the archive's listing, and queue its unreferenced blocks for deletion.
+
+        `begun` is the listing to continue, or None to start one. Returns the new position of the full check.
+        """
         self._listing = None  # a listing cannot continue after an error or a cancellation
         listing = begun or (await archived_blocks(self._replica, self._url)).listed()
         page = await asyncio.to_thread(lambda: dict(itertools.islice(listing, PAGE)))
@@ -149,7 +160,7 @@ class BlockArchiver:
             return
         deleted = 0
         now_s = time.time()
-        async with self._in_turn:
+        async with self._lock:
             while due := await self._blocks.run(self._index.due, BlockQueue.UNARCHIVE, now_s, SAMPLE):
                 await self._tracker.catch_up()
                 if not await self._tracker.knows_all_blocks():
@@ -157,7 +168,8 @@ class BlockArchiver:
                 archive = await archived_blocks(self._replica, self._url)
                 postponed = {}
                 for digest in await self._blocks.run(self._index.unreferenced, due):
-                    if (stored_s := await asyncio.to_thread(archive.stored_s, digest)) is None:
+                    stored_s = await asyncio.to_thread(archive.stored_s, digest)
+                    if stored_s is None:
                         continue
                     if stored_s + self._kept_s < now_s:
                         await asyncio.to_thread(archive.delete, digest)
@@ -169,13 +181,13 @@ class BlockArchiver:
             log.info("deleted %d unreferenced blocks from the archive", deleted)
 
     async def _store(self, names: Iterable[str]) -> list[bytes]:
-        """Upload the blocks that the archive lacks of those bundles that are artifacts, each root last.
+        """Upload the named bundles, except those that only caches use.
 
         Returns the roots of the bundles with lost blocks, which the sweeper reports.
         """
         async with self._replica.reader.single() as snapshot:
             stored = await file_queries.stored_bundles(snapshot, list(filter(DIGEST.fullmatch, names)))
-        roots = [bytes.fromhex(name) for name, at in stored.items() if at is not None]
+        roots = [bytes.fromhex(name) for name, artifact_at in stored.items() if artifact_at is not None]
         lost = []
         if roots:
             archive = await archived_blocks(self._replica, self._url)
@@ -183,6 +195,7 @@ class BlockArchiver:
         return lost
 
     async def _store_bundle(self, archive: ArchivedBlocks, root: bytes) -> bool:
+        """Upload the blocks of a bundle that the archive lacks, the root last. Return False if a block is lost."""
         try:
             for digest in blocks_in(root, await self._blocks.get(root)):
                 if not await asyncio.to_thread(archive.has, digest):

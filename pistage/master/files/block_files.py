@@ -26,8 +26,8 @@ from pistage.wire.block_compression import plain_block
 log = logging.getLogger(__name__)
 
 DIGEST: Final = re.compile(r"[0-9a-f]{64}")
-_WRITTEN_MAX: Final = 100_000  # further blocks are left to the next scan of the directory
-_UNFINISHED: Final = "unfinished"
+_WRITTEN_MAX: Final = 100_000  # digests kept for `take_written`; further blocks are left to the next directory scan
+_UNFINISHED: Final = "unfinished"  # the subdirectory for files that are still being written
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 
 
@@ -61,7 +61,7 @@ class BlockFiles:
         """
         if plain_block(digest, data) is None:
             raise PistageError(Code.INVALID, "the block was damaged in transit", hint="send it again")
-        if self.renew([digest]) and self.read(digest) is not None:
+        if self.renew([digest]) and self.read(digest) is not None:  # an intact copy is already here
             return
         self._refuse_unless_space()
         path = self._path(digest)
@@ -94,7 +94,8 @@ class BlockFiles:
                 for _ in range(2):  # read twice before concluding that it is damaged
                     file.seek(0)
                     data = file.read()
-                    if (plain := plain_block(digest, data)) is not None:
+                    plain = plain_block(digest, data)
+                    if plain is not None:
                         return data if as_stored else plain
                 is_removed = self._remove(path, file)
         except FileNotFoundError:
@@ -102,7 +103,7 @@ class BlockFiles:
         except OSError as error:
             log.error("%s cannot be read: %s", path, error.strerror)
             return None
-        if not is_removed:
+        if not is_removed:  # a new copy has just replaced the damaged file
             return self.read(digest, as_stored)
         self.damaged.add(digest)
         log.error("%s was damaged and has been removed; another master may have a copy", path)
@@ -166,7 +167,8 @@ class BlockFiles:
         for digest in digests:
             path = self._path(digest)
             with self._removing, suppress(FileNotFoundError):
-                if (needed_s := path.stat().st_mtime) < before_s:
+                needed_s = path.stat().st_mtime
+                if needed_s < before_s:
                     path.unlink()
                     removed += 1
                 else:

@@ -19,8 +19,8 @@ from pistage.master.files.store import BlockStore
 from pistage.value import Frozen
 from pistage.wire.bundles import BundleEntry, BundleRoot, unpack_entries, unpack_outer_links, unpack_root
 
-#: How many file offsets are cached in memory. A user who browses an HTML report requests many files of the same
-#: artifact.
+#: The size limit for the cached index of one bundle, which maps paths to offsets. Indexes are cached because a user who
+#: browses an HTML report requests many files of the same artifact.
 _INDEX_BYTES_MAX: Final = 16 * limits.MIB  # about 50,000 files; the cache holds twice as much
 _ENTRY_BYTES: Final = 280  # memory for one file in an index, without its strings
 
@@ -78,7 +78,7 @@ class BundleReader:
             size += sum(_ENTRY_BYTES + len(name) + len(one.entry.target) for name, one in placed.items())
             if size <= _INDEX_BYTES_MAX:
                 index |= placed
-            elif found is not None:
+            elif found is not None:  # the index is too large to cache, so the remaining pages are not needed
                 return found
         if size <= _INDEX_BYTES_MAX:
             self._indexes.keep(bundle, index, size)
@@ -92,7 +92,9 @@ class BundleReader:
         `start` and `end` are offsets into the concatenated content of all its files.
         """
         ends = list(accumulate(block.length for block in root.contents))
-        blocks = root.contents[bisect_right(ends, start) : bisect_left(ends, end) + 1] if start < end else ()
+        first = bisect_right(ends, start)  # the block with the first byte of the range
+        last = bisect_left(ends, end)  # the block with its last byte
+        blocks = root.contents[first : last + 1] if start < end else ()
         await self._blocks.refuse_unless_there([block.digest for block in blocks])
 
     async def refuse_unless_whole(self, root: BundleRoot) -> None:

@@ -2,6 +2,11 @@
 
 Applied commands name the bundles that they add or remove. After a restart or a snapshot, those names are incomplete,
 so the index is compared with the state.
+
+A *bundle* is the files of one artifact or cache. Its name is the hex digest of its *root* block, which lists its other
+blocks. A bundle is *incomplete* if this master lacks the root or a block that it should store, and *unread* if its root
+could not be read, so that its blocks are unknown. For each bundle, `BlockIndex.record` takes the list of its blocks, an
+empty list if it is unread, or None to remove it from the index.
 """
 
 from __future__ import annotations
@@ -49,8 +54,8 @@ class BundleTracker:
         self._files = files
         self.index = index
         self._changed: set[str] = set()
-        self._told: set[str] = set()  # bundles already reported as lost
-        self._in_turn = asyncio.Lock()
+        self._reported: set[str] = set()  # bundles already reported as lost
+        self._lock = asyncio.Lock()
         self.fetched = self.deferred = 0
         replica.on_applied(self._on_applied)
         replica.on_installed(index.invalidate)
@@ -69,7 +74,7 @@ class BundleTracker:
     async def catch_up(self) -> None:
         """Apply every change that the cluster has acknowledged. Raise PistageError `unavailable` without a quorum."""
         await until_fresh(self._replica)
-        async with self._in_turn:
+        async with self._lock:
             names = list(self._changed)
             self._changed = set()
             try:
@@ -86,11 +91,12 @@ class BundleTracker:
 
     async def compare(self) -> None:
         """Compare the next page of bundles with the state, unless all have been compared."""
-        if (after := self.index.compared_to) is not None:
+        after = self.index.compared_to
+        if after is not None:
             invalidations = self.index.invalidations
             last = await self.check(after, is_thorough=False)
-            if self.index.invalidations == invalidations:
-                self.index.compared_to = last or None
+            if self.index.invalidations == invalidations:  # otherwise the comparison has been restarted meanwhile
+                self.index.compared_to = last or None  # None means that it is complete
 
     async def compare_all(self) -> None:
         """Finish the comparison with the state, without pauses."""
@@ -100,10 +106,11 @@ class BundleTracker:
     async def check(self, after: str, count: int = 0, *, is_thorough: bool = True) -> str:
         """Check and repair a page of bundles. Return the name of the last, or "" if no more follow.
 
+        The page holds the `count` bundles (by default `PAGE`) whose names follow `after`.
         Without `is_thorough`, only the bundles that either the state or the index lacks are looked at.
         """
         count = count or PAGE
-        async with self._in_turn:
+        async with self._lock:
             async with self._replica.reader.single() as snapshot:
                 stored = await file_queries.bundle_names(snapshot, after, count)
             indexed = await self._blocks.run(self.index.names, after, count)
@@ -113,7 +120,10 @@ class BundleTracker:
         return page[-1] if len(page) == count else ""
 
     async def retry(self, *, is_unread: bool) -> None:
-        """Replace damaged blocks, then retry a page of incomplete bundles, and more pages for as long as that helps."""
+        """Replace damaged blocks, then retry a page of incomplete bundles, and more pages for as long as that helps.
+
+        With `is_unread`, only the bundles whose root could not be read are retried.
+        """
         for digest in self._files.damaged.copy():
             self._files.damaged.discard(digest)
             if belongs_to(self._replica.node_id, digest, self._replica.membership.members):
@@ -122,15 +132,17 @@ class BundleTracker:
                     self._files.damaged.add(digest)
         while names := await self._blocks.run(lambda: self.index.failed(PAGE, is_unread=is_unread)):
             fetched = self.fetched
-            async with self._in_turn:
+            async with self._lock:
                 await self._update(names)
             if self.fetched == fetched:
                 return
 
     async def _update(self, names: Sequence[str]) -> None:
+        """Bring the index up to date for these bundles, and fetch the blocks that this master lacks of them."""
         if not names:
             return
         async with self._replica.reader.single() as snapshot:
+            # For each bundle that is in use: the time of its newest artifact, or None if only caches use it.
             stored = await file_queries.stored_bundles(snapshot, names)
         if self.index.has_archive:
             since_ms = self._replica.now_ms() - ARCHIVE_WORK_KEPT_S * 1000
@@ -145,13 +157,15 @@ class BundleTracker:
             some = incomplete[begin : begin + _FETCHED_AT_ONCE]
             for name, (digests, error) in zip(some, await asyncio.gather(*map(self._repair, some)), strict=True):
                 # Lost caches are ignored: the next step that uses one stores it again.
-                if error is not None and (stored[name] is not None or error.code in TRANSIENT_CODES):
+                is_artifact = stored[name] is not None
+                if error is not None and (is_artifact or error.code in TRANSIENT_CODES):
                     errors[name] = error
                 # A lost cache stays out of the index, or a comparison would skip it after it has been stored again.
-                known = digests if digests or name in errors else None
-                await self._blocks.run(self.index.record, [(name, known)], name in errors)
+                has_failed = name in errors
+                recorded = digests if digests or has_failed else None
+                await self._blocks.run(self.index.record, [(name, recorded)], has_failed)
         self.deferred += sum(error.code in TRANSIENT_CODES for error in errors.values())
-        await self._tell_of(names, errors)
+        await self._report_errors(names, errors)
 
     def _read(
         self, names: Sequence[str], stored: Mapping[str, int | None], incomplete: list[str]
@@ -162,7 +176,7 @@ class BundleTracker:
                 yield name, None
                 continue
             digests: list[bytes] = []
-            with suppress(ValueError, PistageError):
+            with suppress(ValueError, PistageError):  # the name is no digest, or the root is missing or invalid
                 digests = blocks_in(bytes.fromhex(name), self._files.read(bytes.fromhex(name)) or b"")
             if digests and not self._missing(digests):
                 yield name, digests
@@ -173,7 +187,8 @@ class BundleTracker:
         """Return the data blocks of a bundle that this master should store but lacks. This blocks."""
         node_id = self._replica.node_id
         members = self._replica.membership.members
-        ours = [digest for digest in digests[:-1] if belongs_to(node_id, digest, members)]
+        data_blocks = digests[:-1]  # the last is the root
+        ours = [digest for digest in data_blocks if belongs_to(node_id, digest, members)]
         return sorted(set(ours).difference(self._files.present(ours)))
 
     async def _repair(self, name: str) -> tuple[list[bytes], PistageError | None]:
@@ -204,6 +219,7 @@ class BundleTracker:
         return packed
 
     async def _fetch(self, digest: bytes) -> PistageError | None:
+        """Read a block so that the store keeps a copy on this master. Return the error if no copy is here after."""
         try:
             await self._blocks.get(digest)
         except PistageError as error:
@@ -213,7 +229,7 @@ class BundleTracker:
         self.fetched += 1
         return None
 
-    async def _tell_of(self, checked: Sequence[str], errors: Mapping[str, PistageError]) -> None:
+    async def _report_errors(self, checked: Sequence[str], errors: Mapping[str, PistageError]) -> None:
         """Log every artifact that has been lost since it was last checked."""
         lost = [bundle for bundle, error in errors.items() if error.code not in TRANSIENT_CODES]
         later = [error for error in errors.values() if error.code in TRANSIENT_CODES]
@@ -221,12 +237,12 @@ class BundleTracker:
             log.warning("could not fetch the missing blocks of %d artifacts; will retry: %s", len(later), later[0])
         named: list[str] = []
         for bundle in lost:
-            if bundle not in self._told:
+            if bundle not in self._reported:
                 async with self._replica.reader.snapshot() as snapshot:
                     keys = await artifact_queries.with_bundle(snapshot, bundle)
                     named += [await file_queries.artifact_title(snapshot, key) for key in keys]
-        self._told.difference_update(checked)
-        self._told.update(lost)
+        self._reported.difference_update(checked)
+        self._reported.update(lost)
         for begin in range(0, len(named), _NAMED_AT_ONCE):
             log.error(
                 "artifacts whose files are lost: %s (no master has all their blocks). Extract files/ from a backup,"

@@ -30,11 +30,11 @@ log = logging.getLogger(__name__)
 #: The path at which the leader receives audit log entries from other masters.
 AUDIT_PATH: Final = "/raft/v1/audit"
 #: Minimum interval between two commands that write a master's buffered entries.
-_PAUSE_S: Final = 1.0
-_ANSWER_S: Final = 10.0
+_FLUSH_INTERVAL_S: Final = 1.0
+_LEADER_TIMEOUT_S: Final = 10.0
 _PATIENCE_S: Final = 5.0  # how long a response waits for its entry; an election takes about one second
 _SHORT_WAIT_S: Final = 1.0  # how long an error response or a shutdown waits for the audit log
-_LATE_MAX: Final = 1_000  # entries buffered while there is no leader; above this, the oldest are dropped
+_BUFFERED_MAX: Final = 1_000  # entries buffered while there is no leader; above this, the oldest are dropped
 _REFUSED_BYTES_MAX: Final = 32 * limits.MIB  # enough to remember 16,000 denied secrets
 
 
@@ -47,7 +47,7 @@ class RequestAuditEntry:
 
     def __init__(self, describe: Callable[[Command], AuditEntry]) -> None:
         self._describe = describe
-        self._carried: AuditEntry | None = None
+        self._proposed: AuditEntry | None = None  # the entry attached to the latest command, applied or not
         # The stored entry; its `replaces` field lets a later version overwrite it.
         self.written: AuditEntry | None = None
 
@@ -63,15 +63,16 @@ class RequestAuditEntry:
         if (earlier := self.written) is not None:
             details = {**earlier.details, **entry.details}
             entry = replace(entry, project=earlier.project or entry.project, details=details, replaces=earlier.replaces)
-        self._carried = entry
+        self._proposed = entry
         return entry
 
     def applied(self, index: int) -> None:
         """Note that this audit log entry is now stored, because the Raft command to which it was attached has been
         applied at log index `index`.
         """
-        assert self._carried is not None, "the entry must have been attached to a command"
-        self.written = replace(self._carried, replaces=self._carried.replaces or index)
+        assert self._proposed is not None, "the entry must have been attached to a command"
+        # Every version refers to the log index of the first one. `replaces` is 0 in the first version itself.
+        self.written = replace(self._proposed, replaces=self._proposed.replaces or index)
 
 
 class AuditRecorder:
@@ -84,9 +85,10 @@ class AuditRecorder:
         self._replica = replica
         self._peers = peers
         self._refusals = RejectionCounter()
-        self._late: deque[AuditEntry] = deque(maxlen=_LATE_MAX)
-        self._refused: BoundedCache[bool] = BoundedCache(_REFUSED_BYTES_MAX)  # by attempt and secret
-        self._has_news = asyncio.Event()
+        self._buffered: deque[AuditEntry] = deque(maxlen=_BUFFERED_MAX)
+        # For each attempt and denied secret: whether its entry is written, or is being written.
+        self._refused: BoundedCache[bool] = BoundedCache(_REFUSED_BYTES_MAX)
+        self._has_unwritten = asyncio.Event()
         self._writing = asyncio.Lock()
         self.is_trial = False  # a test restore records nothing
 
@@ -130,7 +132,7 @@ class AuditRecorder:
         if url is None:
             raise PistageError(Code.UNAVAILABLE, "the masters have no leader now", hint="try again")
         body = codec.to_json(list[AuditEntry], list(entries))
-        timeout = aiohttp.ClientTimeout(total=_ANSWER_S)
+        timeout = aiohttp.ClientTimeout(total=_LEADER_TIMEOUT_S)
         try:
             async with self._peers.http.post(url + AUDIT_PATH, data=body, timeout=timeout) as answer:
                 if answer.ok:
@@ -149,8 +151,8 @@ class AuditRecorder:
                 async with asyncio.timeout(_PATIENCE_S):
                     return await self.write([entry])
         if self.is_on:
-            self._late.append(replace(entry, first_at=now_ms))
-            self._has_news.set()
+            self._buffered.append(replace(entry, first_at=now_ms))
+            self._has_unwritten.set()
 
     async def write_refused(self, secrets: Sequence[AuditEntry]) -> bool:
         """Write audit log entries for secrets that were denied to an attempt, at most once per attempt and secret.
@@ -163,6 +165,7 @@ class AuditRecorder:
         new = {key: one for key, one in by_key.items() if not self._refused.get(key)}
         is_written = False
         try:
+            # Mark the entries first, so that a concurrent request skips them. If the write fails, they are unmarked.
             self._mark_refused(new, is_written=True)
             await self.write(list(new.values()))
             is_written = True
@@ -172,13 +175,13 @@ class AuditRecorder:
 
     def _mark_refused(self, keys: Iterable[Hashable], *, is_written: bool) -> None:
         for key in keys:
-            self._refused.keep(key, is_written, 0)
+            self._refused.keep(key, is_written, size_bytes=0)  # counts as the cache's minimum entry size
 
     def count_refusal(self, entry: AuditEntry) -> None:
         """Count a rejected request in memory. `serve` writes its audit log entry later."""
         if self.is_on:
             self._refusals.count(entry, self._replica.now_ms())
-            self._has_news.set()
+            self._has_unwritten.set()
 
     async def serve(self) -> None:
         """Write the audit log entries that are buffered in memory, until cancelled.
@@ -188,9 +191,9 @@ class AuditRecorder:
         """
         is_failing = False
         while True:
-            if not self._refusals and not self._late:
-                self._has_news.clear()
-                await self._has_news.wait()
+            if not self._refusals and not self._buffered:
+                self._has_unwritten.clear()
+                await self._has_unwritten.wait()
             try:
                 await self.flush(is_last=False)
                 is_failing = False
@@ -198,7 +201,7 @@ class AuditRecorder:
                 if not is_failing:
                     log.warning("audit log entries could not be written and are buffered in memory: %s", refusal)
                 is_failing = True
-            await asyncio.sleep(_PAUSE_S)
+            await asyncio.sleep(_FLUSH_INTERVAL_S)
 
     async def flush(self, *, is_last: bool = True) -> None:
         """Write the audit log entries that are buffered in memory.
@@ -208,13 +211,13 @@ class AuditRecorder:
         """
         async with self._writing:
             now_ms = self._replica.now_ms()
-            late = list(self._late)
+            buffered = list(self._buffered)
             refusals = self._refusals.due(now_ms, is_last=is_last)
-            await self.write([*late, *refusals])
+            await self.write([*buffered, *refusals])
             self._refusals.written(refusals, now_ms)
-            for entry in late:
-                if self._late and self._late[0] is entry:  # otherwise it was evicted in the meantime
-                    self._late.popleft()
+            for entry in buffered:
+                if self._buffered and self._buffered[0] is entry:  # otherwise it was evicted in the meantime
+                    self._buffered.popleft()
 
     async def close(self) -> None:
         """Write the buffered entries before shutdown, if the cluster can store them without delay."""

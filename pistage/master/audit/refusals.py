@@ -3,6 +3,10 @@
 The first rejection of each kind is written immediately. Repeats are counted, and the delay between their entries
 doubles each time. Each sender is limited to a few kinds, so a flood from one sender cannot crowd out the rejections of
 others.
+
+Two rejections are of the same kind if they have the same user, credential, address, project, action, target and
+details. Each kind has one counter, its tally. The sender is the user, or the address if there is no user, and belongs
+to one of three pools. Senders and pools both have a limit on their number of kinds.
 """
 
 from __future__ import annotations
@@ -45,8 +49,8 @@ class _Tally(Mutable, kw_only=False):
     entry: AuditEntry
     count: int = 0  # rejections not yet written to the audit log
     first_ms: int = 0  # time of the first of those rejections
-    written_ms: int = 0
-    pause_ms: int = 0
+    written_ms: int = 0  # time at which this kind was last written
+    pause_ms: int = 0  # delay from `written_ms` until it may be written again
 
 
 class RejectionCounter:
@@ -57,8 +61,8 @@ class RejectionCounter:
 
     def __init__(self) -> None:
         self._tallies: dict[_Kind, _Tally] = {}
-        self._kinds: Counter[_Sender] = Counter()
-        self._pools: Counter[_Pool] = Counter()
+        self._kinds_per_sender: Counter[_Sender] = Counter()
+        self._kinds_per_pool: Counter[_Pool] = Counter()
 
     def __len__(self) -> int:
         return len(self._tallies)
@@ -76,16 +80,19 @@ class RejectionCounter:
         tally.count += 1
 
     def _new_tally(self, entry: AuditEntry) -> _Tally:
-        pool, name = sender = _sender_of(entry)
-        if self._kinds[sender] >= KINDS_OF_SENDER_MAX:
+        """Return the tally for a new kind of rejection: its own, or a shared one if a limit has been reached."""
+        sender = _sender_of(entry)
+        pool, name = sender
+        if self._kinds_per_sender[sender] >= KINDS_OF_SENDER_MAX:
             entry = _other(address=name) if pool is _Pool.STRANGERS else _other(user=name)
-        if _kind_of(entry) not in self._tallies and self._pools[pool] >= KINDS_OF_POOL_MAX:
+        if _kind_of(entry) not in self._tallies and self._kinds_per_pool[pool] >= KINDS_OF_POOL_MAX:
             entry = _other()
-            sender = (pool, "")
-        if (kind := _kind_of(entry)) not in self._tallies:
+            sender = (pool, "")  # no particular sender
+        kind = _kind_of(entry)
+        if kind not in self._tallies:
             self._tallies[kind] = _Tally(sender, entry)
-            self._kinds[sender] += 1
-            self._pools[pool] += 1
+            self._kinds_per_sender[sender] += 1
+            self._kinds_per_pool[pool] += 1
         return self._tallies[kind]
 
     def due(self, now_ms: int, *, is_last: bool = False) -> list[AuditEntry]:
@@ -96,7 +103,7 @@ class RejectionCounter:
         self._forget(now_ms)
         entries = []
         for tally in self._tallies.values():
-            has_waited = abs(now_ms - tally.written_ms) >= tally.pause_ms
+            has_waited = abs(now_ms - tally.written_ms) >= tally.pause_ms  # `abs`, as the clock may be set back
             if tally.count and (is_last or has_waited):
                 entries.append(replace(tally.entry, count=tally.count, first_at=tally.first_ms))
         return entries
@@ -114,17 +121,20 @@ class RejectionCounter:
             tally.pause_ms = min(max(_PAUSE_MIN_MS, 2 * tally.pause_ms), PAUSE_MAX_MS)
 
     def _forget(self, now_ms: int) -> None:
+        """Discard the tallies that have had nothing to write for `PAUSE_MAX_MS`."""
         for kind, tally in list(self._tallies.items()):
             if not tally.count and abs(now_ms - tally.written_ms) >= PAUSE_MAX_MS:
                 del self._tallies[kind]
-                self._kinds[tally.sender] -= 1
-                self._pools[tally.sender[0]] -= 1
-        self._kinds = +self._kinds
+                self._kinds_per_sender[tally.sender] -= 1
+                pool, _ = tally.sender
+                self._kinds_per_pool[pool] -= 1
+        self._kinds_per_sender = +self._kinds_per_sender  # unary plus drops the senders whose count is zero
 
 
 def _sender_of(entry: AuditEntry) -> _Sender:
     if entry.user:
-        return _Pool.CALLERS if entry.credential else _Pool.NAMES, entry.user
+        pool = _Pool.CALLERS if entry.credential else _Pool.NAMES
+        return pool, entry.user
     return _Pool.STRANGERS, entry.address
 
 

@@ -38,7 +38,7 @@ REFUSED_AS: Final = web.RequestKey("refused_as", AuditEntry)
 #: One audit log entry for each secret that was denied to an attempt.
 REFUSED_SECRETS: Final[web.RequestKey[list[AuditEntry]]] = web.RequestKey("refused_secrets")
 
-_REFUSING: Final = frozenset({401, 403, 429})
+_REJECTION_STATUSES: Final = frozenset({401, 403, 429})
 # The id of the API token in an Authorization header.
 _TOKEN_ID: Final = re.compile(rf"bearer +{TOKEN_PREFIX}([0-9a-f]{{12}})_", re.IGNORECASE)
 
@@ -122,7 +122,8 @@ def _sender_of(request: web.Request) -> tuple[str, str]:
     if (agent_id := request.get(AGENT)) is not None:
         return printable(f"agent:{agent_id}"), printable(f"agent {agent_id}")
     token = _TOKEN_ID.match(request.headers.get(hdrs.AUTHORIZATION, ""))  # an expired or revoked token
-    return "", f"token {token[1]}" if token else ""
+    credential = f"token {token[1]}" if token else ""
+    return "", credential
 
 
 class _AuditedRequest(Mutable, kw_only=False):
@@ -139,8 +140,10 @@ class _AuditedRequest(Mutable, kw_only=False):
         """
         request = self.request
         route = self.route
+        # CALLER is set by authentication, and CONFIRM once authorization has passed. A 404 between the two comes from
+        # authorization, which hides the projects that the caller may not see.
         is_foreign_project = status == 404 and CALLER in request and CONFIRM not in request
-        is_refused = status in _REFUSING or is_foreign_project
+        is_refused = status in _REJECTION_STATUSES or is_foreign_project
         if row.written is not None:
             if status >= 400:
                 await self.trail.correct(row.written, AuditOutcome.REFUSED if is_refused else AuditOutcome.FAILED)
@@ -163,6 +166,7 @@ class _AuditedRequest(Mutable, kw_only=False):
         return self._entry(details_of(command), None if CALLER in self.request else self._actor_of(command))
 
     def _actor_of(self, command: c.Command) -> tuple[str, str]:  # noqa: PLR0911 - one branch per command
+        """Return the user and the credential that a command names. Each is "" if it is unknown."""
         match command:
             case c.LogIn(owner=owner, digest=digest):
                 return owner, _session(digest)
@@ -184,18 +188,20 @@ class _AuditedRequest(Mutable, kw_only=False):
     def _entry(self, details: Details, actor: tuple[str, str] | None = None) -> AuditEntry:
         """Build the audit log entry for this HTTP request.
 
+        `actor` is a user and a credential to record instead of the request's sender.
         If the request is unauthenticated, the only names taken from it are those of a user, a project and a webhook.
         """
         request = self.request
         permission = self.route.permission
         user, credential = actor or _sender_of(request)
-        named = project_named(request, request.get(CALLER, ANONYMOUS_CALLER))
-        of_command = str(details.pop("project", ""))
+        request_project = project_named(request, request.get(CALLER, ANONYMOUS_CALLER))
+        command_project = str(details.pop("project", ""))
+        uses_request_project = permission in IN_PROJECT and request_project in self.directory.projects
         return AuditEntry(
             user=user or self._claimed_user(),
             credential=credential,
             address=address_of(request),
-            project=named if permission in IN_PROJECT and named in self.directory.projects else of_command,
+            project=request_project if uses_request_project else command_project,
             action=self.route.action,
             target=target_in(request.match_info) if user or permission is Permission.WEBHOOK else "",
             details=details,

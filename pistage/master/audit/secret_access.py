@@ -63,20 +63,19 @@ async def refusal_noted(
     except PistageError as refusal:
         if refusal.code is Code.FORBIDDEN:
             attempt = await requesting_attempt(snapshot, asked, request.get(AGENT))
-            named = {str(refusal.details["secret"]): refusal.message} if "secret" in refusal.details else {}
-            note_refused(request, attempt, named if explain is None else await explain(attempt))
+            reasons = {str(refusal.details["secret"]): refusal.message} if "secret" in refusal.details else {}
+            note_refused(request, attempt, reasons if explain is None else await explain(attempt))
         raise
 
 
 def _entry_of_attempt(request: web.Request, attempt: Row) -> AuditEntry:
-    return replace(
-        entry_of_agent(request, SECRET_GIVEN_ACTION, attempt["agent_name"]),
-        project=attempt["project"],
-        details={
-            "run": attempt["run_id"],
-            "pipeline": printable(attempt["name"]),
-            "task": printable(attempt["task_name"]),
-            "attempt": attempt["attempt_id"],
-        }
-        | {key: printable(attempt[key]) for key in ("repository", "ref", "commit") if attempt["repository_id"]},
-    )
+    entry = entry_of_agent(request, SECRET_GIVEN_ACTION, attempt["agent_name"])
+    details = {
+        "run": attempt["run_id"],
+        "pipeline": printable(attempt["name"]),
+        "task": printable(attempt["task_name"]),
+        "attempt": attempt["attempt_id"],
+    }
+    if attempt["repository_id"]:
+        details |= {key: printable(attempt[key]) for key in ("repository", "ref", "commit")}
+    return replace(entry, project=attempt["project"], details=details)

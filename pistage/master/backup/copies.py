@@ -44,20 +44,28 @@ def verify_logs(directory: Path, run: RunWithOutput) -> str:
 
     This reads all local logs, but not the archive.
     """
-    kept: Counter[StreamKey] = Counter()
+    stored_bytes: Counter[StreamKey] = Counter()
     with_gaps: set[StreamKey] = set()
     try:
         for record in run_index.all_records(directory / "index"):
             if not record.is_sound:
                 break  # incomplete record left by a crash; a master truncates it
-            kept[record.key] += record.kept
-            with_gaps.update([record.key] if record.gap else [])
-        if lacking := sum(max(0, length - kept[key]) for key, (length, _) in run.streams.items()):
-            return f"{lacking:,} bytes are missing"
-        for key, length in (+kept).items():
-            printed = "" if key in with_gaps else run.streams.get(key, (0, ""))[1]
-            if not _is_archived(directory, key[0]) and not _is_whole(directory, key, length, printed):
-                return f"step {key[1]} of attempt {key[0]} is damaged"
+            stored_bytes[record.key] += record.kept
+            if record.gap:
+                with_gaps.add(record.key)
+        missing_bytes = sum(max(0, length - stored_bytes[key]) for key, (length, _) in run.streams.items())
+        if missing_bytes:
+            return f"{missing_bytes:,} bytes are missing"
+        for key, length in stored_bytes.items():
+            attempt_id, step, _ = key
+            if length <= 0 or _is_archived(directory, attempt_id):
+                continue
+            # The recorded digest covers all that the step printed, so it cannot match a stream that has gaps.
+            sha256 = ""
+            if key in run.streams and key not in with_gaps:
+                _, sha256 = run.streams[key]
+            if not _is_whole(directory, key, length, sha256):
+                return f"step {step} of attempt {attempt_id} is damaged"
     except PistageError as error:
         return error.message
     except OSError as error:
@@ -66,11 +74,13 @@ def verify_logs(directory: Path, run: RunWithOutput) -> str:
 
 
 def _is_archived(directory: Path, attempt_id: str) -> bool:
+    """Return whether `directory` has no logs of an attempt, only the stub that points to them in the archive."""
     is_here = (directory / attempt_id).exists() or run_index.compacted_path(directory, attempt_id).exists()
     return not is_here and run_index.open_compacted(directory, attempt_id) is not None
 
 
 def _is_whole(directory: Path, key: StreamKey, length: int, sha256: str) -> bool:
+    """Return whether a stream has `length` readable bytes with the digest `sha256`. "" accepts any digest."""
     digest = hashlib.sha256()
     for place in range(0, length, BLOCK_BYTES):
         wanted = min(BLOCK_BYTES, length - place)
@@ -90,11 +100,12 @@ def verify_archived_logs(directory: Path, *, reads_all: bool) -> None:
     for path in directory.glob("*.stub"):
         if _is_archived(directory, path.stem):
             file = CompactedFile.open(path)
-            part, stream = max(file.streams.items(), key=lambda one: one[0])
-            file.read(*part, stream.length - 1, 1)
-            for part in file.streams if reads_all else ():
-                for _ in file.blocks(*part):
-                    pass
+            last_key = max(file.streams)  # each key is a step and a stream number
+            file.read(*last_key, offset=file.streams[last_key].length - 1, length=1)
+            if reads_all:
+                for step, stream in file.streams:
+                    for _ in file.blocks(step, stream):
+                        pass  # reading raises if the block is missing or damaged
 
 
 def block_path(directory: Path, digest: bytes) -> Path:
@@ -103,7 +114,10 @@ def block_path(directory: Path, digest: bytes) -> Path:
 
 
 def read_verified_block(directory: Path, digest: bytes, *, as_stored: bool = False) -> bytes | None:
-    """Read a content block from a data directory or a backup. Return None if it is missing or corrupt."""
+    """Read a content block from a data directory or a backup. Return None if it is missing or corrupt.
+
+    The block is decompressed, unless `as_stored` is set.
+    """
     try:
         data = block_path(directory, digest).read_bytes()
     except OSError:

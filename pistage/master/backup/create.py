@@ -3,6 +3,9 @@
 The state is saved first, followed by the logs and content blocks that it refers to. Those that the previous backup
 holds are neither downloaded nor read: its packs are hard-linked. Each backup is therefore self-contained, but needs
 time and disk space only for new data.
+
+An artifact is stored as a bundle: a root block that lists its other blocks. The root's digest names the bundle.
+A flaw is a description of why a run's logs or a bundle are incomplete, or "" if they are complete.
 """
 
 from __future__ import annotations
@@ -68,7 +71,7 @@ async def take_backup(
     Raise PistageError `conflict` if the directory holds backups of another cluster, or `storage` if writing fails.
     """
     try:
-        with _alone_in(directory):
+        with _lock_directory(directory):
             name = datetime.now(UTC).isoformat(timespec="milliseconds").replace(":", "").replace("+0000", "Z")
             taken = await _write(client, directory / _UNFINISHED, progress, verifies_all=verifies_all)
             copies.sync_tree(taken.path)
@@ -98,7 +101,7 @@ async def _record(client: Client) -> None:
 
 
 @contextmanager
-def _alone_in(directory: Path) -> Iterator[None]:
+def _lock_directory(directory: Path) -> Iterator[None]:
     directory.mkdir(mode=0o700, exist_ok=True)
     with (directory / "lock").open("a") as lock:
         if not try_lock(lock.fileno()):
@@ -119,7 +122,7 @@ async def _write(client: Client, path: Path, progress: ProgressCallback, *, veri
             packs.inherit(verifies_all=verifies_all)
             backup = _Backup(BackupCalls(client), db, packs, taken, previous, ended, progress)
             await backup.save_pending()
-            if not packs.repack():
+            if not packs.repack():  # repacking found damaged data, which is pending again
                 await backup.save_pending()
             progress("finishing", 0, 0)
             packs.finish()
@@ -133,7 +136,8 @@ def _clear_leftovers(path: Path) -> None:
     path.mkdir(mode=0o700, exist_ok=True)
     for directory in ("logs", "files", "run"):
         shutil.rmtree(path / directory, ignore_errors=True)
-    # The state may be from last night. Earlier releases named a partial one after their process id.
+    # A fully downloaded state is removed because it may be out of date. The pattern matches the partial downloads of
+    # earlier releases, whose names contain a process id.
     for file in (path / "run.tar", path / STATE, *path.glob(f".{STATE}.[0-9]*")):
         file.unlink(missing_ok=True)
 
@@ -172,6 +176,7 @@ class _Backup(Mutable, kw_only=False):
     progress: ProgressCallback
 
     async def save_pending(self) -> None:
+        """Save the bundles and runs that the catalog lists as incomplete, and record those that are unreadable."""
         catalog = self.packs.catalog
         flaws = {}
         # Artifacts first, because checkpoints are replaced quickly.
@@ -186,23 +191,30 @@ class _Backup(Mutable, kw_only=False):
         for run_id, done, total in catalog.pending(is_run=True):
             self.progress(f"saving the logs of {total:,} runs", done, total)
             run = backup_queries.run_with_output(self.db, run_id)
-            if run is not None and (flaw := await self._save_output(run)):
+            if run is None:  # the run has no attempt, and therefore no logs
+                catalog.complete(run_id)
+            elif flaw := await self._save_output(run):
                 self.taken.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
-            elif run is None or find_member(catalog.db, run_id):
+            elif find_member(catalog.db, run_id):  # otherwise the logs were deleted during the backup
                 catalog.complete(run_id)
             self.packs.checkpoint_if_due()
 
     async def _save_output(self, run: RunWithOutput) -> str:
+        """Add a run's logs to the packs, from the previous backup's plain files or the masters. Return their flaw."""
         if self.previous is not None and run.id in self.ended_earlier:
-            known = self.previous / "logs" / run.id
-            if known.is_dir() and not copies.verify_logs(known, run):
-                self.packs.add_logs(run.id, known)
+            saved_logs = self.previous / "logs" / run.id
+            if saved_logs.is_dir() and copies.verify_logs(saved_logs, run) == "":
+                self.packs.add_logs(run.id, saved_logs)
                 return ""
+        flaw = await self._fetch_output(run)
+        if not flaw:
+            return ""
         # Logs that are deleted during the download arrive incomplete. On the second request, the master reports the
         # deletion.
-        return await self._fetch_output(run) and await self._fetch_output(run)
+        return await self._fetch_output(run)
 
     async def _fetch_output(self, run: RunWithOutput) -> str:
+        """Download a run's logs into the packs, and return their flaw. Deleted logs get a marker file and no flaw."""
         packed = self.taken.path / "run.tar"
         unpacked = self.taken.path / "run"
         try:
@@ -236,7 +248,7 @@ class _Backup(Mutable, kw_only=False):
             root = None
         if root is None:
             return "no master has its index"
-        self.packs.catalog.attach(bundle, bundle)
+        self.packs.catalog.attach(item=bundle, member=bundle)  # the root block has the name of its bundle
         lost = 0
         for digest in digests:
             if not await self._save_block(bundle, digest):
@@ -244,6 +256,7 @@ class _Backup(Mutable, kw_only=False):
         return f"no master has {lost} of its {len(digests)} blocks" if lost else ""
 
     async def _save_block(self, bundle: str, digest: bytes) -> bool:
+        """Make sure that the packs have a block, and record that `bundle` needs it. Return False if it is lost."""
         if find_member(self.packs.catalog.db, digest.hex()) is None and await self._fetch_block(digest) is None:
             return False
         self.packs.catalog.attach(bundle, digest.hex())
@@ -251,9 +264,12 @@ class _Backup(Mutable, kw_only=False):
         return True
 
     async def _fetch_block(self, digest: bytes) -> bytes | None:
+        """Add a block to the packs, from the previous backup's plain files or the masters. Return it as stored."""
         data = None if self.previous is None else copies.read_verified_block(self.previous, digest, as_stored=True)
-        if data is None and (data := await self.calls.fetch_block(digest, as_stored=True)) is not None:
-            self.taken.fetched_bytes += len(data)
+        if data is None:
+            data = await self.calls.fetch_block(digest, as_stored=True)
+            if data is not None:
+                self.taken.fetched_bytes += len(data)
         if data is not None:
             self.packs.add_block(digest, data)
         return data

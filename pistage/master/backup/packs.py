@@ -2,6 +2,9 @@
 
 A backup hard-links the packs of the previous one, so it is self-contained at the cost of one link per 64 MiB.
 Extracting the packs in the order of their names yields `logs/` and `files/` as on a master.
+
+A member is a range of a pack: the tar entries of one run's logs, named by the run id, or of one block, named by its
+digest. The catalog records the position and the CRC-32 of each member, and the size and modification time of each pack.
 """
 
 from __future__ import annotations
@@ -46,8 +49,12 @@ def has_intact_catalog(backup: Path) -> bool:
 
 
 def read_block(backup: Path, member: PackMember, *, as_stored: bool = False) -> bytes | None:
-    """Read a content block from its pack. Return None if it is missing or corrupt."""
-    data = b"".join(_read_member(backup, member))[tarfile.BLOCKSIZE :]
+    """Read a content block from its pack. Return None if it is missing or corrupt.
+
+    The block is decompressed, unless `as_stored` is set.
+    """
+    tar_entry = b"".join(_read_member(backup, member))
+    data = tar_entry[tarfile.BLOCKSIZE :]  # without the tar header
     plain = plain_block(bytes.fromhex(member.name), data)
     return data if plain and as_stored else plain
 
@@ -116,7 +123,7 @@ class PackWriter:
     def add_logs(self, run_id: str, directory: Path) -> None:
         """Add the files in `directory` as the logs of a run, replacing any earlier version."""
         self._append(run_id, _tar_entries(directory, Path("logs", run_id)))
-        self.catalog.attach(run_id, run_id)
+        self.catalog.attach(item=run_id, member=run_id)
 
     def checkpoint_if_due(self) -> None:
         if time.monotonic() - self._checkpoint_at >= _CHECKPOINT_S:
@@ -159,6 +166,7 @@ class PackWriter:
         return not damaged
 
     def _append(self, name: str, pieces: Iterable[bytes], *, expected: int | None = None) -> None:
+        """Append a member to the open pack, or start a new pack. Raise OSError if its CRC-32 is not `expected`."""
         if self._file is None:
             self._pack = self.catalog.add_pack()
             self._file = pack_path(self._path, self._pack).open("xb")
@@ -168,10 +176,10 @@ class PackWriter:
         for piece in pieces:
             self._file.write(piece)
             crc32 = zlib.crc32(piece, crc32)
-        if expected not in {None, crc32}:
+        if expected is not None and crc32 != expected:
             raise OSError(f"{name} could not be read from its pack")
         size = self._file.tell() - start
-        self._file.write(bytes(-size % tarfile.BLOCKSIZE))
+        self._file.write(_padding(size))
         self._file.flush()
         self.catalog.put(PackMember(name, self._pack, start, size, crc32))
         if start + size >= _PACK_BYTES:
@@ -180,7 +188,9 @@ class PackWriter:
     def _checkpoint(self) -> None:
         """Make the open pack a complete archive on disk, then commit the catalog."""
         if self._file is not None:
-            self._file.seek(-self._file.write(bytes(2 * tarfile.BLOCKSIZE)), os.SEEK_CUR)
+            # Two blocks of zeros end a tar archive. Seek back, so that the next member overwrites them.
+            end_marker_bytes = self._file.write(bytes(2 * tarfile.BLOCKSIZE))
+            self._file.seek(-end_marker_bytes, os.SEEK_CUR)
             self._file.flush()
             platforms.sync_file(self._file.fileno())
             self.catalog.record_file(self._pack, *_fingerprint(pack_path(self._path, self._pack)))
@@ -188,6 +198,7 @@ class PackWriter:
         self._checkpoint_at = time.monotonic()
 
     def _seal(self) -> None:
+        """Write a checkpoint and close the open pack for good. The next member starts a new pack."""
         self._checkpoint()
         if self._file is not None:
             self._file.close()
@@ -213,7 +224,12 @@ def _tar_entries(directory: Path, prefix: Path) -> Iterator[bytes]:
         with path.open("rb") as file:
             while piece := file.read(limits.MIB):
                 yield piece
-        yield bytes(-size % tarfile.BLOCKSIZE)
+        yield _padding(size)
+
+
+def _padding(size: int) -> bytes:
+    """Return the zeros that extend `size` bytes to a whole number of tar blocks."""
+    return bytes(-size % tarfile.BLOCKSIZE)
 
 
 def _header(name: Path, size: int) -> bytes:

@@ -2,6 +2,9 @@
 
 Each is taken from the first source that has an intact copy: the data directory itself, the backup, or the archive.
 A journal records what is verified, so that an interrupted restore continues.
+
+A flaw is a description of why a run's logs or an artifact are incomplete, or "" if they are complete. A place names one
+upload of a run's logs in the archive, at `CLUSTER_ID/RUN_ID/PLACE`. A bundle is the digest of an artifact's root block.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ class RestoredContents:
         self._cluster_id = ""
         self._catalog: sqlite3.Connection | None = None
         # After the archive has failed once, it is not contacted again for each run.
-        self._silent: PistageError | None = None
+        self._archive_error: PistageError | None = None
         self.unreadable: list[UnreadableItem] = []
         self.runs = self.artifacts = 0
         self.later_runs = 0  # runs missing from the state whose logs are on disk or in the archive
@@ -96,8 +99,8 @@ class RestoredContents:
                     catalog = backup_queries.open_snapshot(self._backup / packs.PACKS / packs.CATALOG)
                     self._catalog = stack.enter_context(closing(catalog))
                 journal = stack.enter_context(closing(RestoreJournal(self._data_dir)))
-                self._bring_output(db, journal, progress)
-                self._bring_artifacts(db, journal, progress)
+                self._restore_output(db, journal, progress)
+                self._restore_artifacts(db, journal, progress)
             progress("finishing", 0, 0)
             for entry in (MasterPath.OUTPUT, MasterPath.BLOCKS):
                 copies.sync_tree(entry.within(self._data_dir))
@@ -114,7 +117,7 @@ class RestoredContents:
 
     # --- output -------------------------------------------------------------------------------------------------
 
-    def _bring_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+    def _restore_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
         markers = self._backup.glob(f"logs/*{copies.DROPPED}") if self._backup else ()
         dropped = sorted(path.stem for path in markers)
         if dropped:
@@ -123,25 +126,31 @@ class RestoredContents:
         seen = 0
 
         def is_wanted(run_id: str, finished_at: int | None) -> bool:
+            """Report progress, and count the run as restored instead of wanting it if the journal has it."""
             nonlocal seen
             progress(f"restoring the logs of {total:,} runs", seen, total)
             seen += 1
             is_done = self._journal_entry(run_id, finished_at) in journal
-            self.runs += is_done
+            if is_done:
+                self.runs += 1
             return not is_done
 
         runs = backup_queries.runs_with_output(db, is_wanted)
         with ThreadPoolExecutor(_THREADS) as threads:
-            while some := list(islice(runs, _BATCH)):
-                run_ids = [run.id for run in some]
+            while batch := list(islice(runs, _BATCH)):
+                run_ids = [run.id for run in batch]
                 archived = backup_queries.archived(db, run_ids)
-                results = threads.map(self._bring_run, some, map(archived.get, run_ids), map(self._find, run_ids))
-                for run, (flaw, place) in zip(some, results, strict=True):
-                    self.runs += not flaw
+                locations = map(archived.get, run_ids)
+                members = map(self._find, run_ids)
+                results = threads.map(self._restore_run, batch, locations, members)
+                for run, (flaw, place) in zip(batch, results, strict=True):
                     if flaw:
                         self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
-                    elif run.is_over and not place:  # a new `place` is lost if the restore is interrupted
-                        journal.add(self._journal_entry(run.id, run.finished_at))
+                    else:
+                        self.runs += 1
+                        # An interrupted restore loses a newly found place, so the next one must not skip that run.
+                        if run.is_over and not place:
+                            journal.add(self._journal_entry(run.id, run.finished_at))
                     if place:
                         restores.note_archived(db, run.id, self._url, place)
                 journal.commit()
@@ -150,13 +159,12 @@ class RestoredContents:
         target = MasterPath.OUTPUT.within(self._data_dir) / run_id
         return _fingerprint(f"{run_id} {finished_at} {self._reads_all}", list(target.rglob("*")))
 
-    def _bring_run(
+    def _restore_run(
         self, run: RunWithOutput, archived: tuple[str, str] | None, member: PackMember | None
     ) -> tuple[str, str]:
-        """Restore one run's logs, and return a pair of strings.
+        """Restore one run's logs. Return their flaw, and their place if the state does not record it yet, otherwise "".
 
-        The first is the reason why the logs are incomplete, or "" if they are complete. The second is their location in
-        the archive if the state does not record it yet, otherwise "".
+        `archived` is the archive's URL and the place according to the state. `member` locates the logs in the packs.
         """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
         flaw = copies.verify_logs(target, run)
@@ -175,15 +183,16 @@ class RestoredContents:
             if flaw and run.is_over:
                 found = archived or self._place_in_archive(run.id)
                 if found:
-                    self._bring_archived(run, *found, target=target)
+                    url, found_place = found
+                    self._restore_archived(run, url, found_place, target=target)
                     flaw = copies.verify_logs(target, run)
-                    place = "" if archived else found[1]
+                    place = "" if archived else found_place
             if any(target.glob("*.stub")):
-                self._refuse_if_silent()
+                self._raise_if_archive_failed()
                 copies.verify_archived_logs(target, reads_all=self._reads_all)
         except PistageError as error:
-            if error.code is not Code.STORAGE:
-                self._silent = error
+            if error.code is not Code.STORAGE:  # a damaged file does not mean that the whole archive is failing
+                self._archive_error = error
             flaw = error.message
         return flaw, place
 
@@ -213,38 +222,38 @@ class RestoredContents:
         """
         if not self._url:
             return None
-        self._refuse_if_silent()
+        self._raise_if_archive_failed()
         names = [name for name, _ in archive_at(self._url).objects_below(f"{self._cluster_id}/{run_id}")]
         places = [name.removesuffix("/index") for name in names if name.endswith("/index")]
         return (self._url, max(places)) if places else None
 
-    def _bring_archived(self, run: RunWithOutput, url: str, place: str, *, target: Path) -> None:
-        self._refuse_if_silent()
+    def _restore_archived(self, run: RunWithOutput, url: str, place: str, *, target: Path) -> None:
+        self._raise_if_archive_failed()
         fresh = target.with_suffix(".mending")
         fetch_stubs(url, f"{self._cluster_id}/{run.id}/{place}", fresh)
         _put_in_place(fresh, target)
 
-    def _refuse_if_silent(self) -> None:
-        if self._silent is not None:
-            raise PistageError(self._silent.code, self._silent.message)
+    def _raise_if_archive_failed(self) -> None:
+        if self._archive_error is not None:
+            raise PistageError(self._archive_error.code, self._archive_error.message)
 
     def _count_later_runs(self, db: sqlite3.Connection) -> None:
         found = {path.name for path in MasterPath.OUTPUT.within(self._data_dir).glob("*")}
-        if self._url and self._silent is None:
+        if self._url and self._archive_error is None:
             with suppress(PistageError):  # the count is only informational
                 found.update(archive_at(self._url).directories_below(self._cluster_id))
         names = filter(ids.is_id, found)
-        while some := list(islice(names, _BATCH)):
-            self.later_runs += len(some) - len(backup_queries.known_runs(db, some))
+        while batch := list(islice(names, _BATCH)):
+            self.later_runs += len(batch) - len(backup_queries.known_runs(db, batch))
 
     # --- artifacts ----------------------------------------------------------------------------------------------
 
-    def _bring_artifacts(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+    def _restore_artifacts(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
         total = backup_queries.count_artifacts(db)
         flaws: dict[str, str] = {}
         for number, (bundle, count) in enumerate(backup_queries.artifact_bundles(db), 1):
             progress(f"restoring {total:,} artifacts", self.artifacts + len(flaws), total)
-            if flaw := self._bring_bundle(bundle, journal):
+            if flaw := self._restore_bundle(bundle, journal):
                 flaws[bundle] = flaw
             else:
                 self.artifacts += count
@@ -255,15 +264,16 @@ class RestoredContents:
         self.unreadable += [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in lost]
         caches = backup_queries.cache_bundles(db)
         blocks = MasterPath.BLOCKS.within(self._data_dir)
-        restores.forget_caches(db, [one for one in caches if not (blocks / one[:2] / one).exists()])
+        # Caches are not restored. Keep only those whose root block is in the data directory.
+        restores.forget_caches(db, [root for root in caches if not (blocks / root[:2] / root).exists()])
 
-    def _bring_bundle(self, bundle: str, journal: RestoreJournal) -> str:
+    def _restore_bundle(self, bundle: str, journal: RestoreJournal) -> str:
         """Restore all available data blocks of one artifact.
 
         Return "" if it is complete, otherwise a description of what is missing.
         """
         try:
-            root = self._bring_block(bytes.fromhex(bundle))
+            root = self._restore_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)
         except (ValueError, PistageError):
             root = None
@@ -273,12 +283,14 @@ class RestoredContents:
             blocks = [copies.block_path(self._data_dir, digest) for digest in digests]
             if all(map(Path.exists, blocks)) and _fingerprint(bundle, blocks) in journal:
                 return ""
-            if not (lost := sum(self._bring_block(digest) is None for digest in digests)):
+            lost = sum(self._restore_block(digest) is None for digest in digests)
+            if not lost:
                 journal.add(_fingerprint(bundle, blocks))
             flaw = f"{lost} of its {len(digests)} blocks are missing" if lost else ""
-        return f"{flaw}, and {self._silent.message}" if flaw and self._silent else flaw
+        return f"{flaw}, and {self._archive_error.message}" if flaw and self._archive_error else flaw
 
-    def _bring_block(self, digest: bytes) -> bytes | None:
+    def _restore_block(self, digest: bytes) -> bytes | None:
+        """Make sure that the data directory has an intact block. Return it decompressed, or None if it is lost."""
         if (data := copies.read_verified_block(self._data_dir, digest)) is not None:
             return data
         if self._backup is not None:
@@ -287,11 +299,11 @@ class RestoredContents:
                 data = packs.read_block(self._backup, member, as_stored=True)
                 if data is None:
                     packs.mark_suspect(self._backup, member)
-        if data is None and self._url and self._silent is None:
+        if data is None and self._url and self._archive_error is None:
             try:
                 data = ArchivedBlocks(archive_at(self._url), self._cluster_id).get(digest)
             except PistageError as error:
-                self._silent = error
+                self._archive_error = error
         if data is None:
             return None
         plain = plain_block(digest, data)
@@ -309,7 +321,8 @@ def _has_packs(backup: Path) -> bool:
     """Return whether a backup has packs to read. Raise PistageError `storage` if they are useless without a catalog."""
     if packs.has_intact_catalog(backup):
         return True
-    if any(backup.glob(f"{packs.PACKS}/*.tar")) and not any(chain(backup.glob("logs/*/index"), backup.glob("files/*"))):
+    unpacked_files = chain(backup.glob("logs/*/index"), backup.glob("files/*"))
+    if any(backup.glob(f"{packs.PACKS}/*.tar")) and not any(unpacked_files):
         raise PistageError(
             Code.STORAGE,
             f"{backup / packs.PACKS / packs.CATALOG} is damaged or missing",
@@ -322,9 +335,11 @@ def _is_better(saved: Path, here: Path, run: RunWithOutput, *, has_flaw: bool) -
     """Return whether the backup's copy of a run's logs should replace the local copy."""
     if not here.exists():
         return True
-    is_longer = run_index.extent(saved / "index")[0] > run_index.extent(here / "index")[0]
+    saved_records, _ = run_index.extent(saved / "index")
+    local_records, _ = run_index.extent(here / "index")
+    is_longer = saved_records > local_records
     is_wanted = has_flaw or (is_longer and not run.is_over)
-    return is_wanted and not copies.verify_logs(saved, run)
+    return is_wanted and copies.verify_logs(saved, run) == ""
 
 
 def _put_in_place(fresh: Path, target: Path) -> None:

@@ -99,8 +99,8 @@ class RestoredContents:
                     catalog = backup_queries.open_snapshot(self._backup / packs.PACKS / packs.CATALOG)
                     self._catalog = stack.enter_context(closing(catalog))
                 journal = stack.enter_context(closing(RestoreJournal(self._data_dir)))
-                self._restore_output(db, journal, progress)
-                self._restore_artifacts(db, journal, progress)
+                self._bring_output(db, journal, progress)
+                self._bring_artifacts(db, journal, progress)
             progress("finishing", 0, 0)
             for entry in (MasterPath.OUTPUT, MasterPath.BLOCKS):
                 copies.sync_tree(entry.within(self._data_dir))
@@ -117,7 +117,7 @@ class RestoredContents:
 
     # --- output -------------------------------------------------------------------------------------------------
 
-    def _restore_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+    def _bring_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
         markers = self._backup.glob(f"logs/*{copies.DROPPED}") if self._backup else ()
         dropped = sorted(path.stem for path in markers)
         if dropped:
@@ -142,7 +142,7 @@ class RestoredContents:
                 archived = backup_queries.archived(db, run_ids)
                 locations = map(archived.get, run_ids)
                 members = map(self._find, run_ids)
-                results = threads.map(self._restore_run, batch, locations, members)
+                results = threads.map(self._bring_run, batch, locations, members)
                 for run, (flaw, place) in zip(batch, results, strict=True):
                     if flaw:
                         self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
@@ -159,7 +159,7 @@ class RestoredContents:
         target = MasterPath.OUTPUT.within(self._data_dir) / run_id
         return _fingerprint(f"{run_id} {finished_at} {self._reads_all}", list(target.rglob("*")))
 
-    def _restore_run(
+    def _bring_run(
         self, run: RunWithOutput, archived: tuple[str, str] | None, member: PackMember | None
     ) -> tuple[str, str]:
         """Restore one run's logs. Return their flaw, and their place if the state does not record it yet, otherwise "".
@@ -184,7 +184,7 @@ class RestoredContents:
                 found = archived or self._place_in_archive(run.id)
                 if found:
                     url, found_place = found
-                    self._restore_archived(run, url, found_place, target=target)
+                    self._bring_archived(run, url, found_place, target=target)
                     flaw = copies.verify_logs(target, run)
                     place = "" if archived else found_place
             if any(target.glob("*.stub")):
@@ -227,7 +227,7 @@ class RestoredContents:
         places = [name.removesuffix("/index") for name in names if name.endswith("/index")]
         return (self._url, max(places)) if places else None
 
-    def _restore_archived(self, run: RunWithOutput, url: str, place: str, *, target: Path) -> None:
+    def _bring_archived(self, run: RunWithOutput, url: str, place: str, *, target: Path) -> None:
         self._raise_if_archive_failed()
         fresh = target.with_suffix(".mending")
         fetch_stubs(url, f"{self._cluster_id}/{run.id}/{place}", fresh)
@@ -248,12 +248,12 @@ class RestoredContents:
 
     # --- artifacts ----------------------------------------------------------------------------------------------
 
-    def _restore_artifacts(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+    def _bring_artifacts(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
         total = backup_queries.count_artifacts(db)
         flaws: dict[str, str] = {}
         for number, (bundle, count) in enumerate(backup_queries.artifact_bundles(db), 1):
             progress(f"restoring {total:,} artifacts", self.artifacts + len(flaws), total)
-            if flaw := self._restore_bundle(bundle, journal):
+            if flaw := self._bring_bundle(bundle, journal):
                 flaws[bundle] = flaw
             else:
                 self.artifacts += count
@@ -267,13 +267,13 @@ class RestoredContents:
         # Caches are not restored. Keep only those whose root block is in the data directory.
         restores.forget_caches(db, [root for root in caches if not (blocks / root[:2] / root).exists()])
 
-    def _restore_bundle(self, bundle: str, journal: RestoreJournal) -> str:
+    def _bring_bundle(self, bundle: str, journal: RestoreJournal) -> str:
         """Restore all available data blocks of one artifact.
 
         Return "" if it is complete, otherwise a description of what is missing.
         """
         try:
-            root = self._restore_block(bytes.fromhex(bundle))
+            root = self._bring_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)
         except (ValueError, PistageError):
             root = None
@@ -283,13 +283,13 @@ class RestoredContents:
             blocks = [copies.block_path(self._data_dir, digest) for digest in digests]
             if all(map(Path.exists, blocks)) and _fingerprint(bundle, blocks) in journal:
                 return ""
-            lost = sum(self._restore_block(digest) is None for digest in digests)
+            lost = sum(self._bring_block(digest) is None for digest in digests)
             if not lost:
                 journal.add(_fingerprint(bundle, blocks))
             flaw = f"{lost} of its {len(digests)} blocks are missing" if lost else ""
         return f"{flaw}, and {self._archive_error.message}" if flaw and self._archive_error else flaw
 
-    def _restore_block(self, digest: bytes) -> bytes | None:
+    def _bring_block(self, digest: bytes) -> bytes | None:
         """Make sure that the data directory has an intact block. Return it decompressed, or None if it is lost."""
         if (data := copies.read_verified_block(self._data_dir, digest)) is not None:
             return data

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 USES_PATH: Final = "/raft/v1/logins"
 _COOKIE_CHARS: Final = 8  # characters of the Raft group id in the cookie's name
 _REPORT_EVERY_S: Final = 60.0
-_POLL_EVERY_S: Final = 60.0
+_LOOK_EVERY_S: Final = 60.0
 _ANSWER_S: Final = 10.0
 _SECRET_BYTES: Final = 32
 _SECRET: Final = re.compile(r"[A-Za-z0-9_-]{20,100}")
@@ -114,7 +114,7 @@ class Logins:
             login = await self._read(digest)
             if login is None or login.ends_at <= self._now_ms():
                 return
-            await asyncio.sleep(_POLL_EVERY_S)
+            await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _read(self, digest: str) -> Login | None:
         if self._directory is not None:

@@ -11,6 +11,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Final, Protocol
 
 from pistage.core import limits
@@ -133,6 +134,7 @@ class ReplicatedRun(Mutable, kw_only=False):
         counts = sorted(
             (position.match for node_id, position in self.positions.items() if node_id in voters), reverse=True
         )
+        # `counts` is in descending order, so `others` followers have at least as many records as its `others`-th entry.
         others = needed - 1
         if others <= 0:
             reached = self.count
@@ -141,7 +143,8 @@ class ReplicatedRun(Mutable, kw_only=False):
         else:
             reached = 0
         has_progress = reached > self.replicated_count
-        self.replicated_at = time.monotonic() if has_progress else self.replicated_at
+        if has_progress:
+            self.replicated_at = time.monotonic()
         self.replicated_count = max(reached, self.replicated_count)
         while self.unreplicated and self.unreplicated[0].appended.count <= self.replicated_count:
             unreplicated = self.unreplicated.popleft()
@@ -164,7 +167,7 @@ class FollowerFeed:
         on_match: Callable[[ReplicatedRun], None],
     ) -> None:
         self.node_id = node_id
-        self.due: dict[str, ReplicatedRun] = {}
+        self.due: dict[str, ReplicatedRun] = {}  # the queue of runs to send, by run id
         self.last_error = ""  # why the follower rejects logs, or "" if it accepts them
         self.compared_at = float("-inf")  # when the newest logs were last compared, in monotonic seconds
         self._term = term
@@ -173,8 +176,8 @@ class FollowerFeed:
         self._on_match = on_match
         self._timing = timing
         self._has_due = asyncio.Event()
-        self._sends_singly = False
-        self._sent_alone = ""
+        self._sends_singly = False  # each request has only one run, to find the run that the follower rejects
+        self._sent_alone = ""  # the id of the run in the last such request
 
     def offer(self, run: ReplicatedRun) -> None:
         """Queue a run for replication, so that this follower is sent the missing part of the run's log."""
@@ -224,9 +227,10 @@ class FollowerFeed:
         # Runs with frames that await an acknowledgement go first. Other runs fill the rest of the batch.
         live = [run for run in self.due.values() if run.unreplicated][:RUNS_AT_ONCE]
         rest = (run for run in self.due.values() if not run.unreplicated)
-        return [*live, *(run for run, _ in zip(rest, range(RUNS_AT_ONCE - len(live)), strict=False))]
+        return [*live, *islice(rest, RUNS_AT_ONCE - len(live))]
 
     async def _send(self) -> None:
+        """Send one request with a batch of records for each of the next runs, up to about `COPY_BYTES` in total."""
         sent: list[tuple[ReplicatedRun, RecordBatch]] = []
         left = COPY_BYTES
         for run in self._next_runs():
@@ -257,6 +261,11 @@ class FollowerFeed:
             self._on_answer(run, batch, fit)
 
     def _on_answer(self, run: ReplicatedRun, batch: RecordBatch, fit: Fit) -> None:
+        """Update the follower's position from its answer to a batch, and requeue the run if it still lacks records.
+
+        If the batch did not match the follower's copy, the next one starts where the follower suggests, and at least
+        one record earlier.
+        """
         position = run.position_of(self.node_id)
         self.due.pop(run.run_id, None)
         if fit.is_taken:

@@ -35,7 +35,7 @@ class IndexBlock(Mutable, kw_only=False):
     It holds the byte and line counts of each log stream, and the earliest and latest timestamp (ms UTC).
     """
 
-    at_min: int = 1 << 63
+    at_min: int = 1 << 63  # later than any timestamp, so that the first record replaces it
     at_max: int = 0
     streams: dict[StreamKey, StreamAmount] = field(default_factory=dict)
     gaps: int = 0
@@ -44,13 +44,15 @@ class IndexBlock(Mutable, kw_only=False):
         """Include one more log index record in this summary's byte counts, line counts and time range."""
         if record.is_barrier:
             return
-        self.at_min, self.at_max = min(self.at_min, record.at), max(self.at_max, record.at)
+        self.at_min = min(self.at_min, record.at)
+        self.at_max = max(self.at_max, record.at)
         amount = self.streams.get(record.key)
         if amount is None:
             amount = self.streams[record.key] = StreamAmount()
         amount.size += record.kept
         amount.lines += record.lines
-        self.gaps += record.gap is not None
+        if record.gap is not None:
+            self.gaps += 1
 
 
 def block_of(records: Iterable[FrameRecord]) -> IndexBlock:
@@ -70,6 +72,7 @@ def pack(block: IndexBlock, check: int) -> bytes:
         _STREAM.pack(_bytes_of(attempt_id), int(step), stream, amount.lines, amount.size)
         for (attempt_id, step, stream), amount in block.streams.items()
     )
+    # The first four bytes are the CRC32 of all that follows them. Pack a placeholder for it, and cut that off.
     body = _HEAD.pack(0, check, block.gaps, len(block.streams), block.at_min, block.at_max)[4:] + streams
     return zlib.crc32(body).to_bytes(4, "little") + body
 
@@ -87,14 +90,16 @@ def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
     """Read a file of log index summaries, each of which describes one fixed-size group of index records.
 
     Yields `(summary, checksum, encoded summary)` for each. The checksum is the CRC32 of the log index from its start to
-    the end of that group.
+    the end of that group. Reading stops at the first summary that is incomplete or damaged.
     """
     try:
         with path.open("rb") as file:
             while len(head := file.read(_HEAD.size)) == _HEAD.size:
-                own, check, gaps, count, at_min, at_max = _HEAD.unpack(head)
+                stored_crc, check, gaps, count, at_min, at_max = _HEAD.unpack(head)
+                # A group cannot have more streams than records, so a larger count is damage.
                 body = file.read(count * _STREAM.size) if count <= BLOCK_RECORDS else b""
-                if len(body) != count * _STREAM.size or zlib.crc32(body, zlib.crc32(head[4:])) != own:
+                is_complete = len(body) == count * _STREAM.size
+                if not is_complete or zlib.crc32(body, zlib.crc32(head[4:])) != stored_crc:
                     return
                 streams = {
                     (_id_of(attempt), str(step), stream): StreamAmount(size, lines)

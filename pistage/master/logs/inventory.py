@@ -49,9 +49,11 @@ def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: 
     differing run, newest first, to its record count on the other master. The second is the run id before which the next
     page starts, or "" if this was the last page.
     """
+    # A rank is (term of the last record, record count). A master that does not list a run has the rank (0, 0) for it.
     our_ranks = {extent.run_id: extent.rank for extent in ours}
     their_ranks = {extent.run_id: extent.rank for extent in theirs}
-    # A full page gives no information about runs older than its last entry.
+    # A full page gives no information about runs older than its last entry. Run ids sort by age, so only the ids from
+    # `bound` on can be compared.
     full_pages = [page for page in (our_ranks, their_ranks) if len(page) == page_runs]
     bound = max((min(page) for page in full_pages), default="")
     differing = {}

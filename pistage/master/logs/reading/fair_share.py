@@ -20,7 +20,7 @@ _AT_ONCE: Final = 4  # turns granted per event loop iteration
 _CREDIT_MOST_S: Final = 0.002
 _TURN_S: Final = 30e-6  # the overhead of a turn
 _WINDOW_S: Final = 0.01  # interval over which the process load is measured
-_CALM_S: Final = 0.3  # half-life of the measured load
+_HALF_LIFE_S: Final = 0.3  # half-life of the measured load
 
 TurnQueue = deque["asyncio.Future[None]"]
 
@@ -29,6 +29,10 @@ class FairShare:
     """A scheduler that limits how much event loop time log readers use.
 
     Call `take` to get a turn, work without awaiting anything, and call `done`. Or use the object with `async with`.
+
+    The budget is a token bucket of seconds, `_credit_s`. It refills at the rate `share`, and each turn deducts the time
+    that it took. Once it is used up, queued readers wait until it has refilled. With a share of 0.5, a debt of 10 ms
+    delays the next turns by about 20 ms.
     """
 
     def __init__(
@@ -37,12 +41,13 @@ class FairShare:
         self._clock = clock
         self._cpu = cpu
         self._queue: TurnQueue = deque()
-        self._granted = 0
-        self._is_scheduled = False
-        self._began = 0.0
+        self._granted = 0  # turns that were granted and are not done yet
+        self._is_scheduled = False  # a call of `_grant` is pending
+        self._began = 0.0  # when the current turn began
         self._credit_s = _CREDIT_MOST_S
         self._credit_at = clock()
         self._busy = 0.0  # fraction of one core used by other work
+        # The current window of load measurement: its start, the CPU time at its start, and the readers' time in it.
         self._window_at = clock()
         self._window_cpu = cpu()
         self._window_s = 0.0
@@ -86,7 +91,7 @@ class FairShare:
         try:
             await place
         except asyncio.CancelledError:
-            if place.done() and not place.cancelled():
+            if place.done() and not place.cancelled():  # the turn was already granted, so give it back
                 self._granted -= 1
                 self._schedule()
             raise
@@ -113,6 +118,7 @@ class FairShare:
     # --- internals ---
 
     def _schedule(self) -> None:
+        """Schedule the next turns, once all granted turns are done."""
         if self._is_scheduled or self._granted > 0 or not self._queue:
             return
         self._is_scheduled = True
@@ -121,7 +127,8 @@ class FairShare:
         if self._credit_s > 0:
             loop.call_soon(self._grant)
         else:
-            loop.call_later(min(1.0, (0.001 - self._credit_s) / self.share), self._grant)
+            refill_s = (0.001 - self._credit_s) / self.share  # until the credit is back at one millisecond
+            loop.call_later(min(1.0, refill_s), self._grant)
 
     def _grant(self) -> None:
         self._is_scheduled = False
@@ -133,14 +140,16 @@ class FairShare:
                 self._granted += 1
 
     def _earn(self) -> None:
+        """Refill the credit for the time that has passed, and measure the load of other work if a window has ended."""
         now = self._clock()
         self._credit_s = min(_CREDIT_MOST_S, self._credit_s + (now - self._credit_at) * self.share)
         self._credit_at = now
-        if (window := now - self._window_at) >= _WINDOW_S:
+        window = now - self._window_at
+        if window >= _WINDOW_S:
             cpu = self._cpu()
             busy = max(0.0, cpu - self._window_cpu - self._window_s) / window
             # Agents send in bursts, so back off immediately when the load rises, and recover slowly.
-            self._busy = max(busy, self._busy * 0.5 ** (window / _CALM_S))
+            self._busy = max(busy, self._busy * 0.5 ** (window / _HALF_LIFE_S))
             self._window_at = now
             self._window_cpu = cpu
             self._window_s = 0.0

@@ -22,7 +22,7 @@ class MissingOutput(Frozen, kw_only=False):
 def missing_of(record: FrameRecord) -> MissingOutput | None:
     """Return the notice to show users if this log index record marks missing output, otherwise None."""
     reason = record.gap
-    count = record.length or None
+    count = record.length or None  # a gap of length 0 has an unknown size
     if reason is None:
         return None
     if reason is GapReason.LIMIT and count is None:
@@ -33,9 +33,9 @@ def missing_of(record: FrameRecord) -> MissingOutput | None:
             reason,
             "the agent or its engine was unavailable or out of disk space: lines from that time may be missing",
         )
-    return (
-        lost(count or 0) if reason is GapReason.LOST else MissingOutput(count, reason, f"{count:,} bytes were left out")
-    )
+    if reason is GapReason.LOST:
+        return lost(count or 0)
+    return MissingOutput(count, reason, f"{count:,} bytes were left out")
 
 
 def lost(count: int) -> MissingOutput:

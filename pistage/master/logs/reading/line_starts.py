@@ -33,10 +33,11 @@ def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) ->
     `directory` holds the run's logs, and `before` is the number of the first index record to be read. Streams with no
     earlier record are omitted.
     """
+    # A block is a fixed-size group of index records. For each stream, list the blocks that may hold its current line.
     candidates: dict[StreamKey, list[int]] = {key: [] for key in keys}
-    for number, streams in _streams_by_block(directory, before):
-        for key in streams.keys() & candidates.keys():
-            if streams[key]:
+    for number, newlines in _streams_by_block(directory, before):
+        for key in newlines.keys() & candidates.keys():
+            if newlines[key]:
                 candidates[key].clear()  # blocks before the last newline are not needed
             candidates[key].append(number)
     by_block: dict[int, set[StreamKey]] = {}
@@ -45,8 +46,10 @@ def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) ->
             by_block.setdefault(number, set()).add(key)
     searcher = _BackwardSearch(directory, before)
     for number in sorted(by_block, reverse=True):
-        if missing := by_block[number] - searcher.line_starts.keys():
-            searcher.search_block(number, missing)
+        unresolved = by_block[number] - searcher.line_starts.keys()
+        if unresolved:
+            searcher.search_block(number, unresolved)
+    # A stream without any newline or gap is still in its first line.
     for key, record in searcher.last.items():
         searcher.line_starts.setdefault(key, LineStart(0, record))
     return searcher.line_starts
@@ -60,10 +63,11 @@ class _BackwardSearch:
     def __init__(self, directory: Path, before: int) -> None:
         self._directory = directory
         self._before = before
-        self.last: dict[StreamKey, FrameRecord] = {}
+        self.last: dict[StreamKey, FrameRecord] = {}  # each stream's latest record
         self.line_starts: dict[StreamKey, LineStart] = {}
 
     def search_block(self, number: int, missing: set[StreamKey]) -> None:
+        """Search one block for the line starts of the streams in `missing`, removing each stream that is found."""
         for record in reversed(_records(self._directory, number, self._before)):
             key = record.key
             if key not in missing:

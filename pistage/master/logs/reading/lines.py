@@ -15,7 +15,8 @@ PART_BYTES: Final = 64 * 1024  # longer lines are sent in parts of this size
 # Memory for unfinished lines; the excess is reread from disk when the line ends.
 _HELD_BYTES_MAX: Final = 8 * 1024 * 1024
 
-Key = tuple[int, StreamKey]  # source and stream
+#: A source and a stream. A reader may combine the logs of several runs, and a source is a run's position among them.
+Key = tuple[int, StreamKey]
 
 
 class LineSpan(Frozen, kw_only=False):
@@ -104,18 +105,18 @@ class LineSplitter:
         record = piece.record
         open_line.record = record
         end = data.find(b"\n")
-        if end >= 0 and open_line.length:
+        if end >= 0 and open_line.length:  # the first newline completes a line that began in an earlier chunk
             self._add(open_line, data[:end])
             yield self._line(open_line, number)
             number = number + 1
             start = end + 1
             end = data.find(b"\n", start)
-        while end >= 0:
+        while end >= 0:  # lines that lie entirely within this chunk
             yield LineSpan(number, piece.source, record, piece.place + start, end - start, data[start:end])
             number = number + 1
             start = end + 1
             end = data.find(b"\n", start)
-        if start:
+        if start:  # the chunk had a newline, so a new line begins after the last one
             self._restart(open_line, piece.place + start)
         self.number = max(self.number, number)
         if start < len(data):
@@ -146,6 +147,7 @@ class LineSplitter:
         open_line.data = b""
 
     def _add(self, open_line: _OpenLine, data: bytes) -> None:
+        """Extend an unfinished line. Its buffer is dropped if the line, or all buffers together, grow too large."""
         open_line.length += len(data)
         if open_line.data is None:
             return
@@ -180,7 +182,8 @@ def open_lines(found: Mapping[Key, LineSpan], number: int) -> list[LineSpan]:
 
     They get consecutive line numbers starting at `number`, as if their newlines had just arrived.
     """
-    return [replace(found[key], number=here) for here, key in enumerate(sorted(found, key=_order), number)]
+    keys = sorted(found, key=_order)
+    return [replace(found[key], number=number + offset) for offset, key in enumerate(keys)]
 
 
 def whole_characters(data: bytes) -> int:
@@ -188,8 +191,9 @@ def whole_characters(data: bytes) -> int:
     for back in range(1, min(4, len(data) + 1)):
         byte = data[-back]
         if byte & 0xC0 != 0x80:  # the first byte of a character
-            length = _character_bytes(byte)
-            return len(data) - back if length > back and back < len(data) else len(data)
+            is_incomplete = _character_bytes(byte) > back
+            has_earlier_bytes = back < len(data)  # never return 0, or the caller would make no progress
+            return len(data) - back if is_incomplete and has_earlier_bytes else len(data)
     return len(data)
 
 

@@ -103,11 +103,12 @@ class SelectionLayout:
         the target exists. It is 0 if the target exists already.
         """
         if unit is OutputUnit.PIECE:
-            return self._find_record(*divmod(number, SOURCE_RECORDS_MAX)), 0
+            source, record = divmod(number, SOURCE_RECORDS_MAX)  # a chunk's number encodes both
+            return self._find_record(source, record), 0
         if number == 0:
             return OutputPosition(), 0
-        there = sum(part.size if unit is OutputUnit.BYTE else part.lines for sums in self._sums for part in sums)
-        return self._find_unit(unit, number, is_timed=False), max(0, number - there)
+        available = sum(part.size if unit is OutputUnit.BYTE else part.lines for sums in self._sums for part in sums)
+        return self._find_unit(unit, number, is_timed=False), max(0, number - available)
 
     def find_from_end(self, unit: OutputUnit, count: int) -> tuple[OutputPosition, int]:
         """Return the read position and line number at which the last `count` units of the logs start, like `tail`.
@@ -123,6 +124,7 @@ class SelectionLayout:
         if unit is OutputUnit.BYTE:
             position = self._find_unit(unit, total - count, is_timed=True) if count < total else OutputPosition()
             return position, position.line
+        # `total` counts newlines. A stream's last line also counts if it has none yet, and such lines come last.
         unfinished = [
             line_start
             for line_start in self.open_lines().values()
@@ -130,11 +132,8 @@ class SelectionLayout:
         ]
         if count <= len(unfinished):
             return self.end, self.lines + len(unfinished) - count
-        position = (
-            self._find_unit(unit, total + len(unfinished) - count, is_timed=True)
-            if count < total + len(unfinished)
-            else OutputPosition()
-        )
+        skipped = total + len(unfinished) - count
+        position = self._find_unit(unit, skipped, is_timed=True) if skipped > 0 else OutputPosition()
         return position, position.line
 
     def find_first_in_time(self) -> OutputPosition:
@@ -185,7 +184,8 @@ class SelectionLayout:
     def _blocks(self, source: int, count: int) -> Iterator[IndexBlock]:
         """Yield a summary of each group of a run's first `count` log index records.
 
-        Summaries are read from the `blocks` file where available, and computed from the records otherwise.
+        Summaries are read from the `blocks` file where available, and computed from the records otherwise. At the end,
+        the number of records that were actually found is appended to `self.counts`.
         """
         number = 0
         for block in index_blocks.each(self._directories[source] / "blocks"):
@@ -231,7 +231,8 @@ class SelectionLayout:
 
         `unit` selects bytes or lines. If `is_timed` is set, only logs in the query's time range are counted.
         """
-        left = number if unit is OutputUnit.BYTE else number - 1  # bytes or newlines still to pass
+        # `left` counts the bytes or newlines still to pass. Line N starts after newline N - 1, both counted from 0.
+        left = number if unit is OutputUnit.BYTE else number - 1
         lines = 0
         for source, sums in enumerate(self._sums):
             for block, part in enumerate(sums):
@@ -246,10 +247,15 @@ class SelectionLayout:
     def _find_in_block(
         self, unit: OutputUnit, source: int, block: int, left: int, lines: int, *, is_timed: bool
     ) -> OutputPosition:
+        """Return the position of byte `left`, or after newline `left`, within one group of records. Both count from 0.
+
+        `lines` is the number of newlines before the group.
+        """
         for number, record in self._records(source, block):
             if not self._includes(source, record):
                 continue
-            amount = _amount_in(unit, record) if not is_timed or self._selection.query.includes_time(record.at) else 0
+            is_counted = not is_timed or self._selection.query.includes_time(record.at)
+            amount = _amount_in(unit, record) if is_counted else 0
             if left < amount:
                 data = read_whole(self._directories[source], record.key, record.place, record.kept)
                 skip = left if unit is OutputUnit.BYTE else _after_newline(data, left)

@@ -16,7 +16,8 @@ from pistage.errors import Code, PistageError
 PATTERN_BYTES_MAX: Final = 1_000
 _MEMORY_BYTES_MAX: Final = 8 * 1024 * 1024  # per compiled expression; at the limit, RE2 slows down instead of growing
 #: Syntax that refers to the whole input or to single bytes. Patterns that use it must be matched one line at a time.
-_OF_THE_TEXT: Final = re.compile(r"\\[AzC]|\(\?[a-zA-Z]*-[a-zA-Z]*m")
+#: It is `\A`, `\z`, `\C`, or a flag group that turns multi-line mode off, such as `(?-m)`.
+_WHOLE_INPUT_SYNTAX: Final = re.compile(r"\\[AzC]|\(\?[a-zA-Z]*-[a-zA-Z]*m")
 
 
 class LinePattern:
@@ -45,7 +46,7 @@ class LinePattern:
             raise PistageError(Code.USAGE, f"grep: {reason}", hint=hint) from None
         finally:
             re2.purge()  # otherwise re2 caches the last 128 expressions with all their memory
-        self._is_split = is_regex and _OF_THE_TEXT.search(text) is not None
+        self._searches_each_line = is_regex and _WHOLE_INPUT_SYNTAX.search(text) is not None
 
     def matches(self, line: bytes) -> bool:
         """Return whether a line, passed without its newline, matches."""
@@ -55,25 +56,28 @@ class LinePattern:
         """Return whether the pattern matches one segment of a line that is too long to search at once.
 
         `is_first` and `is_last` indicate whether the segment starts or ends the line, so that `^` and `$` do not match
-        where the line was split.
+        where the line was split. The byte next to each such split is therefore left out of the searched range.
         """
-        end = len(part) - (not is_last)
-        return self._expression.search(part, 0 if is_first else 1, end) is not None
+        start = 0 if is_first else 1
+        end = len(part) if is_last else len(part) - 1
+        return self._expression.search(part, start, end) is not None
 
     def lines_in(self, data: bytes, start: int, end: int, count_max: int) -> tuple[list[tuple[int, int]], int]:
         """Return the (start, end) offsets of up to `count_max` matching lines, and the offset where the search stopped.
 
         The range from `start` to `end` must consist of whole lines, including the last newline.
         """
-        if self._is_split:
+        if self._searches_each_line:
             return self._each_line_in(data, start, end, count_max)
         found: list[tuple[int, int]] = []
         search = self._expression.search
         while start < end and len(found) < count_max:
             match = search(data, start, end)
-            if match is None or (at := match.start()) >= end:
+            if match is None or match.start() >= end:  # an empty match after the last newline is in no line
                 return found, end
-            line_start = data.rfind(b"\n", start, at) + 1 or start
+            at = match.start()
+            previous_newline = data.rfind(b"\n", start, at)
+            line_start = start if previous_newline < 0 else previous_newline + 1
             line_end = data.find(b"\n", at)
             found.append((line_start, line_end))
             start = line_end + 1

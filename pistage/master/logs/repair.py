@@ -74,7 +74,8 @@ class OutputRepair:
             answer = await self._transport.ask(node_id, question, _FETCH_S)
             assert isinstance(answer, Fetched)
             start += await asyncio.to_thread(_write_attempt, answer, index, start, attempt_id, into)
-            if stub := dict(answer.stubs).get(attempt_id):
+            stub = dict(answer.stubs).get(attempt_id)
+            if stub:  # the other master has archived the attempt's logs, and holds only a pointer to them
                 return await asyncio.to_thread(_write_archived, stub, into)
 
 
@@ -101,8 +102,9 @@ def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, in
     data = memoryview(answer.data)
     at = 0
     stubs = dict(answer.stubs)
-    here = [record for record in run_index.unpack(answer.records) if record.attempt_id not in stubs]
-    for (of_attempt, step, stream), _, length in run_index.spans(here):
+    # The response has no data for archived attempts, which have a stub instead.
+    records_with_data = [record for record in run_index.unpack(answer.records) if record.attempt_id not in stubs]
+    for (of_attempt, step, stream), _, length in run_index.spans(records_with_data):
         if of_attempt == attempt_id:
             with (into / f"{step}.{stream}").open("ab") as file:
                 file.write(data[at : at + length])

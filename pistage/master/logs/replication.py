@@ -51,8 +51,8 @@ OUTPUT_PATH: Final = "/raft/v1/output"
 BODY_BYTES_MAX: Final = 4 * COPY_BYTES  # a batch's data, its records, and one extra frame
 _CONNECT_S = 1.0
 _ANSWER_S = 10.0
-_AGAIN_S = 1.0
-_BEGIN_S = 1.0
+_RETRY_S = 1.0
+_LEADER_WAIT_S = 1.0
 
 
 class OutputReplication:
@@ -104,7 +104,7 @@ class OutputReplication:
         lacks records.
         """
         try:
-            async with asyncio.timeout(_BEGIN_S):  # a leader that was just elected needs a moment
+            async with asyncio.timeout(_LEADER_WAIT_S):  # a leader that was just elected needs a moment
                 while self._leader is None:
                     await self._began.wait()
         except TimeoutError:
@@ -142,12 +142,13 @@ class OutputReplication:
                 leader.close()
 
     async def _serve(self, leader: ReplicationLeader) -> None:
+        """Record on disk that this master rejects leaders of earlier terms, retrying if necessary, and then lead."""
         while True:
             try:
                 await self._store.promise(leader.term)
             except PistageError as refusal:
                 log.warning("term=%d cannot accept logs; will retry: %s", leader.term, refusal)
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_S)
             else:
                 break
         await leader.serve()

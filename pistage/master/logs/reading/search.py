@@ -4,6 +4,10 @@ Here, a chunk is a contiguous range of one stream, made of consecutive `OutputPi
 searches it without holding the GIL; only lines that span two chunks are reassembled on the event loop. A line over 1
 MiB is searched in 1 MiB parts that overlap by 64 KiB, so a match is missed if it is longer than the overlap and crosses
 the end of a part.
+
+A task (`_SearchTask`) is a group of chunks that are searched in parallel, and has nothing to do with a pipeline's
+tasks. A gap is a piece that marks missing output. A `place` is a byte offset in a stream's file, and a `source` is the
+position of a run in `StreamSelection.sources`.
 """
 
 from __future__ import annotations
@@ -33,11 +37,11 @@ from pistage.master.logs.run_index import FrameRecord, StreamKey
 from pistage.value import Frozen, Mutable, field
 
 _CHUNK_BYTES: Final = 2 * 1024 * 1024
-_AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES
+_AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES  # the size limit of a task
 _TASKS_AHEAD: Final = 2  # one task is searched while the previous task's results are sent
 _FOUND_AT_ONCE: Final = 1 << 16  # matching lines per task; a task with more is split
 _WHOLE_BYTES_MAX: Final = 1024 * 1024  # longest line that is searched in one go
-_SHARED_BYTES: Final = 64 * 1024  # the overlap of the parts of a longer line
+_OVERLAP_BYTES: Final = 64 * 1024  # the overlap of the parts of a longer line
 _HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # memory for the unfinished lines of all streams
 T = TypeVar("T")
 
@@ -96,14 +100,14 @@ class _Chunk(Frozen, kw_only=False):
         data = read_whole(self.directory, self.pieces[0].record.key, self.place, self.size)
         first, last = data.find(b"\n"), data.rfind(b"\n")
         if first < 0:
-            return _ChunkMatches(None, data if len(data) <= _WHOLE_BYTES_MAX else None)
+            return _ChunkMatches(first=None, before=data if len(data) <= _WHOLE_BYTES_MAX else None)
         spans, searched = pattern.lines_in(data, max(start, first + 1), last + 1, count_max)
         newlines = self._newlines(data, [first, *(end for _, end in spans)])
         found = _ChunkMatches(
-            next(newlines),
-            data[:first] if first <= _WHOLE_BYTES_MAX else None,
-            data[last + 1 :] if len(data) - last <= _WHOLE_BYTES_MAX else None,
-            self.place + last + 1,
+            first=next(newlines),
+            before=data[:first] if first <= _WHOLE_BYTES_MAX else None,
+            after=data[last + 1 :] if len(data) - last <= _WHOLE_BYTES_MAX else None,
+            after_place=self.place + last + 1,
             more=searched if searched <= last else None,
         )
         for (begin, end), newline in zip(spans, newlines, strict=True):
@@ -112,29 +116,29 @@ class _Chunk(Frozen, kw_only=False):
         return found
 
     def _newlines(self, data: bytes, places: Sequence[int]) -> Iterator[_Newline]:
-        """Yield the location of each given newline within its log chunk, from which line numbers are computed.
+        """Yield the location of each given newline within its piece, from which line numbers are computed.
 
         `places` lists the offsets of the newlines in `data`, in ascending order.
         """
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
-        here = -1
-        at = 0
+        current_piece = -1
+        counted_to = 0
         count = 0
         for place in places:
             number = bisect_right(starts, place) - 1
-            if number != here:
-                here = number
-                at = starts[number]
+            if number != current_piece:
+                current_piece = number
+                counted_to = starts[number]
                 count = 0
-            count += data.count(b"\n", at, place)
-            at = place
-            yield _Newline(self.pieces[here], count, self.place + place)
+            count += data.count(b"\n", counted_to, place)
+            counted_to = place
+            yield _Newline(self.pieces[current_piece], count, self.place + place)
 
 
 class _Newline(Frozen, kw_only=False):
     """The location of a newline in a log stream.
 
-    `piece` is the log chunk that contains it, and `count` is the number of newlines before it in that chunk. `place` is
+    `piece` contains the newline, and `count` is the number of newlines before it in that piece. `place` is
     its offset in the stream's file.
     """
 
@@ -188,16 +192,18 @@ class _OpenLine(Mutable, kw_only=False):
     is_match: bool = False
 
 
+# A matching line or a gap, after its sort key. The key is (record number, newlines before it in that record). A gap has
+# 0 as the second number, and the unfinished line that a gap cuts off has -1, so that it comes before the gap.
 _OrderedLine = tuple[tuple[int, int], LineSpan | OutputPiece]
 
 
 class LineSearch:
     """Searches logs for lines that match a pattern, starting at position `start`.
 
-    To use it, pass the batches of log chunks from a `RecordWalk` to the method `found`, which yields the complete lines
+    To use it, pass the batches of pieces from a `RecordWalk` to the method `found`, which yields the complete lines
     that match. Afterwards, check any lines that still lack a newline with `matches`.
 
-    With `before`, the search reads no log chunk that starts at or after that line, and also yields the gaps.
+    With `before`, the search reads no piece that starts at or after that line, and also yields the gaps.
     """
 
     def __init__(
@@ -219,7 +225,7 @@ class LineSearch:
         self.is_at_limit = False  # the search stopped at `before`, and not at the end of the logs
         self._open_lines: dict[Key, _OpenLine] = {}
         self._held_bytes = 0
-        self._part_bytes = _AT_ONCE_BYTES
+        self._task_bytes = _AT_ONCE_BYTES
         self.number = start.line  # number of the next line to be completed
 
     @property
@@ -257,13 +263,20 @@ class LineSearch:
                 async for lines in found:
                     yield [line for _, line in sorted(lines, key=lambda ordered: ordered[0])]
             last = batch[-1]
-            self.number = last.lines + last.record.lines - (self._start.inner if last.skip else 0)
+            # If the search started inside this record, `last.lines` already includes the record's skipped newlines.
+            counted_twice = self._start.inner if last.skip else 0
+            self.number = last.lines + last.record.lines - counted_twice
             if self.is_at_limit:
                 return
 
     # --- batches ------------------------------------------------------------------------------------------------
 
     async def _found_in(self, batch: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
+        """Search a batch in consecutive tasks, and yield the matches of each.
+
+        A task that has too many matches is searched again in halves, and the next tasks are made smaller. After a task
+        that completes, the size grows again.
+        """
         await self._find_line_starts(batch)
         ahead: deque[_SearchTask] = deque()
         start = 0
@@ -271,15 +284,15 @@ class LineSearch:
             while start < len(batch) or ahead:
                 async with self._searchers.slot():
                     while start < len(batch) and len(ahead) < _TASKS_AHEAD:
-                        end = _end_of(batch, start, self._part_bytes)
+                        end = _end_of(batch, start, self._task_bytes)
                         ahead.append(self._start_task(batch[start:end]))
                         start = end
                     is_whole = await ahead[0].is_whole()
                 if is_whole:
                     yield await self._collect(ahead[0])
-                    self._part_bytes = min(_AT_ONCE_BYTES, 2 * self._part_bytes)
+                    self._task_bytes = min(_AT_ONCE_BYTES, 2 * self._task_bytes)
                 else:
-                    self._part_bytes = max(_AT_ONCE_BYTES // 64, self._part_bytes // 4)
+                    self._task_bytes = max(_AT_ONCE_BYTES // 64, self._task_bytes // 4)
                     async with aclosing(self._search_halves(ahead[0].pieces)) as found:
                         async for lines in found:
                             yield lines
@@ -289,10 +302,10 @@ class LineSearch:
                 task.cancel()
 
     async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
-        """Search a batch of log chunks that has too many matches to return at once, by recursively splitting it in
+        """Search a batch of pieces that has too many matches to return at once, by recursively splitting it in
         half.
 
-        A single chunk cannot be split, so its search is resumed repeatedly instead.
+        A single piece cannot be split, so its search is resumed repeatedly instead.
         """
         if len(pieces) == 1:
             task = self._start_task(pieces)
@@ -357,6 +370,10 @@ class LineSearch:
                 self._open_lines[key] = _OpenLine(line_start.place, line_start.last, line_start.length, None)
 
     async def _join_lines(self, chunk: _Chunk, found: _ChunkMatches) -> list[_OrderedLine]:
+        """Return a chunk's matches, including the line that began in an earlier chunk and ends in this one.
+
+        The data after the chunk's last newline becomes the stream's new open line.
+        """
         source = chunk.pieces[0].source
         key = chunk.pieces[0].record.key
         open_line = self._open_lines[source, key]
@@ -372,12 +389,14 @@ class LineSearch:
             matches.append((newline.order, newline.line(open_line.place, open_line.length, data)))
         self._held_bytes -= open_line.held_bytes
         self._open_lines[source, key] = fresh = _OpenLine(found.after_place, chunk.pieces[-1].record)
-        if (length := chunk.place + chunk.size - found.after_place) > 0:
+        length = chunk.place + chunk.size - found.after_place
+        if length > 0:
             self._extend(fresh, chunk.pieces[-1].record, length, found.after)
             await self._search_ahead(source, fresh, _WHOLE_BYTES_MAX)
         return matches
 
     async def _end_at_gap(self, gap: OutputPiece) -> list[_OrderedLine]:
+        """End the stream's open line at a gap, and return that line if it matches."""
         open_line = self._open_lines[gap.source, gap.record.key]
         self._held_bytes -= open_line.held_bytes
         self._open_lines[gap.source, gap.record.key] = _OpenLine(gap.record.place, gap.record)
@@ -387,6 +406,7 @@ class LineSearch:
         return [((gap.number, -1), line)]
 
     def _extend(self, open_line: _OpenLine, record: FrameRecord, size: int, data: bytes | None) -> None:
+        """Add `size` bytes to an open line. Its buffer is dropped if `data` is None or a memory limit is exceeded."""
         open_line.record = record
         open_line.length += size
         if open_line.held is None:
@@ -431,7 +451,7 @@ class LineSearch:
         )
 
     def _matches_part(self, source: int, open_line: _OpenLine, end: int, *, is_last: bool) -> bool:
-        start = max(0, open_line.searched - _SHARED_BYTES)
+        start = max(0, open_line.searched - _OVERLAP_BYTES)
         data = self._read(source, open_line, start, end)
         return self._pattern.matches_part(data, is_first=start == 0, is_last=is_last)
 
@@ -453,17 +473,17 @@ class _SearchTask:
         self._directory = directory
         by_stream: dict[StreamKey, list[OutputPiece]] = {}
         for piece in pieces:
-            neighbours = by_stream.setdefault(piece.record.key, [])
-            size = piece.place - neighbours[0].place if neighbours else 0
+            chunk_pieces = by_stream.setdefault(piece.record.key, [])
+            size = piece.place - chunk_pieces[0].place if chunk_pieces else 0
             if piece.missing is not None or size + piece.kept > _CHUNK_BYTES:
-                self._add(neighbours)
-                neighbours = by_stream[piece.record.key] = []
+                self._add(chunk_pieces)
+                chunk_pieces = by_stream[piece.record.key] = []
             if piece.missing is not None:
                 self.steps.append((piece, None))
             elif piece.kept:
-                neighbours.append(piece)
-        for neighbours in by_stream.values():
-            self._add(neighbours)
+                chunk_pieces.append(piece)
+        for chunk_pieces in by_stream.values():
+            self._add(chunk_pieces)
 
     def _add(self, pieces: list[OutputPiece]) -> None:
         if pieces:
@@ -500,8 +520,12 @@ class _SearchTask:
 
 
 def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
+    """Return the index after the pieces from `start` on that fit in `bytes_max`. At least one piece is taken."""
     end = start
     size = 0
-    while end < len(batch) and (size := size + batch[end].kept) <= bytes_max:
+    while end < len(batch):
+        size += batch[end].kept
+        if size > bytes_max:
+            break
         end += 1
     return max(end, start + 1)

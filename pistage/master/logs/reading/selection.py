@@ -95,7 +95,7 @@ class StreamSelection:
         origin = self.origin(attempt_id)
         if not origin.is_of(query.task):
             return False
-        is_of_step = not is_service_step(step) if query.step is None else query.step == step
+        is_of_step = query.step == step if query.step is not None else not is_service_step(step)
         is_of_attempt = query.attempt is None or query.attempt in {attempt_id, str(origin.number)}
         is_of_stream = query.stream is None or query.stream == stream
         return is_of_step and is_of_attempt and is_of_stream

@@ -1,6 +1,7 @@
 """Iterates over the chunks of a run's logs, starting at a given position.
 
-Further generators sort the chunks by time, split large ones, apply limits, and load their data.
+Further generators sort the chunks by time, split large ones, apply limits, and load their data. A chunk is an
+`OutputPiece`. The logs can span several runs, and a `source` is the position of one in `StreamSelection.sources`.
 """
 
 from __future__ import annotations
@@ -121,8 +122,10 @@ class RecordWalk(Mutable, kw_only=False):
         If the reader follows the logs live (`is_followed`), wait for new output until the run finishes.
         """
         lines = start.lines
+        # The list of sources can grow during the loop, so its length is checked before each pass.
         for source in takewhile(lambda one: one < len(self.selection.sources), count(start.source)):
-            at, skipped = (start.record, start) if source == start.source else (0, OutputPosition())
+            skipped = start if source == start.source else OutputPosition()
+            at = skipped.record
             dropped = _gap_pieces(source, 0, await self.live.dropped(self.selection, source), lines)
             dropped = [piece for piece in dropped if piece.number >= at]
             if dropped:
@@ -137,6 +140,7 @@ class RecordWalk(Mutable, kw_only=False):
             if self.is_followed and self.selection.is_growing(source):
                 await self.live.update_sources(self.selection)
             lost = await self.live.lost(self.selection, source)
+            # These notices have no records in the index. They get numbers far above all real ones, so they come last.
             lost_pieces = _gap_pieces(source, SOURCE_RECORDS_MAX // 2, lost, lines)
             lost_pieces = [piece for piece in lost_pieces if piece.number >= at]
             if lost_pieces:
@@ -150,6 +154,7 @@ class RecordWalk(Mutable, kw_only=False):
             await self.live.update_attempts(self.selection)
 
     async def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+        """Yield pages of a run's index from record `at` on, each with the number of its first record."""
         run_id = self.selection.sources[source]
         if not self.is_followed or not self.selection.is_growing(source):
             end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
@@ -178,7 +183,7 @@ class RecordWalk(Mutable, kw_only=False):
 
         `records` are consecutive records of a run's log index, starting at record `number`. `lines` is the number of
         newlines in the selected streams before these records. The returned count also includes the newlines in the
-        records.
+        records. `skipped` says how much of the first record to leave out.
         """
         batch: PieceBatch = []
         query = self.selection.query
@@ -207,7 +212,7 @@ async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[P
     A chunk that is more than 65,536 positions out of order is not sorted completely.
     """
     latest: dict[StreamKey, int] = {}
-    held: list[tuple[int, int, OutputPiece]] = []
+    held: list[tuple[int, int, OutputPiece]] = []  # a heap of (time, id, chunk)
     async for batch in batches:
         ready: PieceBatch = []
         for piece in batch:
@@ -286,6 +291,7 @@ async def with_data(
 
 
 def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
+    """Return the index after the chunks from `start` on that share a source and fit in `bytes_max`; at least one."""
     end = start
     size = 0
     while end < len(batch) and batch[end].source == batch[start].source:
@@ -299,7 +305,7 @@ def _end_of(batch: PieceBatch, start: int, bytes_max: int) -> int:
 def read_pieces(directory: Path, pieces: PieceBatch) -> list[bytes]:
     """Return the data of each log chunk. Contiguous chunks of a stream are fetched with a single read."""
     data = [b""] * len(pieces)
-    by_stream: dict[StreamKey, list[int]] = {}
+    by_stream: dict[StreamKey, list[int]] = {}  # the indexes of each stream's contiguous chunks that are not read yet
     for number, piece in enumerate(pieces):
         if not piece.kept:
             continue

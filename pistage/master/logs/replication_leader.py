@@ -4,6 +4,10 @@ With n voters and r replicas of each record, any n - r + 1 voters include at lea
 record. The leader therefore queries that many voters. Each first promises to reject earlier leaders. Among their
 indexes, the longest of those with the highest last term contains everything that was acknowledged. (Raft §5.4.1 elects
 the candidate with such a log. Here the leader is already chosen, so it copies what it lacks.)
+
+That query is called a "survey". After a run's survey, the leader catches up. If the run is to be written to or repaired
+(`is_written`), the leader also "opens" it: from then on, its frames are stored and sent to the followers. A frame is
+"unstored" while it waits for that, and "unreplicated" from its local write until enough masters have it.
 """
 
 from __future__ import annotations
@@ -192,6 +196,7 @@ class ReplicationLeader:
 
     @property
     def _needed(self) -> int:
+        """Return how many masters, including this one, must store a frame before it is acknowledged."""
         return min(self._replicas, len(self._group.membership.voters))
 
     @property
@@ -280,7 +285,9 @@ class ReplicationLeader:
                     for run in self._runs.values():
                         if run.is_open:
                             feed.offer(run)
-                if voters != (voters := self._voters):
+                previous_voters = voters
+                voters = self._voters
+                if voters != previous_voters:
                     for run in self._runs.values():
                         self._acknowledge(run)
                 await self._pause(self._timing.check_interval_s)
@@ -353,7 +360,9 @@ class ReplicationLeader:
         Raises PistageError if too few other masters respond.
         """
         ours = {extent.run_id: extent for extent in await self._store.survey(self.term, run_ids)}
-        needed = len(self._voters) - self._needed + 1 - (self._group.node_id in self._voters)
+        needed = len(self._voters) - self._needed + 1  # n - r + 1; see the module's docstring
+        if self._group.node_id in self._voters:
+            needed -= 1  # this master has already answered
         answers = await self._ask_all(Survey(self.term, tuple(run_ids)), needed)
         theirs = {}
         for node_id, answer in answers.items():
@@ -387,6 +396,7 @@ class ReplicationLeader:
         return answers
 
     async def _catch_up(self, run: ReplicatedRun, ours: Extent, theirs: Mapping[str, Extent]) -> None:
+        """Copy the best log of a surveyed run, and open the run if it is to be written. On failure, survey it again."""
         try:
             best = max(theirs, key=lambda node_id: theirs[node_id].rank, default=None)
             if best is not None and theirs[best].rank > ours.rank:
@@ -412,7 +422,7 @@ class ReplicationLeader:
             self._acknowledge(run)
             self._feed_policy.offer_all(run)
             await self._write_unstored(run)
-        elif run.is_written:
+        elif run.is_written:  # a write was requested too late for this catch-up to open the run
             self._request_survey(run)
 
     async def _write_unstored(self, run: ReplicatedRun) -> None:
@@ -429,7 +439,7 @@ class ReplicationLeader:
             before = (await self._store.read_batch(run_id, start, start, COPY_BYTES)).before
             answer = await self._transport.ask(node_id, Fetch(self.term, run_id, start, before), _FETCH_S)
             assert isinstance(answer, Fetched)
-            if not answer.fit.is_taken:
+            if not answer.fit.is_taken:  # the logs differ before `start`, so try again from an earlier record
                 start = max(0, min(answer.fit.count, start - 1))
                 continue
             if not answer.records:
@@ -465,25 +475,31 @@ class ReplicationLeader:
     async def _compare_with(self, feed: FollowerFeed, before: str, limit: int) -> tuple[str, bool]:
         """Compare one page of logs with a follower, and start to repair the differences. This is a `ScanStep`."""
         limit = min(limit, LISTED_AT_ONCE)
+        # For each run that is open in this term, the number of records that the follower has acknowledged.
         matching = {run.run_id: run.position_of(feed.node_id).match for run in self._runs.values() if run.is_open}
         answer = await self._transport.ask(feed.node_id, Inventory(self.term, before, limit), _FETCH_S)
         assert isinstance(answer, Extents)
         ours = await (self._inventory or self._store).inventory(before, limit)
-        differing, before = differing_runs(ours, answer.extents, limit)
+        differing, next_before = differing_runs(ours, answer.extents, limit)
         # Skip runs whose logs were dropped. One master may have deleted them already, and they must not be copied
         # back from the other.
         dropped = await self._dropped(list(differing)) if differing else ()
         differing = {run_id: count for run_id, count in differing.items() if run_id not in dropped}
         for run_id, count in differing.items():
             await self._resync(run_id, feed, count, has_lost=count < matching.get(run_id, 0))
-        # Runs of this term are sent anyway, so they do not show whether the follower lacks older logs.
-        with_logs = {one.run_id for one in (*ours, *answer.extents) if one.count and one.run_id >= before}
-        if older := with_logs - matching.keys():
-            return before, is_backlog(len(older & differing.keys()), len(older))
-        was_away = feed.compared_at == float("-inf")
-        return before, bool(with_logs) and (was_away or is_backlog(len(differing), len(with_logs)))
+        # Decide whether the next page probably differs too. Runs that are open in this term are sent anyway, so they
+        # say little about older logs. Use the page's other runs if it has any.
+        with_logs = {one.run_id for one in (*ours, *answer.extents) if one.count and one.run_id >= next_before}
+        older = with_logs - matching.keys()
+        if older:
+            return next_before, is_backlog(len(older & differing.keys()), len(older))
+        if not with_logs:
+            return next_before, False
+        was_away = feed.compared_at == float("-inf")  # never compared, or unreachable since the last comparison
+        return next_before, was_away or is_backlog(len(differing), len(with_logs))
 
     async def _resync(self, run_id: str, feed: FollowerFeed, count: int, *, has_lost: bool) -> None:
+        """Start to repair a follower's copy of a run, which has `count` records. Wait while too many are pending."""
         while len(self._to_survey) + len(feed.due) > _SWEPT_AT_ONCE:
             if feed.last_error:
                 raise PistageError(Code.UNAVAILABLE, feed.last_error)

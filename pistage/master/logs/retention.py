@@ -1,4 +1,7 @@
-"""Log retention: the leader decides which runs lose their logs, and every master deletes the files."""
+"""Log retention: the leader decides which runs lose their logs, and every master deletes the files.
+
+A "drop" is the record in the cluster state that a run's logs are to be deleted.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +114,7 @@ class OutputRemover:
         self._store = store
         self._replication = replication
         self._find_dropped = dropped_runs_by(replica)
-        self._due: dict[str, None] = {}
+        self._due: dict[str, None] = {}  # an ordered set of the runs whose logs are to be deleted
         self._has_due = asyncio.Event()
         self._sweep_at = float("-inf")  # monotonic seconds
         self._drops = RunScan(
@@ -145,7 +148,8 @@ class OutputRemover:
             while True:
                 self._has_due.clear()
                 try:
-                    # The scan goes first, because it stops at the first drops that need no work.
+                    # Scan before deleting the queued runs. The scan starts at the newest drops, and stops at a page
+                    # that needs little work. If those were already deleted, it would miss an older backlog.
                     if time.monotonic() >= self._sweep_at:
                         self._sweep_at = time.monotonic() + _SWEEP_EVERY_S
                         await self._drops.check_recent()
@@ -167,7 +171,7 @@ class OutputRemover:
             log.debug("run=%s logs removed", run_id)
 
     async def _remove_present(self, run_ids: Sequence[str]) -> int:
-        # A marked run may have returned since, if the state was replaced by a backup.
+        # Check again that the logs are dropped. Restoring a backup may have undone a drop since the run was queued.
         present = await self._find_dropped(await self._store.present(run_ids))
         for run_id in present:
             await self._store.remove(run_id)

@@ -21,7 +21,7 @@ from pistage.wire.codecs import Codec
 
 # The files of a run's logs: the index, and for each attempt a compacted file, a stub or its STEP.STREAM files.
 _MEMBER: Final = re.compile(r"index|[0-9a-z]{26}(\.sealed|\.stub|/\d+\.[12])")
-_KEEPALIVE_BLOCKS = 64
+_KEEPALIVE_BLOCKS = 64  # blocks transcoded between two keep-alive entries; see `_transcoded`
 
 
 def pack_run(directory: Path, count: int, codec: Codec | None = None) -> Generator[bytes, None, None]:
@@ -35,7 +35,7 @@ def pack_run(directory: Path, count: int, codec: Codec | None = None) -> Generat
     names = {name.partition(".")[0] for name in _names_in(directory)}
     for attempt_id in sorted(filter(ids.is_id, names)):
         yield from _attempt(directory, attempt_id, codec)
-    yield bytes(2 * tarfile.BLOCKSIZE)
+    yield bytes(2 * tarfile.BLOCKSIZE)  # two empty blocks end a tar archive
 
 
 def _attempt(directory: Path, attempt_id: str, codec: Codec | None) -> Iterator[bytes]:
@@ -45,11 +45,14 @@ def _attempt(directory: Path, attempt_id: str, codec: Codec | None) -> Iterator[
     replaces them is added too, and takes precedence when unpacking.
     """
     plain = [f"{attempt_id}/{name}" for name in _names_in(directory / attempt_id)]
+    # Try each form of the logs in the order in which they replace each other, and stop at the first complete one.
     for names in (plain, [f"{attempt_id}.sealed"], [f"{attempt_id}.stub"]):
         try:
             for name in filter(_MEMBER.fullmatch, names):
-                if codec is not None and name.endswith(".sealed") and (yield from _transcoded(directory / name, codec)):
-                    return
+                if codec is not None and name.endswith(".sealed"):
+                    is_sent = yield from _transcoded(directory / name, codec)
+                    if is_sent:
+                        return
                 with (directory / name).open("rb") as file:
                     yield from _member(name, file, os.fstat(file.fileno()).st_size)
         except FileNotFoundError:
@@ -82,7 +85,7 @@ def _transcoded(path: Path, codec: Codec) -> Generator[bytes, None, bool]:
         return False
     yield _header(path.name, size)
     yield from file.transcode(codec)
-    yield bytes(-size % tarfile.BLOCKSIZE)
+    yield bytes(-size % tarfile.BLOCKSIZE)  # padding up to a whole block
     return True
 
 
@@ -101,7 +104,7 @@ def _member(name: str, file: BinaryIO, size: int) -> Iterator[bytes]:
         if len(data) < wanted:
             raise PistageError(Code.UNAVAILABLE, f"{name} was truncated while it was read")
         yield data
-    yield bytes(-size % tarfile.BLOCKSIZE)
+    yield bytes(-size % tarfile.BLOCKSIZE)  # padding up to a whole block
 
 
 def unpack_run(
@@ -132,5 +135,5 @@ def _extract(source: IO[bytes], path: Path, *, is_durable: bool) -> None:
         if is_durable:
             target.flush()
             platforms.sync_file(target.fileno())
-    if path.suffix in {".sealed", ".stub"}:
+    if path.suffix in {".sealed", ".stub"}:  # it replaces the attempt's directory of plain files
         shutil.rmtree(path.with_suffix(""), ignore_errors=True)

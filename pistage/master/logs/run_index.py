@@ -114,7 +114,9 @@ class FrameRecord(Frozen, kw_only=False):
         """
         if not ids.is_id(self.attempt_id) or self.lines > self.kept:
             return False
-        return not self.length if self.is_barrier else self.stream in {1, 2} and self.step != "0"
+        if self.is_barrier:
+            return self.length == 0
+        return self.stream in {1, 2} and self.step != "0"  # only a barrier has the step "0"
 
 
 def barrier(run_id: str, term: int) -> FrameRecord:
@@ -375,7 +377,7 @@ def spans(records: list[FrameRecord]) -> Iterator[tuple[StreamKey, int, int]]:
         yield key, place, length
 
 
-Stubs = tuple[tuple[str, bytes], ...]
+Stubs = tuple[tuple[str, bytes], ...]  # (attempt id, content of its pointer to the archive) pairs
 
 
 def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[bytes, bytes, bytes, Stubs]:
@@ -390,7 +392,7 @@ def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[b
     index = directory / "index"
     before = read_raw(index, start - 1, 1) if start else b""
     raw = read_raw(index, start, min(end - start, max(1, bytes_max // RECORD_BYTES), _RECORDS_AT_ONCE))
-    stubs: dict[str, bytes] = {}
+    stubs: dict[str, bytes] = {}  # by attempt id; b"" if the attempt's data is on this master, absent if not checked
     taken: list[FrameRecord] = []
     size = 0
     for record in unpacked(raw):
@@ -398,15 +400,16 @@ def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[b
         if record.kept and stub is None:
             stub = _read_stub(directory, record.attempt_id)
             size += len(stub)
-        size += record.kept if not stub else 0
+        if not stub:
+            size += record.kept
         if taken and size > bytes_max:
             break
         if stub is not None:
             stubs[record.attempt_id] = stub
         taken.append(record)
-    here = [record for record in taken if not stubs.get(record.attempt_id)]
-    data = b"".join(read_bytes(directory, key, place, length) for key, place, length in spans(here))
-    if len(data) != sum(record.kept for record in here):
+    local = [record for record in taken if not stubs.get(record.attempt_id)]
+    data = b"".join(read_bytes(directory, key, place, length) for key, place, length in spans(local))
+    if len(data) != sum(record.kept for record in local):
         raise PistageError(Code.STORAGE, f"run {directory.name}: its log files are shorter than its index states")
     archived = tuple((attempt_id, stub) for attempt_id, stub in stubs.items() if stub)
     return before, raw[: len(taken) * RECORD_BYTES], data, archived

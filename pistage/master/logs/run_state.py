@@ -1,4 +1,8 @@
-"""The log writer's in-memory state of a run, and its recovery from the files after a crash."""
+"""The log writer's in-memory state of a run, and its recovery from the files after a crash.
+
+A "block" here is the summary of `BLOCK_RECORDS` consecutive index records, stored in the run's file `blocks`. A "tail"
+is the last output of a stream that exceeded a size limit. It is stored after the gap that replaces the middle.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +64,7 @@ def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) ->
 
     Returns the new bytes and their log index record. The record is None if nothing is new.
     """
-    known = stream.end - frame.offset
+    known = stream.end - frame.offset  # how many bytes at the start of the frame were already received
     match frame:
         case OutputFrame():
             data = frame.data[known:] if known else frame.data
@@ -73,7 +77,9 @@ def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) ->
             lines = 0
             kind = run_index.kind_of(frame.reason)
             length = max(0, frame.length - known)
-            is_repeat = not length and (known > 0 or stream.last_gap == (kind, stream.end))
+            # A gap of length 0 is still recorded, unless the stream is already past it or ends with such a gap.
+            is_recorded = known > 0 or stream.last_gap == (kind, stream.end)
+            is_repeat = length == 0 and is_recorded
     if is_repeat:
         return b"", None
     return data, FrameRecord(
@@ -190,16 +196,17 @@ def recover_run(directory: Path) -> OpenRun:
     run = OpenRun(directory)
     sizes = _StoredLengths(directory)
     blocks: list[bytes] = []
-    known = each_checked(directory / "blocks")
+    stored_blocks = each_checked(directory / "blocks")
     while raw := run_index.read_raw(index, run.count, BLOCK_RECORDS):
         blocks_crc = zlib.crc32(raw, run.blocks_crc)
-        block, crc, packed = next(known, (None, 0, b""))
+        block, crc, packed = next(stored_blocks, (None, 0, b""))
         if block is not None and crc == blocks_crc and not block.gaps and sizes.hold(run, block):
             run.add_block(block, run_index.term_of(raw, BLOCK_RECORDS - 1))
             run.blocks_crc = blocks_crc
-        elif _add_records(run, run_index.unpack(raw), sizes) < BLOCK_RECORDS:
-            break
         else:
+            accepted_count = _add_records(run, run_index.unpack(raw), sizes)
+            if accepted_count < BLOCK_RECORDS:  # the index ends here, or the next record is damaged
+                break
             packed = run.take_new_blocks()
         blocks.append(packed)
     if index.exists() and index.stat().st_size != run.count * RECORD_BYTES:
@@ -207,7 +214,7 @@ def recover_run(directory: Path) -> OpenRun:
     for path in directory.glob("*.unsealing"):  # left by a crash; the compacted file is still intact
         shutil.rmtree(path)
     if not _unseal_beyond_index(run):
-        return recover_run(directory)
+        return recover_run(directory)  # a file was moved aside, so its records must be truncated too
     for path in directory.glob("*/*"):
         step, _, stream = path.name.partition(".")
         if stream in {"1", "2"}:  # other files were not written by Pistage
@@ -287,19 +294,21 @@ def expand_for_writing(directory: Path, attempt_id: str) -> bool:
     this attempt, and the leader sends the rest again.
     """
     path = run_index.compacted_path(directory, attempt_id)
-    what = ""
+    problem = ""
     try:
         if path.exists():
             expand_compacted(path, directory / attempt_id)
-        elif (path := run_index.stub_path(directory, attempt_id)).exists():
-            what = "it is in the archive"
+        else:
+            path = run_index.stub_path(directory, attempt_id)
+            if path.exists():
+                problem = "it is in the archive"
     except PistageError as damage:
-        what = str(damage)
-    if what:
-        log.error("run=%s attempt=%s logs moved aside, to be copied again: %s", directory.name, attempt_id, what)
+        problem = str(damage)
+    if problem:
+        log.error("run=%s attempt=%s logs moved aside, to be copied again: %s", directory.name, attempt_id, problem)
         path.rename(path.with_suffix(".aside"))
         sync_directory(directory)
-    return not what
+    return not problem
 
 
 def put_stub(directory: Path, attempt_id: str, stub: bytes) -> None:
@@ -330,17 +339,18 @@ def file_stamps(directory: Path) -> FileStamps:
     """Return the inode, size and modification time of each file in a directory, to detect later changes."""
     try:
         with os.scandir(directory) as entries:
-            return {entry.name: _seen(entry.stat()) for entry in entries}
+            return {entry.name: _stamp_of(entry.stat()) for entry in entries}
     except FileNotFoundError:
         return {}
 
 
-def _seen(status: os.stat_result) -> tuple[int, int, int]:
+def _stamp_of(status: os.stat_result) -> tuple[int, int, int]:
     return status.st_ino, status.st_size, status.st_mtime_ns
 
 
 def _rewrite_blocks(path: Path, expected: bytes) -> None:
-    if (path.read_bytes() if path.exists() else b"") != expected:
+    stored = path.read_bytes() if path.exists() else b""
+    if stored != expected:
         fresh = path.with_name("blocks.new")
         fresh.write_bytes(expected)
         fresh.replace(path)

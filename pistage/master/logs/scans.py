@@ -3,11 +3,14 @@
 A scan covers runs newest first, and finds work in four ways:
 
 - Its owner marks the runs that have changed.
-- A backlog, which an outage leaves, is a series of neighboring runs. The scan therefore checks the newest runs, and
-  continues at full speed for as long as many of them need work.
+- An outage leaves a backlog: a series of consecutive runs that all need work. The scan therefore checks the newest
+  runs, and continues at full speed for as long as many of them need work.
 - A backlog that another process left unfinished, as on a master that was joining, includes the oldest runs. The scan
   checks those once, and then covers all runs if many of them need work.
 - A paced full check finds the rest.
+
+Runs are visited in pages. A "position" is a cursor between two pages, and the page "before" it has older runs. As a
+start, the position "" means the newest run. As a result, it means that no page is left.
 """
 
 from __future__ import annotations
@@ -31,7 +34,8 @@ log = logging.getLogger(__name__)
 _FIRST_PAGE: Final = 32  # doubles with each further page of a backlog
 _PAGE_MAX: Final = 256
 _FULL_EVERY_S: Final = 86_400.0
-# A leader runs up to seven full checks at once. Together they must cost much less than an idle master's 0.2% of a core.
+# The fraction of its time that a full check may spend working. A leader runs up to seven full checks at once. Together
+# they must cost much less than an idle master's 0.2% of a core.
 _SHARE: Final = 0.0002
 _RETRY_S: Final = 300.0
 #: Works on up to the given number of runs before a position, where "" is the newest. Returns the next position, or ""
@@ -43,7 +47,7 @@ FindOldest = Callable[[int], Awaitable[str]]
 
 def is_backlog(work_count: int, page_runs: int) -> bool:
     """Return whether so many runs of a page needed work that the next page probably needs some too."""
-    return 4 * work_count >= max(1, page_runs)
+    return 4 * work_count >= max(1, page_runs)  # at least a quarter of them
 
 
 class LogScan:
@@ -72,7 +76,7 @@ class LogScan:
 
     async def check_recent(self, before: str = "") -> None:
         """Check the newest runs before the position `before`, and work off any backlog. Errors of `step` propagate."""
-        if self._oldest is not None:
+        if self._oldest is not None:  # on the first call only, look for a backlog among the oldest runs
             if position := await self._oldest(_FIRST_PAGE):
                 _, is_behind = await self._page(position, _FIRST_PAGE)
                 self._all_before = before if is_behind else None
@@ -107,6 +111,7 @@ class LogScan:
             await asyncio.sleep(0 if is_urgent else pause_s)
 
     async def _follow_backlog(self, position: str) -> None:
+        """Work through pages from `position` until one is not part of a backlog. Save the progress for a restart."""
         limit = _FIRST_PAGE
         while True:
             following, is_behind = await self._page(position, limit)
@@ -174,7 +179,10 @@ class RunScan(LogScan):
     async def _visit_page(self, before: str, limit: int) -> tuple[str, bool]:
         async with self._reader().single() as snapshot:
             run_ids, following = await self._list(snapshot, before, limit)
-        return following, bool(run_ids) and is_backlog(await self._visit(run_ids), len(run_ids))
+        if not run_ids:
+            return following, False
+        work_count = await self._visit(run_ids)
+        return following, is_backlog(work_count, len(run_ids))
 
     async def _find_oldest(self, count: int) -> str:
         async with self._reader().single() as snapshot:

@@ -89,6 +89,10 @@ class OutputStore:
                 _settle(queued.answer, PistageError(Code.UNAVAILABLE, "this master is stopping", hint="try again"))
 
     def _work(self, batch: Sequence[_QueuedFrame | _QueuedJob]) -> list[Any]:
+        """Process a batch in order on the writer thread, and return a result or a PistageError for each item.
+
+        Consecutive chunks are written together, so that they share one sync.
+        """
         answers: list[Any] = []
         for kind, group in groupby(batch, type):
             if kind is _QueuedFrame:
@@ -99,8 +103,9 @@ class OutputStore:
 
     def _log_disk_state(self, answers: Sequence[Any]) -> None:
         refusals = [answer for answer in answers if isinstance(answer, FullDiskError)]
-        if bool(refusals) is not self._is_refusing:
-            self._is_refusing = bool(refusals)
+        is_refusing = bool(refusals)
+        if is_refusing != self._is_refusing:
+            self._is_refusing = is_refusing
             if refusals:
                 log.error("logs are rejected, so steps are blocked: %s", refusals[0])
             else:
@@ -116,6 +121,7 @@ class OutputStore:
         The future raises PistageError `storage` while the disk is full; the agent then retains the chunk and retries.
         It raises `conflict` if this master has already accepted a leader with a Raft term above `term`.
         """
+        # These three values become parts of a file path.
         if not (ids.is_id(run_id) and ids.is_id(frame.attempt_id) and frame.step.isascii() and frame.step.isdigit()):
             raise PistageError(Code.INVALID, "a frame must carry the ids of its run, attempt and step")
         queued = _QueuedFrame(IncomingFrame(run_id, frame, term), asyncio.get_running_loop().create_future())
@@ -235,7 +241,8 @@ class OutputStore:
 
         def move() -> bool:
             directory = self.directory / run_id
-            if run_index.extent(directory / "index")[0]:
+            record_count, _ = run_index.extent(directory / "index")
+            if record_count:
                 return False
             self._writer.close_run(run_id)
             try:
@@ -256,7 +263,9 @@ class OutputStore:
             for run_id in run_ids:
                 self._writer.close_run(run_id)
 
-        if self._is_working or not self._queue.empty() or any(map(self._writer.has_open, run_ids)):
+        # Skip the job if there is nothing to close. This thread may ask the writer only while the writer is idle.
+        is_writer_busy = self._is_working or not self._queue.empty()
+        if is_writer_busy or any(map(self._writer.has_open, run_ids)):
             await self._run_job(forget)
         for run_id in run_ids:
             self.signals.wake(run_id)
@@ -313,6 +322,7 @@ class OutputStore:
         run_index.close_compacted(self.directory)
 
     async def _run_job(self, work: Callable[[], T]) -> T:
+        """Run `work` on the writer thread, after everything that is already queued, and return its result."""
         job = _QueuedJob(work, asyncio.get_running_loop().create_future())
         await self._queue.put(job)
         answer: T = await job.answer
@@ -329,6 +339,7 @@ class _QueuedJob(Frozen, kw_only=False):
     answer: asyncio.Future[Any]
 
     def done(self) -> Any:
+        """Run the job, and return its result or the PistageError that it raised."""
         try:
             return self.work()
         except PistageError as refusal:  # any other exception means that the disk failed, and stops the master

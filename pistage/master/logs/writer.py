@@ -2,6 +2,10 @@
 
 Data is synced before the index records that refer to it. Bytes that a crash left without a record are truncated when
 the run is reopened. They were never acknowledged, so their sender still has them.
+
+A run's index is replicated like a Raft log: each record carries the term of the leader that accepted it, and a follower
+replaces the records that conflict with its leader's. `store` describes the files. In the methods below, `touched`
+collects the runs that an operation has written to, so that `_durably` can sync or discard those writes together.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ _SYNCS_AT_ONCE = 16
 # Maximum number of log gaps per run, which allows more than two for each possible stream. Without a limit, an agent
 # could add gaps forever.
 _GAPS_MAX = 65_536
-_TAILS_MIN = 64
+_TAILS_MIN = 64  # streams per run whose last bytes are stored after a size limit, however low the run's limit is
 T = TypeVar("T")
 
 
@@ -148,7 +152,7 @@ class OutputWriter:
         if frame.offset > stream.end:
             return AppendResult(stream.end, stream.missing, is_gap=True, count=run.count)
         data, record = without_repeat(frame, stream, incoming.term)
-        if record is None:
+        if record is None:  # the frame only repeats what is already stored
             return AppendResult(stream.end, stream.missing, count=run.count)
         if not self._is_within_limits(run, stream, record):
             return AppendResult(stream.end, stream.missing, is_full=True, count=run.count)
@@ -171,13 +175,17 @@ class OutputWriter:
         agent stops sending the stream, and the remaining output is lost.
         """
         if record.gap is not None:
-            return run.gaps < _GAPS_MAX and not (record.makes_room and run.tails >= self._tails_max)
+            # A gap that `makes_room` starts a new tail.
+            exceeds_tails = record.makes_room and run.tails >= self._tails_max
+            return run.gaps < _GAPS_MAX and not exceeds_tails
         if stream.tail is not None:
             return stream.tail + record.length <= limits.LOG_TAIL_BYTES_MAX
-        of_step = run.steps[record.attempt_id, record.step] + record.length
-        if is_service_step(record.step) and of_step > limits.SERVICE_LOG_BYTES_MAX:
+        step_bytes = run.steps[record.attempt_id, record.step] + record.length
+        if is_service_step(record.step) and step_bytes > limits.SERVICE_LOG_BYTES_MAX:
             return False
-        return run.disk_bytes + record.length <= self._bounds.run_bytes_max and of_step <= self._bounds.step_bytes_max
+        return (
+            run.disk_bytes + record.length <= self._bounds.run_bytes_max and step_bytes <= self._bounds.step_bytes_max
+        )
 
     # --- for other masters --------------------------------------------------------------------------------------
 
@@ -221,7 +229,13 @@ class OutputWriter:
         return self._durably(touched, lambda: tuple(self._store_batch(batch, touched) for batch in batches))
 
     def _store_batch(self, batch: RecordBatch, touched: dict[str, OpenRun]) -> Fit:
-        if not ids.is_id(batch.run_id) or len(batch.records) % RECORD_BYTES or batch.run_id in touched:
+        """Merge one run's batch from the leader into the local log.
+
+        If the batch does not continue the local log, the result names the record from which the leader should resend.
+        An attempt in `batch.stubs` is archived: its records come with a pointer into the archive instead of log data.
+        """
+        has_partial_record = len(batch.records) % RECORD_BYTES != 0
+        if not ids.is_id(batch.run_id) or has_partial_record or batch.run_id in touched:
             raise PistageError(Code.INVALID, "not a batch of a run's records")
         run = self._open(batch.run_id)
         index = run.directory / "index"
@@ -230,6 +244,7 @@ class OutputWriter:
         if not run_index.is_preceded_by(index, batch.start, batch.before):
             return Fit(False, run_index.first_of_term(index, batch.start - 1))
         total = len(batch.records) // RECORD_BYTES
+        # The first `same` records of the batch are already here. Any local record after them conflicts with the rest.
         same = run_index.equal_count(run_index.read_raw(index, batch.start, total), batch.records)
         if same < total and batch.start + same < run.count:
             run = self._truncate(run, batch.start + same)
@@ -237,6 +252,7 @@ class OutputWriter:
         stubs = {attempt_id: stub for attempt_id, stub in batch.stubs if ids.is_id(attempt_id)}
         written = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
         if not all(expand_for_writing(run.directory, attempt_id) for attempt_id in written):
+            # An attempt's logs could not be decompressed. Reopening cuts the log before them, and the leader resends.
             self.close_run(batch.run_id)
             run = self._open(batch.run_id)
         if run.count < batch.start + same:
@@ -250,22 +266,29 @@ class OutputWriter:
         return Fit(True, batch.start + total)
 
     def _append_records(self, run: OpenRun, fresh: list[FrameRecord], data: memoryview, stubs: Collection[str]) -> None:
+        """Validate the records `fresh`, and then append them with their log `data`.
+
+        The validation works on copies of the streams' lengths, so that invalid records change nothing.
+        """
         streams: dict[StreamKey, Stream] = {}
         term = run.term
         for record in fresh:
-            stream = streams.get(record.key) or streams.setdefault(record.key, replace(run.stream(record.key)))
-            if not record.is_sound or record.term < term or not (record.is_barrier or stream.is_followed_by(record)):
+            if record.key not in streams:
+                streams[record.key] = replace(run.stream(record.key))
+            stream = streams[record.key]
+            is_valid = record.is_sound and record.term >= term and (record.is_barrier or stream.is_followed_by(record))
+            if not is_valid:
                 raise PistageError(
                     Code.INVALID, f"run {run.directory.name}: a record does not follow the one before it"
                 )
             stream.add(record)
             term = record.term
-        here = [record for record in fresh if record.attempt_id not in stubs]
-        if sum(record.kept for record in here) != len(data):
+        unarchived = [record for record in fresh if record.attempt_id not in stubs]
+        if sum(record.kept for record in unarchived) != len(data):
             raise PistageError(
                 Code.INVALID, f"run {run.directory.name}: its records do not match the amount of log data sent"
             )
-        for key, _, length in run_index.spans(here):
+        for key, _, length in run_index.spans(unarchived):
             _write_all(self._file(stream_path(run.directory, key)), data[:length])
             data = data[length:]
         for record in fresh:
@@ -365,6 +388,7 @@ class OutputWriter:
             raise _disk_full()
 
     def _make_durable(self, runs: Iterable[OpenRun]) -> None:
+        """Sync the runs' new log data, and only then write and sync the index records that refer to it."""
         written = [run for run in runs if run.unwritten]
         paths = set()
         for run in written:
@@ -378,7 +402,7 @@ class OutputWriter:
         self._sync([run.index_fd for run in written])
         for run in written:
             run.unwritten.clear()
-            if run.new_blocks:
+            if run.new_blocks:  # summaries of the index records
                 with (run.directory / "blocks").open("ab") as file:
                     file.write(run.take_new_blocks())
 
@@ -430,7 +454,8 @@ class OutputWriter:
 
         This is needed in the rare case that a disconnected agent delivers more logs after they were compressed.
         """
-        if (path := run_index.compacted_path(directory, attempt_id)).exists():
+        path = run_index.compacted_path(directory, attempt_id)
+        if path.exists():
             expand_compacted(path, directory / attempt_id)
         elif run_index.is_compacted(directory, attempt_id):
             raise PistageError(
@@ -439,7 +464,8 @@ class OutputWriter:
 
     def close_run(self, run_id: str) -> None:
         """Close the files of a run. Its index is read again when the run is next opened."""
-        if run := self._runs.pop(run_id, None):
+        run = self._runs.pop(run_id, None)
+        if run is not None:
             os.close(run.index_fd)
         self._close_below(self._directory / run_id)
 

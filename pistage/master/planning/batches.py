@@ -25,7 +25,9 @@ from pistage.value import Frozen, Hidden
 
 _EXPECTED = 'send {"action": name or "definition": text, "runs": [{"with": {…}}, …]}'
 _RUN_BYTES = 64  # Raft entry bytes per run, for its id and its plan number
-_STEP_ROW_BYTES: Final = 150  # for the defaults in the stored copy of a step; fixed, so that new keys lower no limit
+# The estimated size of the defaults that the stored copy of a step spells out. It is a constant, so that adding a
+# pipeline key does not reduce the number of runs that fit into a batch.
+_STEP_ROW_BYTES: Final = 150
 #: Diagnostics that concern a run's input rather than the pipeline file, mapped to the field of the request.
 _INPUT_FINDINGS: Final[Mapping[str, str]] = {
     "missing-parameter": ".with",
@@ -88,16 +90,16 @@ def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., Planni
     Raises PistageError `invalid`, which names the first invalid run, or `too_large`, which names the exceeded limit.
     """
     builder = _BatchBuilder(source)
-    planned: dict[str, int] = {}
+    planned: dict[str, int] = {}  # the index of a plan, by the JSON of its input
     plan_of = []
     for number, run in enumerate(runs):
         # Keys are not sorted, because a template that prints a mapping shows their order.
-        given = dumps([run.parameters, run.start_node])
-        if given not in planned:
+        input_json = dumps([run.parameters, run.start_node])
+        if input_json not in planned:
             builder.refuse_unless_plannable(len(planned) + 1)
-            planned[given] = builder.add(_plan(plan, number, run))
-        builder.count(planned[given])
-        plan_of.append(planned[given])
+            planned[input_json] = builder.add(_plan(plan, number, run))
+        builder.count(planned[input_json])
+        plan_of.append(planned[input_json])
     return Batch(tuple(builder.plans), tuple(plan_of), source, tuple(builder.findings), builder.secrets)
 
 
@@ -116,10 +118,19 @@ def _plan(plan: Callable[..., PlanningResult], number: int, run: RunInput) -> Pl
 
 
 def _input_paths(error: PistageError) -> Iterator[str]:
+    """Yield the field of the run that each error diagnostic concerns, such as ".with", or "" for the pipeline file."""
     findings = error.details.get("findings")
-    for finding in findings if isinstance(findings, list) else []:
-        if finding["severity"] == "error":
-            yield _INPUT_FINDINGS.get(finding["code"], "") or (".with" if _is_of_run_input(finding) else "")
+    if not isinstance(findings, list):
+        return
+    for finding in findings:
+        if finding["severity"] != "error":
+            continue
+        if finding["code"] in _INPUT_FINDINGS:
+            yield _INPUT_FINDINGS[finding["code"]]
+        elif _is_of_run_input(finding):
+            yield ".with"
+        else:
+            yield ""
 
 
 def _is_of_run_input(finding: Mapping[str, Any]) -> bool:
@@ -138,9 +149,9 @@ class _BatchBuilder:
         self.findings: dict[Finding, None] = {}
         self.secrets: dict[str, str] = {}
         self._source_bytes = len(source.encode())
-        self._sizes: list[int] = []
-        self._entry_bytes = self._source_bytes
-        self._rows_bytes = 0
+        self._sizes: list[int] = []  # the size of each plan in the database
+        self._entry_bytes = self._source_bytes  # the Raft entry holds the file and each distinct plan only once
+        self._rows_bytes = 0  # the database is counted as holding the file and a plan for every run
         self._tasks = 0
 
     def add(self, planned: PlanningResult) -> int:

@@ -60,16 +60,19 @@ async def plan_file(
     """
     reason = await asyncio.to_thread(reason_for_no_run, commit)
     submission = replace(submission_of(commit), scheduled=scheduled)
-    if reason is None and (twin := _twin_of(commit)):
-        refusal = f"{commit.git.file}: {twin} has the same status name, which could hide a failure; rename one"
-        plan = await _refused(commit.git, submission.text, refusal)
-    elif reason is None:
-        plan = await plan_of(planner, submission, project)
-    elif errors := await _errors_of_triggers(planner, commit, project):
-        plan = await _refused(commit.git, submission.text, _refusal_of(errors, commit.git.file))
-        plan = planner.with_errors(plan, errors)
+    if reason is None:
+        other = _file_with_same_status(commit)
+        if other:
+            refusal = f"{commit.git.file}: {other} has the same status name, which could hide a failure; rename one"
+            plan = await _refused_plan(commit.git, submission.text, refusal)
+        else:
+            plan = await plan_of(planner, submission, project)
     else:
-        return reason
+        errors = await _errors_of_triggers(planner, commit, project)
+        if not errors:
+            return reason
+        plan = await _refused_plan(commit.git, submission.text, _refusal_of(errors, commit.git.file))
+        plan = planner.with_errors(plan, errors)
     return FileRun(run_id=wire.new_id(), plan=plan, source=submission.text)
 
 
@@ -91,19 +94,21 @@ async def follow_default_branch(
     """
     await _note_pipelines(replica, repository.id, commit)
     async with replica.reader.single() as snapshot:
-        had = await schedule_queries.files_with_schedules(snapshot, repository.id)
+        scheduled_files = await schedule_queries.files_with_schedules(snapshot, repository.id)
     command = FollowSchedules(since=wire.now_ms(), repository_id=repository.id, commit=None)
     if commit is not None:
         git = replace(commit.git, event=GitEvent.SCHEDULE, pull_request=None, sender="", file="")
         found: dict[str, Lint | None] = {}
         for file in commit.pipelines:
-            if file in had or await asyncio.to_thread(has_schedule, commit.files[file]):
-                found[file] = await _checked(planner, replace(commit, git=replace(git, file=file)), repository.project)
+            if file in scheduled_files or await asyncio.to_thread(has_schedule, commit.files[file]):
+                found[file] = await _lint_or_none(
+                    planner, replace(commit, git=replace(git, file=file)), repository.project
+                )
         schedules = [one for file, lint in found.items() for one in _schedules_in(repository.name, file, lint)]
         broken = [file for file, lint in found.items() if lint is None or not lint.is_ok]
         stored_commit = StoredCommit.of(replace(commit, git=git))
         command = replace(command, commit=stored_commit, schedules=tuple(schedules), broken=tuple(broken))
-    if had or command.schedules:
+    if scheduled_files or command.schedules:
         await replica.propose(command)
 
 
@@ -117,7 +122,7 @@ async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refre
         repository = await schedule_queries.repository_of(snapshot, schedule_id)
     if repository is not None and refresh is not None:
         await refresh(repository["id"])
-        return await refusal_of_schedule(replica, schedule_id, None)
+        return await refusal_of_schedule(replica, schedule_id, None)  # read the result of the poll
     if repository is None or not repository["is_lost"]:
         return ""
     return f"the newest commit of {repository['name']} is not known: {repository['problem']}"[: limits.REASON_CHARS_MAX]
@@ -155,7 +160,7 @@ async def plan_of(planner: Planner, submission: Submission, project: str) -> Pla
         return made[0].plan
     git = submission.commit.git
     errors = errors_in(made)
-    plan = await _refused(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
+    plan = await _refused_plan(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
     return replace(planner.with_errors(plan, errors), has_private_files="has_private_files" in made.details)
 
 
@@ -174,22 +179,23 @@ def _names_of_runs(commit: Commit) -> tuple[str, ...]:
     names = set()
     for file in commit.pipelines:
         if has_trigger(commit.files[file]):
-            own, _ = name_and_notify(commit.files[file])
-            names.add(_run_name_of(replace(commit.git, file=file), own))
+            written_name, _ = name_and_notify(commit.files[file])
+            names.add(_run_name_of(replace(commit.git, file=file), written_name))
     return tuple(sorted(names))
 
 
-def _run_name_of(git: GitFacts, own: str | None) -> str:
-    return run_name(git, own or name_by_file(git.file) or _NAMELESS)
+def _run_name_of(git: GitFacts, written_name: str | None) -> str:
+    return run_name(git, written_name or name_by_file(git.file) or _NAMELESS)
 
 
-async def _refused(git: GitFacts, text: str, refusal: str) -> Plan:
-    own, notify = await asyncio.to_thread(name_and_notify, text)
-    plan = Plan(name=_run_name_of(git, own), dialect="pistages", tasks=(), notify=notify, git=git)
+async def _refused_plan(git: GitFacts, text: str, refusal: str) -> Plan:
+    """Return a plan without tasks, whose run fails with `refusal` and still sends the file's notifications."""
+    written_name, notify = await asyncio.to_thread(name_and_notify, text)
+    plan = Plan(name=_run_name_of(git, written_name), dialect="pistages", tasks=(), notify=notify, git=git)
     return plan.refused(refusal[: limits.REASON_CHARS_MAX])
 
 
-def _twin_of(commit: Commit) -> str | None:
+def _file_with_same_status(commit: Commit) -> str | None:
     """Return another pipeline file of the commit that has the same commit status name as this one, or None.
 
     Names are compared case-insensitively, because some Git providers do so.
@@ -205,7 +211,7 @@ async def _errors_of_triggers(planner: Planner, commit: Commit, project: str) ->
     Such errors can prevent the file from ever starting a run, so no failed run would otherwise report them.
     """
     if not skip_ci_marker(commit.git) and await asyncio.to_thread(may_have_lost_events, commit.files[commit.git.file]):
-        found = await _checked(planner, commit, project)
+        found = await _lint_or_none(planner, commit, project)
         if found is not None and any(one.code == MISPLACED_EVENT for one in found.errors):
             return found.errors
     return await _errors_of_schedules(planner, commit, project)
@@ -221,11 +227,11 @@ async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -
         return ()
     if not await asyncio.to_thread(has_schedule, commit.files[git.file]):
         return ()
-    found = await _checked(planner, commit, project)
+    found = await _lint_or_none(planner, commit, project)
     return () if found is None else found.errors
 
 
-async def _checked(planner: Planner, commit: Commit, project: str) -> Lint | None:
+async def _lint_or_none(planner: Planner, commit: Commit, project: str) -> Lint | None:
     """Lint a commit's pipeline file. Return None on an internal error, which must not stop polling the repository.
 
     A `todo` is left out, because it does not keep the file from running.
@@ -246,12 +252,16 @@ def _schedules_in(repository: str, file: str, found: Lint | None) -> Iterator[Fi
     `found` is the result of linting the file. Schedule names are based on the file name, so that two files with the
     same `name` key do not collide.
     """
-    for name, schedule in found.schedules.items() if found is not None else ():
-        key = "" if found is not None and name == found.name else name
-        whole = "/".join(filter(None, (repository, name_by_file(file) or _NAMELESS, key)))
+    if found is None:
+        return
+    for name, schedule in found.schedules.items():
+        # A schedule that has the pipeline's own name gets the key "", so its full name is just REPOSITORY/FILE.
+        key = "" if name == found.name else name
+        parts = (repository, name_by_file(file) or _NAMELESS, key)
+        whole = "/".join(part for part in parts if part)
         stored = replace(schedule, **to_stored(schedule.parameters, is_exact=True))
         yield FileSchedule(id=wire.new_id(), name=whole[:_NAME_CHARS_MAX].rstrip(), file=file, key=key, schedule=stored)
 
 
 def _refusal_of(errors: Sequence[Finding], file: str) -> str:
-    return errors[0].in_file(file) + (f" (and {len(errors) - 1} more)" if errors[1:] else "")
+    return errors[0].in_file(file) + (f" (and {len(errors) - 1} more)" if len(errors) > 1 else "")

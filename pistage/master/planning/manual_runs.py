@@ -30,7 +30,8 @@ def manual_submission(commit: Commit, pipeline: str, given: Mapping[str, Any]) -
     """
     git = replace(commit.git, file=_file_named(commit, pipeline))
     commit = replace(commit, git=git)
-    if reason := reason_for_no_run(commit):
+    reason = reason_for_no_run(commit)
+    if reason:
         hint = "add on: {manual: true} to the file, and push it"
         if has_schedule(commit.files[git.file]):
             hint += (
@@ -52,7 +53,8 @@ def with_inputs(submission: Submission, given: Mapping[str, Any]) -> Submission:
         if name not in declared:
             hint = f"its inputs: {', '.join(declared)}" if declared else "declare it under 'inputs' in the file"
             raise PistageError(Code.INVALID, f"the pipeline has no input {name[:100]!r}", hint=hint)
-        if any(isinstance(one, Mapping) for one in (value if isinstance(value, list) else [value])):
+        items = value if isinstance(value, list) else [value]
+        if any(isinstance(item, Mapping) for item in items):  # a mapping could refer to a stored secret
             hint = f"give the value itself: only the file may name a stored secret with {FROM_SECRET}"
             raise PistageError(Code.INVALID, f"the input {name!r} cannot be a mapping", hint=hint)
     return replace(submission, parameters={**submission.parameters, **given}, from_payload=tuple(given))
@@ -60,7 +62,8 @@ def with_inputs(submission: Submission, given: Mapping[str, Any]) -> Submission:
 
 async def with_actor(replica: Replica, submission: Submission, project: str, user: str) -> Submission:
     """Make `user`, who starts a run of a repository's commit, the run's actor instead of the commit's pusher."""
-    if (commit := submission.commit) is None or submission.is_of_working_tree:
+    commit = submission.commit
+    if commit is None or submission.is_of_working_tree:
         return submission
     if commit.git.event is GitEvent.SCHEDULE and replica.command_version < versions.ENVIRONMENT_RULES_SINCE:
         return submission  # older masters would record the actor as the pusher of the run's deployments

@@ -80,6 +80,7 @@ _SMALL_BYTES = 16 * limits.KIB  # a file this small is planned in milliseconds, 
 _JOBS_PER_THREAD_MAX = 32
 _NAMES_MAX = 1_000  # action names to search for a "did you mean" suggestion
 _REQUEST = '{"action": name, "with": {…}} or {"definition": text}'
+# The start of a body that is meant as a request rather than as a pipeline file, such as `{"action":` or `{definition:`.
 _REQUEST_START = r"""\s*\{\s*["']?(?:action|definition)["']?\s*:"""
 _UNATTENDED = "pistage"  # recorded as the owner of secret values that come from a trigger
 _SLICE_S = 0.005  # after this, a thread returns its results and the remaining jobs are requeued
@@ -216,7 +217,7 @@ def document_in(body: bytes) -> str:
     try:
         return decode_text(body)
     except NoTextError:
-        checked_pipeline_name(body)
+        checked_pipeline_name(body)  # called only because it raises the error with a diagnostic
         raise
 
 
@@ -255,7 +256,8 @@ def _commit_of(tree: WorkingTreeBody | UploadedTreeBody, definition: str | None)
         raise PistageError(Code.INVALID, f"working_tree requires a pipeline file in {DIRECTORY}/")
     files = {path: text.encode() for path, text in {**tree.files, tree.file: definition}.items()}
     check_file_limits({path: len(content) for path, content in files.items()})
-    if (simulated := codec.from_json_or_none(SimulatedEvent, tree.simulated)) is None and tree.simulated:
+    simulated = codec.from_json_or_none(SimulatedEvent, tree.simulated)
+    if simulated is None and tree.simulated:
         raise PistageError(
             Code.INVALID, "working_tree.simulated is not an event", hint='send {"event": "push"} as text'
         )
@@ -289,7 +291,7 @@ class Planner:
         knows_captions: Callable[[], bool] = lambda: True,  # False while a master is too old for captions
         takes_working_trees: bool = False,  # only in a single user's local cluster
         knows_warnings: Callable[[], bool] = lambda: True,  # False while a master is too old for warnings
-        stores_layers: Callable[[], bool] = lambda: True,
+        stores_layers: Callable[[], bool] = lambda: True,  # False while a master is too old to store image layers
         knows_parameters: Callable[[], bool] = lambda: True,  # False while a master is too old for `Plan.parameters`
         knows_computed_lists: Callable[[], bool] = lambda: True,  # the same for `Matrix.computed`
         stores_errors: Callable[[], bool] = lambda: True,  # the same for `Plan.errors`
@@ -303,7 +305,7 @@ class Planner:
         self._stores_errors = stores_errors
         self._takes_working_trees = takes_working_trees
         self._knows_captions = knows_captions
-        self._given = given
+        self._secret_keeper = given
         self._knows_approvals = knows_approvals
         self._knows_fingerprints = knows_fingerprints
         self._languages = languages
@@ -334,7 +336,8 @@ class Planner:
 
         Raises PistageError `invalid` with all diagnostics.
         """
-        if submission.is_of_working_tree and not (self._takes_working_trees or submission.is_remote):
+        is_local_tree = submission.is_of_working_tree and not submission.is_remote
+        if is_local_tree and not self._takes_working_trees:
             message = "this cluster does not accept working_tree with a directory, which only your machine has"
             hint = "`pistage run` in the tree runs it on that machine, and `pistage run --remote` uploads it"
             raise PistageError(Code.FORBIDDEN, message, hint=hint)
@@ -344,6 +347,9 @@ class Planner:
 
     async def _with_calls(self, project: str, submission: Submission, work: Callable[[Actions], T], *, size: int) -> T:
         """Run `work`, and start it again after fetching each ref that it calls, so that no thread waits for Git.
+
+        When `work` calls a file at a ref that is not fetched yet, `_UnresolvedRefError` interrupts it. `known` maps
+        each fetched (repository, ref) to its commit, or to a message that says why it cannot be called.
 
         An error that may quote a private file has the detail `has_private_files`.
         """
@@ -403,27 +409,38 @@ class Planner:
             now_ms=now_ms(),
             rejects_unknown_keys=is_strict,
             check_import=check_import,
-            secret_suffix=None if self._given is None else self._given.name,
+            secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
         )
         # `deploys` and fingerprints were introduced in the same version.
         if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):
             raise PistageError(
                 Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
             )
-        if not self._knows_warnings() and (key := _key_of_version_6(planned.plan)):
-            raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
-        plan = with_hold(with_mounts(with_only(planned.plan, submission.only), submission.mounts), submission.hold_s)
-        plan = with_fresh_results(plan) if submission.is_fresh else plan
-        if submission.is_fresh and submission.scheduled is None and self._stores_layers():  # not `schedule run`
-            plan = with_fresh_layers(plan)
-        own = actions(plan.name) if submission.mounts else None
-        if own is not None and own.text == text:
+        if not self._knows_warnings():  # warnings were introduced in command version 6
+            key = _key_of_version_6(planned.plan)
+            if key:
+                raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
+        plan = self._with_run_options(planned.plan, submission)
+        registered = actions(plan.name) if submission.mounts else None
+        if registered is not None and registered.text == text:
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
         # Drop notification events that older masters do not support. Otherwise, the trigger that stored this submission
         # would be blocked until the upgrade finishes.
         if submission.is_stored and not self._knows_captions():
             plan = replace(plan, notify=without_events(plan.notify))
         return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
+
+    def _with_run_options(self, plan: Plan, submission: Submission) -> Plan:
+        """Apply the submission's `only`, `mounts`, `hold_s` and `is_fresh` to a plan."""
+        plan = with_only(plan, submission.only)
+        plan = with_mounts(plan, submission.mounts)
+        plan = with_hold(plan, submission.hold_s)
+        if submission.is_fresh:
+            plan = with_fresh_results(plan)
+            # `schedule run` also sets `is_fresh`, but keeps the cached image layers.
+            if submission.scheduled is None and self._stores_layers():
+                plan = with_fresh_layers(plan)
+        return plan
 
     def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
         """Remove the features from a plan that masters of an older version in the cluster do not support.
@@ -432,14 +449,19 @@ class Planner:
         retained if `keeps_date` is set. Support is detected by testing for task fingerprints, which were introduced in
         the same Raft command version.
         """
-        return plan if self._knows_fingerprints() else without_reuse(plan if keeps_date else without_date(plan))
+        if self._knows_fingerprints():
+            return plan
+        if not keeps_date:
+            plan = without_date(plan)
+        return without_reuse(plan)
 
     def _tree_of(self, text: str) -> YamlText:
         """Parse YAML text into a tree, and cache the result.
 
         A cached tree cannot become outdated, because it depends only on the text and is never modified.
         """
-        if (tree := self._trees.get(text)) is None:
+        tree = self._trees.get(text)
+        if tree is None:
             tree = read_tree(text)
             self._trees.keep(text, tree, len(text))
         return tree
@@ -450,7 +472,7 @@ class Planner:
         Unlike the method `plan`, this has a side effect: it stores the secret values that were submitted with the run.
         """
         planned, text = await self.plan(submission, project)
-        await self._keep(planned.secrets, project, owner)
+        await self._store_secrets(planned.secrets, project, owner)
         is_backfill = submission.scheduled is not None and submission.scheduled.is_backfill
         ignores_paths = is_backfill or submission.is_remote
         if planned.paths and self._check_paths is not None and not ignores_paths:
@@ -485,9 +507,9 @@ class Planner:
             log.exception("planning failed unexpectedly")
             return PistageError(Code.INTERNAL, f"planning failed with an internal error: {type(bug).__name__}")
 
-    async def _keep(self, values: Mapping[str, str], project: str, owner: str) -> None:
-        if self._given is not None:
-            await self._given.keep(project, values, owner)
+    async def _store_secrets(self, values: Mapping[str, str], project: str, owner: str) -> None:
+        if self._secret_keeper is not None:
+            await self._secret_keeper.keep(project, values, owner)
 
     async def plan_batch(
         self, body: bytes, project: str, owner: str = _UNATTENDED, *, is_of_runner: bool = False
@@ -501,16 +523,16 @@ class Planner:
         batch = await self._with_actions(project, lambda _: parse_batch(body), size=len(body))
         if is_of_runner and batch.action is None:
             raise needs_editor("a pipeline file")
-        if self._given is not None:
-            batch = replace(batch, text=await self._given.take_passwords(batch.text, project, owner))
+        if self._secret_keeper is not None:
+            batch = replace(batch, text=await self._secret_keeper.take_passwords(batch.text, project, owner))
         is_strict = self._is_strict(project)
 
         def work(actions: Actions) -> Batch:
             text = _text_of(Submission(batch.text, batch.action), actions)
             if is_of_runner:
-                given = [run.parameters for run in batch.runs]
+                parameters = [run.parameters for run in batch.runs]
                 start_nodes = [run.start_node for run in batch.runs]
-                text = _text_for_runner(batch.action, actions, given, start_nodes)
+                text = _text_for_runner(batch.action, actions, parameters, start_nodes)
             plan = partial(
                 build_plan,
                 text,
@@ -530,12 +552,12 @@ class Planner:
                 foreign={name for run in batch.runs for name in run.parameters} if is_of_runner else (),
                 knows_approvals=self._knows_approvals(),
                 may_refuse_tasks=self._knows_warnings(),
-                secret_suffix=None if self._given is None else self._given.name,
+                secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
             )
-            return plan_batch(text, batch.runs, lambda **given: self.with_warnings(plan(**given)))
+            return plan_batch(text, batch.runs, lambda **of_run: self.with_warnings(plan(**of_run)))
 
         made = await self._with_calls(project, Submission(), work, size=limits.REQUEST_BODY_BYTES_MAX)
-        await self._keep(made.secrets, project, owner)
+        await self._store_secrets(made.secrets, project, owner)
         return replace(made, plans=tuple(map(self._for_masters, made.plans)))
 
     async def lint(self, submission: Submission, project: str) -> Lint:
@@ -582,12 +604,17 @@ class Planner:
     async def _with_actions(
         self, project: str, work: Callable[[Catalogue], T], *, size: int = 0, is_for_stranger: bool = False
     ) -> T:
+        """Queue `work` for a worker thread, which calls it with the project's actions, and return its result.
+
+        `size` is the length of the text to be planned. `is_for_stranger` limits the actions to those that an untrusted
+        pipeline file may use.
+        """
         answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append(_Job(project, work, answer, size <= _SMALL_BYTES, is_for_stranger))
-        self._begin()
+        self._start_workers()
         return await answer
 
-    def _begin(self) -> None:
+    def _start_workers(self) -> None:
         """Start worker threads for the queued planning jobs, up to the thread limit.
 
         Several small jobs are given to one thread together. That saves thread switches, and often lets the planned runs
@@ -599,7 +626,7 @@ class Planner:
                 jobs.append(self._waiting.popleft())
             self._running += 1
             working = asyncio.get_running_loop().run_in_executor(None, self._run_jobs, jobs)
-            working.add_done_callback(partial(self._done, jobs))
+            working.add_done_callback(partial(self._on_worker_done, jobs))
 
     def _run_jobs(self, jobs: Sequence[_Job]) -> list[_Result]:
         """Run planning jobs in order in a worker thread, and return their results. Never raises.
@@ -620,13 +647,14 @@ class Planner:
                     break
         return results
 
-    def _done(self, jobs: Sequence[_Job], working: asyncio.Future[list[_Result]]) -> None:
+    def _on_worker_done(self, jobs: Sequence[_Job], working: asyncio.Future[list[_Result]]) -> None:
         self._running -= 1
         results = working.result()
         for job, result in zip(jobs, results, strict=False):
             job.settle(result)
-        self._waiting.extendleft(reversed(jobs[len(results) :]))
-        self._begin()
+        not_started = jobs[len(results) :]
+        self._waiting.extendleft(reversed(not_started))  # back to the front of the queue, in their original order
+        self._start_workers()
 
 
 class _UnresolvedRefError(Exception):
@@ -649,7 +677,7 @@ class _Job(Frozen, kw_only=False):
         if self.answer.done():  # the client disconnected
             return _Result(None)
         try:
-            catalogue = _open_catalogue if self.is_for_stranger else _catalogue
+            catalogue = _untrusted_catalogue if self.is_for_stranger else _catalogue
             return _Result(self.work(catalogue(opened, self.project)))
         except Exception as error:
             return _Result(None, error)
@@ -675,7 +703,7 @@ def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalo
     )
 
 
-def _open_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:
+def _untrusted_catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:
     """Return the actions that an untrusted pipeline file may use: predefined ones, and those registered with
     `--untrusted`.
 
@@ -700,7 +728,8 @@ def predefined_action(name: str) -> ActionText | None:
 
 
 def _action_named(name: str, actions: Actions) -> ActionText:
-    if (found := actions(with_plain_spaces(name))) is None:
+    found = actions(with_plain_spaces(name))
+    if found is None:
         near = suggest_action(actions, name)
         hint = f"did you mean {near!r}?" if near else "pistage action ls lists them"
         raise PistageError(Code.NOT_FOUND, f"no action {name!r}", hint=hint)

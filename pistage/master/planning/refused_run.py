@@ -37,8 +37,8 @@ async def plan_for(
         text = None
         with suppress(PistageError):
             text = (await planner.find_action(submission.action, project)).text
-    own, notify = (None, ()) if text is None else await asyncio.to_thread(name_and_notify, text)
-    name = (own or submission.action or name)[: limits.NAME_CHARS_MAX]
+    name_in_file, notify = (None, ()) if text is None else await asyncio.to_thread(name_and_notify, text)
+    name = (name_in_file or submission.action or name)[: limits.NAME_CHARS_MAX]
     if text is None:
         async with replica.reader.single() as snapshot:
             notify = await run_queries.last_notify(snapshot, project, name)

@@ -37,10 +37,10 @@ def refuse_unless_for_runner(
         raise needs_editor("a start node")
     inputs = declared_inputs(action.text)
     declared = () if inputs is None else inputs.entries
-    for given in parameters:
-        for name, value in given.items():
+    for run_parameters in parameters:
+        for name, value in run_parameters.items():
             if name not in declared:
-                known = f"its inputs: {', '.join(declared)}" if declared else "an editor can declare it under 'inputs'"
-                raise needs_editor(f"{name[:100]!r} is not a declared input of {action.name!r}, so setting it", known)
+                hint = f"its inputs: {', '.join(declared)}" if declared else "an editor can declare it under 'inputs'"
+                raise needs_editor(f"{name[:100]!r} is not a declared input of {action.name!r}, so setting it", hint)
             if isinstance(value, Mapping) and "from_secret" in value:
                 raise needs_editor(f"naming a stored secret for {name!r}", "give the value itself")

@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 _TASKS_AT_ONCE = 100
 _OUTPUTS_AT_ONCE: Final = limits.READ_OUTPUTS_CHARS_MAX  # total size of the outputs loaded in one round
-_LEG_BYTES = 200
+_LEG_BYTES = 200  # estimated size of a matrix job in a Raft command, apart from its values
 _UNCHANGED: Final = "the push changes no file that matches 'changed'"
 _COMMAND_BYTES_MAX: Final = limits.MIB  # a larger command holds only a single task
 
@@ -114,14 +114,21 @@ class RuntimeExpressionResolver:
         return resolution
 
     async def _decide_unchanged(self, snapshot: Snapshot) -> tuple[Resolution, ...]:
-        """Skip or fail the tasks that `changed` skips, as far as the earlier runs that they wait for have a result."""
+        """Decide the tasks whose `changed` patterns match no file of the push.
+
+        Such a task is skipped if it passed in the preceding run of the same ref, and fails if it did not. It stays
+        undecided while it is still unfinished in that run.
+        """
         rows = await task_queries.due_unchanged(snapshot)
         decided = []
         self._awaits_runs = bool(rows)
         for run_id, position, name, since, refusal in rows:
-            if has_passed := await change_queries.has_passed_since(snapshot, run_id, name, since):
+            has_passed = await change_queries.has_passed_since(snapshot, run_id, name, since)
+            if has_passed is None:
+                continue
+            if has_passed:
                 decided.append(Resolution(run_id=run_id, position=position, skip_reason=_UNCHANGED))
-            elif has_passed is not None:
+            else:
                 decided.append(Resolution(run_id=run_id, position=position, failure=refusal))
         return tuple(decided[:_TASKS_AT_ONCE])
 
@@ -138,7 +145,8 @@ class RuntimeExpressionResolver:
         for row, read in zip(rows, names, strict=True):
             found.append(await load_due_task(snapshot, row, read))
             size = found[-1].outputs_chars
-            total += size if size <= limits.READ_OUTPUTS_CHARS_MAX else 0
+            if size <= limits.READ_OUTPUTS_CHARS_MAX:  # larger outputs were not loaded
+                total += size
             if total > _OUTPUTS_AT_ONCE:
                 break
         return found
@@ -165,6 +173,7 @@ def groups_read(spec: str) -> list[str]:
     try:
         task: Task = codec.from_json(Task, spec)
         paths = (path for expression in task.late for path in paths_read_by(expression.text))
+        # The path of `.needs.build.outputs` starts with NEEDS and "build".
         return sorted({path[1] for path in paths if path[0] == NEEDS})
     except (PistageError, TemplateError):
         return []  # evaluating the task reports the error
@@ -179,11 +188,11 @@ def _resolve(due: Sequence[DueTask]) -> Iterator[tuple[Resolution, ...]]:
     size = 0
     for one in due:
         resolution = resolution_of(one)
-        own = _size_of(resolution)
-        size += own
+        resolution_size = _size_of(resolution)
+        size += resolution_size
         if size > _COMMAND_BYTES_MAX and groups[-1]:
             groups.append([])
-            size = own
+            size = resolution_size
         groups[-1].append(resolution)
     return iter([tuple(group) for group in groups])
 
@@ -196,8 +205,9 @@ def _size_of(resolution: Resolution) -> int:
 def resolution_of(due: DueTask) -> Resolution:
     """Evaluate the runtime expressions of one task. Any error becomes the task's failure."""
     if due.outputs_chars > limits.READ_OUTPUTS_CHARS_MAX:
-        left, most = (f"{size / limits.MIB:.1f} MiB" for size in (due.outputs_chars, limits.READ_OUTPUTS_CHARS_MAX))
-        reason = f"the tasks whose outputs it reads produced {left}, and the limit is {most}: pass files instead"
+        produced = f"{due.outputs_chars / limits.MIB:.1f} MiB"
+        limit = f"{limits.READ_OUTPUTS_CHARS_MAX / limits.MIB:.1f} MiB"
+        reason = f"the tasks whose outputs it reads produced {produced}, and the limit is {limit}: pass files instead"
         return Resolution(run_id=due.run_id, position=due.position, failure=reason)
     try:
         task: Task = codec.from_json(Task, due.spec)
@@ -236,22 +246,27 @@ def _leg(leg: ResolvedLeg) -> Leg:
 
 
 def _needed_tasks(rows: Sequence[_Needed]) -> list[NeededTask]:
-    parts: dict[int | None, list[_Needed]] = defaultdict(list)
+    """Arrange rows as a tree: a matrix job goes under its matrix task, and a member of a call under the calling task.
+
+    `children` maps the position of a task to the rows under it. The key None holds the direct dependencies.
+    """
+    children: dict[int | None, list[_Needed]] = defaultdict(list)
     for one in rows:
-        parts[one.call_of if one.leg_of is None else one.leg_of].append(one)
-    return [_needed(one, parts) for one in parts[None]]
+        parent = one.call_of if one.leg_of is None else one.leg_of
+        children[parent].append(one)
+    return [_needed(one, children) for one in children[None]]
 
 
-def _needed(one: _Needed, parts: Mapping[int | None, Sequence[_Needed]]) -> NeededTask:
+def _needed(one: _Needed, children: Mapping[int | None, Sequence[_Needed]]) -> NeededTask:
     task: Task = codec.from_json(Task, one.spec)
     if task.call is not None:
-        members = tuple(_needed(member, parts) for member in parts[one.position])
+        members = tuple(_needed(member, children) for member in children[one.position])
         return NeededTask(name=one.name, state=State(one.state), call=task.call, members=members)
     legs = None
     if one.is_matrix:
         legs = tuple(
             EndedLeg(matrix=leg.matrix or "{}", state=State(leg.state), outputs=leg.outputs or "{}")
-            for leg in parts[one.position]
+            for leg in children[one.position]
         )
     state = State(one.state)
     outputs = one.outputs or "{}"

@@ -29,6 +29,7 @@ from pistage.master.state.queries import schedule_queries
 from pistage.master.state.queries.access import dependent_queries
 from pistage.value import replace
 
+_DATE_CHARS: Final = len("YYYY-MM-DD")
 _DRIFT: Final = timedelta(days=2)  # maximum difference between a period's date and the date of its scheduled time
 
 
@@ -97,7 +98,7 @@ async def load_requested_time(replica: Replica, project: str, name: str, at: str
     row, schedule = await load_schedule(replica, project, name)
     if at is None:
         return requested_time(row, schedule, None)
-    day = days.parse_schedule_date(at[:10], "at")
+    day = days.parse_schedule_date(at[:_DATE_CHARS], "at")
     async with replica.reader.single() as snapshot:
         timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, day - _DRIFT, day + _DRIFT)
     period = _period_named(timeline, schedule, at, day)
@@ -108,9 +109,16 @@ async def load_requested_time(replica: Replica, project: str, name: str, at: str
 
 
 def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) -> Period:
-    if text[10:]:
+    """Return the period that a user named with `text`, which is the date `day`, optionally followed by a time.
+
+    A time selects the period that was scheduled for exactly then. If there is none, or no time is given, the date must
+    have exactly one period. Raises PistageError `invalid` otherwise.
+    """
+    has_time = len(text) > _DATE_CHARS
+    if has_time:
         at = days.parse_instant(text, schedule)
-        if exact := next(timeline.periods(day - _DRIFT, day + _DRIFT, after=at - 1, until=at), None):
+        exact = next(timeline.periods(day - _DRIFT, day + _DRIFT, after=at - 1, until=at), None)
+        if exact:
             return exact
         day = timeline.recurrence.date_of(days.parse_scheduled_time(schedule, text))
     found = list(islice(timeline.periods(day, day), 2))
@@ -124,7 +132,7 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
             message,
             hint="list the times with pistage schedule backfill NAME --from DATE --to DATE --dry-run",
         )
-    message = f"the schedule has {'no time at' if text[10:] else 'several times on'} {text[:40]}"
+    message = f"the schedule has {'no time at' if has_time else 'several times on'} {text[:40]}"
     example = days.local_time(found[0].nominal, found[0].recurrence.timezone)
     raise PistageError(Code.INVALID, message, hint=f"name one, such as {example}, or use a backfill")
 
@@ -172,7 +180,8 @@ async def with_user_parameters(
         return submission
     # With overridden parameters, the run may do different work, so it must not count as the schedule's result for that
     # time.
-    submission = replace(submission, scheduled=submission.scheduled and replace(submission.scheduled, schedule_id=""))
+    if submission.scheduled:
+        submission = replace(submission, scheduled=replace(submission.scheduled, schedule_id=""))
     if submission.commit is not None:
         return with_inputs(submission, given)
     schema = await planner.form_schema(submission, project)

@@ -13,7 +13,8 @@ from pistage.core.values.lines import short_line
 from pistage.errors import PistageError
 from pistage.value import replace
 
-_DROPS_WORK: Final = IGNORED_KEY_CODES | {"nested-key", "joined-items", "dep-wins"}
+# These diagnostics mean that a part of the pipeline file has no effect, so they are stored before any others.
+_PREFERRED_CODES: Final = IGNORED_KEY_CODES | {"nested-key", "joined-items", "dep-wins"}
 
 
 def with_warnings(planned: PlanningResult) -> PlanningResult:
@@ -21,7 +22,7 @@ def with_warnings(planned: PlanningResult) -> PlanningResult:
 
     If there are too many, those about ignored keys are preferred, and a final warning notes that more exist.
     """
-    findings = sorted(planned.findings, key=lambda finding: finding.code not in _DROPS_WORK)
+    findings = sorted(planned.findings, key=lambda finding: finding.code not in _PREFERRED_CODES)
     warnings = [_shorten(finding) for finding in findings[: limits.RUN_WARNINGS_MAX]]
     if len(findings) > len(warnings):
         message = "the run has more warnings than are stored"
@@ -50,13 +51,13 @@ def stored_errors(errors: Sequence[Finding]) -> tuple[PlanWarning, ...]:
 def _shorten(finding: Finding) -> PlanWarning:
     hint = finding.hint
     if hint and len(hint) > limits.WARNING_CHARS_MAX and finding.code in IGNORED_KEY_CODES:
-        hint = hint.rpartition("; ")[2]  # omits the list of all known keys
+        _known_keys, _, hint = hint.rpartition("; ")  # omits the list of all known keys
     return PlanWarning(
         code=finding.code,
         message=short_line(finding.message, limits.WARNING_CHARS_MAX),
-        hint=hint and short_line(hint, limits.WARNING_CHARS_MAX),
+        hint=short_line(hint, limits.WARNING_CHARS_MAX) if hint else hint,
         path=short_line(finding.path, limits.WARNING_CHARS_MAX),
         line=finding.line,
         column=finding.column,
-        action=finding.action and short_line(finding.action, limits.WARNING_CHARS_MAX),
+        action=short_line(finding.action, limits.WARNING_CHARS_MAX) if finding.action else finding.action,
     )

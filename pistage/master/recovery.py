@@ -72,7 +72,8 @@ class PreparedMaster(Frozen):
 class RestoreChoices(Frozen):
     """Options for restoring a cluster from a snapshot of its state.
 
-    If `is_replacing` is set, the data of an existing master in the directory is moved aside.
+    `is_trial` marks a test restore. If `is_replacing` is set, the data of an existing master in the directory is moved
+    aside.
 
     `skipped_numbers` is how many run numbers to skip, so that new runs do not reuse the numbers of runs that were
     created after the snapshot. If it is None, the amount is estimated.
@@ -109,8 +110,8 @@ def inspect_directory(data_dir: Path) -> MasterFiles | None:
     """
     path = MasterPath.RAFT_LOG.within(data_dir)
     if not path.exists():
-        candidacy = MasterPath.FOUNDER_ID.within(data_dir)
-        left = [one for one in find_entries(data_dir, OnRepair.MOVE_ASIDE) if one != candidacy]
+        founder_id = MasterPath.FOUNDER_ID.within(data_dir)  # this file may exist before there is a Raft log
+        left = [one for one in find_entries(data_dir, OnRepair.MOVE_ASIDE) if one != founder_id]
         if left:
             raise damaged(path, f"it is missing, but {left[0]} exists")
         return None
@@ -288,7 +289,8 @@ def restore(
 def has_checksum(snapshot: Path) -> bool:
     """Return whether a snapshot ends with the checksum that the API appends.
 
-    A plain `state.db` has no checksum, but can be restored too.
+    A plain `state.db` has no checksum, but can be restored too. The size of a SQLite file is a multiple of 512 bytes,
+    so any remainder is the checksum.
     """
     try:
         return snapshot.stat().st_size % 512 == _SHA256_BYTES
@@ -308,7 +310,10 @@ def _unpack(snapshot: Path, to: Path, progress: Callable[[str, int, int], None])
     digest = hashlib.sha256()
     left = snapshot.stat().st_size - _SHA256_BYTES
     with snapshot.open("rb") as source, to.open("xb") as target:
-        while left and (piece := source.read(min(left, _COPY_BYTES))):
+        while left:
+            piece = source.read(min(left, _COPY_BYTES))
+            if not piece:
+                break
             left -= len(piece)
             digest.update(piece)
             target.write(piece)
@@ -333,7 +338,8 @@ def _found_new_group(path: Path, url: str, *, term: int, choices: RestoreChoices
     with offline_transaction(path) as db:
         former = machine.position(db)
         now = max(wire.now_ms(), former.at)
-        index, term = (_beyond(last, former.at, now) for last in (former.index, max(former.term, term)))
+        index = _beyond(former.index, former.at, now)
+        term = _beyond(max(former.term, term), former.at, now)
         base = raft.Base(index=index, term=term, config=config)
         machine.set_position(db, replace(former, index=base.index, term=base.term, membership=config.encode().decode()))
         machine.delete_former_masters(db, config.members)

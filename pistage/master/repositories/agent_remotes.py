@@ -1,4 +1,8 @@
-"""Chooses the Git credentials that an agent gets for a checkout: a read-only one, or any other only if it is needed."""
+"""Chooses the Git credentials that an agent gets for a checkout.
+
+A credential counts as read-only if it comes from a Git provider and is not that provider's main token. Any other
+credential is handed out only for a private repository. The *flag* is the visibility that the provider's API reports.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,9 @@ from pistage.master.repositories.remotes import Remotes
 from pistage.wire.git import GitRemote
 
 _ANSWER_KEPT_S: Final = 30.0  # probe results are cached, so that the tasks of a run share one
-_FLAG_S: Final = 5.0
-# Longer than the renewal of a valid App token, and short enough to probe and read the flag while an agent waits.
+_FLAG_S: Final = 5.0  # time limit for reading the flag
+# Time limit for obtaining credentials. It is longer than the renewal of a valid App token takes, and leaves time to
+# probe the server and read the flag while an agent waits.
 _LOGIN_S: Final = 6.0
 
 
@@ -47,6 +52,7 @@ class AgentRemotes:
                 return anonymous
             remote = await self._remotes.remote_of(repository)  # the API may only be slow
         except PistageError as error:
+            # If the provider's API is down, a public repository can still be cloned without credentials.
             if error.code is not Code.UNAVAILABLE or await self._is_private(repository, anonymous):
                 raise
             return anonymous

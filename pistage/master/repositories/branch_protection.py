@@ -1,4 +1,9 @@
-"""Asks the Git provider which branches are protected, and warns of unprotected branches that have rights."""
+"""Asks the Git provider which branches are protected, and warns of unprotected branches that have rights.
+
+A branch is *bound* if a secret, an environment or a write token is restricted to it, which gives it rights. The state
+records only the branches that were protected at some time: True if a branch still is, False if it no longer is, and
+None if it has moved and the provider has not answered. In that last case its tasks wait for the answer.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +39,10 @@ class BranchProtection(Frozen):
 async def check_protection(
     replica: Replica, repository: StoredRepository, at_forge: ForgeRepository, seen: Mapping[str, str] | None
 ) -> bool:
-    """Record the protection of moved, bound and suspended branches. Return whether tasks wait for a missing answer.
+    """Ask the Git provider which branches are protected, and record it. Return whether tasks wait for a missing answer.
 
-    `seen` has the commit of each ref, or is None if none has moved. Call this before their runs are created.
+    It asks about the branches that have moved, are bound, or are recorded as False or None. `seen` has the commit of
+    each ref, or is None if none has moved. Call this before the runs of the moved branches are created.
     """
     protection = await fetch_branch_protection(replica, repository, at_forge, seen)
     await protection.record(replica, repository.id)
@@ -58,7 +64,8 @@ async def fetch_branch_protection(
     if repository.has_heads:
         moved = {branch for branch in existing if known.get(BRANCHES + branch) != seen[BRANCHES + branch]}
     not_protected = {branch for branch in stored if not stored[branch]}
-    is_down = is_awaited = False
+    is_down = False  # after an outage of the provider, the remaining branches are not asked about
+    is_awaited = False
     changes = {}
     for branch in sorted({*moved, *bound, *not_protected} & existing):
         before = stored.get(branch, False)
@@ -67,7 +74,9 @@ async def fetch_branch_protection(
             answer = None if is_down else await at_forge.fetch_protection(branch)
         except PistageError as problem:
             is_down = problem.code in TRANSIENT_CODES
-        if answer is None and not (before and branch in moved):
+        # Without an answer the stored value stands, except that a protected branch that has moved becomes unknown.
+        needs_answer = before and branch in moved
+        if answer is None and not needs_answer:
             answer = before
         if answer != before:
             changes[branch] = answer
@@ -97,7 +106,7 @@ async def _bound_branches(snapshot: Snapshot, repository: StoredRepository, refs
         *await repository_queries.bound_refs(snapshot, repository, "branches"),
         *repository.settings.token_branches,
     ]
-    named = sorted({one for one in patterns if set(one).isdisjoint("*?[")})
+    named = sorted({one for one in patterns if not any(char in one for char in "*?[")})
     wildcards = [one for one in patterns if one not in named]
     matched = sorted(ref.removeprefix(BRANCHES) for ref in refs if wildcards and is_among(ref, wildcards, ()))
     return list(dict.fromkeys([*named, *matched[-_BOUND_MAX:]]))

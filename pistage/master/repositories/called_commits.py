@@ -1,4 +1,8 @@
-"""Resolves the refs of other repositories that a run calls, and decides whether the run may read their files."""
+"""Resolves the refs of other repositories that a run calls, and decides whether the run may read their files.
+
+Two rules apply. The files of a private repository must not reach a run that outsiders can read or influence, which is
+called *exposed*. And a called commit must come from a trusted branch or tag.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +30,13 @@ from pistage.master.state.queries.repositories import repository_queries
 from pistage.value import replace
 from pistage.wire.git import GitRemote
 
-_WAIT_S: Final = 30.0  # while a client or other triggers wait
+_WAIT_S: Final = 30.0  # time limit outside a poll, where a client or other triggers are kept waiting
 _NOT_THE_SAME: Final = {
     RepositoryStanding.REPLACED: "another repository has taken its address",
     RepositoryStanding.TRANSFERRED: "it has another owner at its Git provider",
 }
 _STOPPED: Final = "it has stopped, because its owner has lost their role"
-# The same for a private repository and a missing one, because anybody may read it.
+# A private repository and a missing one get the same message, so that its readers cannot tell which names exist.
 _NOT_PUBLIC: Final = (
     "the project has no public repository of this name; an untrusted run, a public project and a public repository "
     "cannot call a private one, so register the file as an action"
@@ -57,7 +61,7 @@ class CallResolver:
         """
         if self._parts.replica.command_version < versions.CALLS_SINCE:
             return "some masters do not support `call` yet; upgrade them first"
-        is_stored = self._submission.is_stored
+        is_stored = self._submission.is_stored  # it comes from a poll or another trigger, not from a client
         is_of_poll = is_stored and self._git is not None and self._git.event is not GitEvent.SCHEDULE
         is_of_poll = is_of_poll and not (self._git and self._git.is_untrusted)  # a fork must not block the poll
         try:
@@ -82,7 +86,7 @@ class CallResolver:
         is_private = called is None or not await self._is_public(lister, called)
         is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
         if is_private and not is_exposed and caller is not None:
-            is_exposed = await self._is_public(lister, caller, in_doubt=True)
+            is_exposed = await self._is_public(lister, caller, if_unclear=True)
         if is_private and is_exposed:
             return _NOT_PUBLIC
         if called is None:
@@ -108,10 +112,10 @@ class CallResolver:
                 return "the commit is not on its default branch, and no trusted branch or tag points to it"
             return CalledCommit(id=commit, files=await mirror.definitions_of(commit), is_private=is_private)
 
-    async def _is_public(self, lister: HeadLister, repository: StoredRepository, *, in_doubt: bool = False) -> bool:
+    async def _is_public(self, lister: HeadLister, repository: StoredRepository, *, if_unclear: bool = False) -> bool:
         """Return whether the Git server shows a repository without a login. Raises PistageError in an outage.
 
-        `in_doubt` is the result for an answer that does not tell, such as a redirect or a rate limit.
+        `if_unclear` is the result for an answer that does not tell, such as a redirect or a rate limit.
         """
         remote = await self._parts.remotes.remote_of(repository)
         try:
@@ -119,14 +123,14 @@ class CallResolver:
         except PistageError as problem:
             if problem.code is not Code.CONFLICT:
                 raise
-            return in_doubt and not problem.details.get("needs_login")
+            return if_unclear and not problem.details.get("needs_login")
         return True
 
     async def _source_of(self, called: StoredRepository, ref: str, distrust: UntrustedRules) -> str:
         """Return the trusted branch or tag from which `ref` is fetched, or raise PistageError `invalid`."""
         listed = self._listed[called.name]
         names = [ref] if ref.startswith("refs/") else [BRANCHES + ref, TAGS + ref]
-        if is_commit_id(ref):
+        if is_commit_id(ref):  # use a ref that points to the commit, or else the default branch, which may contain it
             names = [*(name for name, tip in listed.commits.items() if tip == ref), BRANCHES + listed.default_branch]
         names = [name for name in names if name in listed.commits]
         if not names:
@@ -139,16 +143,19 @@ class CallResolver:
             git = GitFacts(repository=called.name, event=GitEvent.PUSH, commit="", sender=pusher or "")
             if name.startswith(BRANCHES):
                 git = replace(git, branch=name.removeprefix(BRANCHES), default_branch=listed.default_branch)
-            if merge_queue.queued_in(name, {}) is None and not distrust.marked(git).is_untrusted:
+            is_of_merge_queue = merge_queue.queued_in(name, {}) is not None
+            if not is_of_merge_queue and not distrust.marked(git).is_untrusted:
                 return name
         raise PistageError(Code.INVALID, "the ref is untrusted, or belongs to a merge queue; call it after the merge")
 
 
 async def _has_stopped_for(snapshot: Snapshot, caller: StoredRepository, called: str) -> bool:
-    """Return whether `caller` has outlasted its owner's role, and the repository `called` has stopped.
+    """Return whether the repository `called` has stopped, while `caller` keeps running without its owner's role.
 
-    The owner may have left, and would otherwise still run code in `caller` by pushing to a repository of their own.
+    A repository stops when the user who added it loses their role, unless it belongs to an organization. That user may
+    have left, and could otherwise still run code in `caller` by pushing to a repository of their own that it calls.
     """
     finder = StopFinder(snapshot, caller.project)
     stop = await finder.of_one(DependentKind.REPOSITORY, called)
-    return stop is not None and stop.at is None and await finder.has_outlasted_lapse(caller.name)
+    has_stopped = stop is not None and stop.at is None  # `at` is the time of a stop that is still to come
+    return has_stopped and await finder.has_outlasted_lapse(caller.name)

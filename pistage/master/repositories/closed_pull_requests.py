@@ -2,6 +2,9 @@
 
 Such a run has the file and the commit of the default branch, but the ref and the trust of the pull request. So it
 gets only what the pull request's other runs got, and never counts as a run of the default branch.
+
+A *preview* is an environment that a pull request has deployed, and a task with `retires` removes it. A parameter named
+`about` is the pull request.
 """
 
 from __future__ import annotations
@@ -48,7 +51,11 @@ async def with_closing_runs(
 async def with_retirements(
     planner: Planner, project: str, reader: CommitReader, moves: Sequence[HeadMove], previews: Mapping[str, PullRequest]
 ) -> list[HeadMove]:
-    """Retire the `previews` that a pull request has deployed for another base, unless a run of `moves` handles them."""
+    """Add to `moves` the runs that retire the previews of pull requests whose base branch has changed.
+
+    `previews` maps each environment to its pull request, as that was when it deployed. A preview is left alone if no
+    move concerns its pull request, or if a run of `moves` already deploys or retires it.
+    """
     known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
     bases = {about.ref: about.base for about in known if about}
     handled = set()
@@ -57,8 +64,8 @@ async def with_retirements(
             handled |= {task.deploys for task in run_of_move.plan.tasks if task.skip_reason is None}
     by_ref = {move.ref: move for move in moves}
     for name, about in previews.items():
-        is_left = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
-        run = await retirement_of(planner, project, name, about, reader) if is_left else None
+        is_orphaned = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
+        run = await retirement_of(planner, project, name, about, reader) if is_orphaned else None
         if run:
             former_move = by_ref[about.ref]
             by_ref[about.ref] = replace(former_move, runs=(*former_move.runs, run))
@@ -80,11 +87,14 @@ async def retirement_of(
         if isinstance(run, FileRun):
             for task in run.plan.tasks:
                 if task.is_retirement and task.deploys == name and task.skip_reason is None:
-                    return replace(run, plan=replace(with_only(run.plan, [task.name]), only=()))  # so that it notifies
+                    plan = with_only(run.plan, [task.name])
+                    # Clear `only`, which would mark the run as partial and so keep it from sending notifications.
+                    return replace(run, plan=replace(plan, only=()))
     return None
 
 
 async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]]:
+    """Return the default branch's commit, and those of its pipeline files whose text mentions `pull_request_closed`."""
     commit = await replace(reader, is_rereading=True).read_default_branch()
     if commit is None:
         return None, []
@@ -96,7 +106,7 @@ async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) 
     """Ask the Git provider how a pull request ended, and give `commit` the Git context of that event."""
     assert reader.at_forge is not None, "only a Git provider has pull requests"
     end = await reader.at_forge.fetch_pull_request_state(about.number)
-    # A list that is read in pages can miss an open pull request.
+    # The provider's list is read in pages, so it can miss an open pull request, which then only seems to be closed.
     if end.is_open and (about.is_fork or BRANCHES + about.branch in reader.seen):
         raise PistageError(Code.UNAVAILABLE, f"pull request {about.number} is open, but was not listed as open")
     return _with_event(reader, commit, replace(about, is_merged=end.is_merged), end.merged_by)

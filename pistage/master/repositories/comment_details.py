@@ -38,7 +38,8 @@ class CommentSources(Frozen, kw_only=False):
             async with asyncio.timeout(_WITHIN_S):
                 for task in tasks[:_EXCERPTS_MAX]:
                     excerpts[task["task"]] = await self.load_excerpt(run.id, task)
-        if details.coverage and (commit := await self._merge_base(repository, comment)):
+        commit = await self._merge_base(repository, comment) if details.coverage else None
+        if commit:
             async with self.polling.replica.reader.snapshot() as snapshot:
                 base = comment.pull_request.base
                 details = await comment_queries.run_details(snapshot, repository, run, base, merge_base=commit)

@@ -32,8 +32,10 @@ _RECHECK_S = 30.0
 
 
 class _LastPost(Frozen, kw_only=False):
+    """The latest attempt to post a comment."""
+
     comment: OpenComment
-    recheck_at: float  # monotonic
+    recheck_at: float  # monotonic; infinite after a recheck or a failure
     has_failed: bool
 
 
@@ -42,6 +44,9 @@ class CommentPoster:
 
     No comment id is stored. Each update looks for the comment at the provider by its marker and author, so a lost
     response, a new leader and a deleted comment need no special case.
+
+    A comment is posted whenever its content changes, and is *rechecked* once, `_RECHECK_S` later. It is then recorded
+    as *final* if all its runs have finished, and gets no more updates until there is a new commit or run.
     """
 
     def __init__(
@@ -81,6 +86,7 @@ class CommentPoster:
         return frozenset(unfinished)
 
     async def _post_if_due(self, repository: StoredRepository, ref: str, *, is_retry: bool) -> set[str]:
+        """Post the comment of `ref` if it has changed or is due a recheck or retry. Return its unfinished runs."""
         async with self._replica.reader.snapshot() as snapshot:
             found = await comment_queries.open_comment(snapshot, repository, ref)
         if found is None:
@@ -101,8 +107,10 @@ class CommentPoster:
     async def _post_and_record(
         self, repository: StoredRepository, comment: OpenComment, known_problem: str, *, is_recheck: bool
     ) -> _LastPost:
+        """Post a comment, and record in the state if it is now final, or if its error differs from `known_problem`."""
         ref = comment.pull_request.ref
         error = await problem_of(self._send(repository, comment))
+        # Posting ends with a successful recheck, or with a permanent error long after the last run has ended.
         is_over = is_recheck
         if error is not None:
             ended_at = max([comment.at, *(run.finished_at or 0 for run in comment.runs)])
@@ -110,7 +118,7 @@ class CommentPoster:
         self.probes.note(ref, error)
         problem = str(error or "")[: limits.REASON_CHARS_MAX]
         is_final = is_over and not comment.unfinished_runs
-        if problem not in {"", known_problem}:
+        if problem and problem != known_problem:
             log.warning("repository=%s cannot post the comment of %s: %s", repository.name, ref, problem)
         if is_final or problem != known_problem:
             record = partial(RecordComment, repository_id=repository.id, ref=ref, fence=comment.fence)
@@ -120,7 +128,8 @@ class CommentPoster:
 
     async def _send(self, repository: StoredRepository, comment: OpenComment) -> None:
         """Make the oldest own comment match `comment`, or create it, and delete duplicates."""
-        if (at_forge := await self._remotes.at_forge(repository)) is None:
+        at_forge = await self._remotes.at_forge(repository)
+        if at_forge is None:
             return
         number = comment.pull_request.number
         listed = await at_forge.fetch_own_comments(number)

@@ -51,7 +51,8 @@ def comment_text(comment: OpenComment, details: Mapping[str, RunDetails], url_of
     detailed = [run for run in runs if run.id in details]
     for done, run in enumerate(detailed):
         heading = f"#### {_title(run, url_of(run.id))}"
-        section = _Text(text.bytes_left // (len(detailed) - done) - _size(heading))
+        share_bytes = text.bytes_left // (len(detailed) - done)  # an equal share for each remaining run
+        section = _Text(share_bytes - _size(heading))
         _add_details(section, details[run.id], comment.pull_request.base)
         if section.blocks:
             text.add("\n\n".join([heading, *section.blocks]))
@@ -66,17 +67,21 @@ class _Text:
         self.bytes_left = bytes_max
 
     def add(self, block: str) -> bool:
-        if fits := _size(block) <= self.bytes_left:
+        """Add a block if it fits, and return whether it did."""
+        fits = _size(block) <= self.bytes_left
+        if fits:
             self.blocks.append(block)
             self.bytes_left -= _size(block)
         return fits
 
     def add_list(self, items: list[str], title: str = "", omitted: int = 0) -> None:
-        """Add as many items as fit, and count the rest."""
+        """Add as many items as fit, and count the rest. `omitted` is the number that the caller has already dropped."""
+        heading = f"**{title}**\n\n" if title else ""
         for count in range(len(items), 0, -1):
             rest = len(items) - count + omitted
             more = [f"and {rest:,} more"] if rest else []
-            if self.add((title and f"**{title}**\n\n") + "\n".join(f"- {one}" for one in (*items[:count], *more))):
+            bullets = "\n".join(f"- {one}" for one in (*items[:count], *more))
+            if self.add(heading + bullets):
                 return
 
 
@@ -89,15 +94,17 @@ def _add_details(text: _Text, details: RunDetails, base: str) -> None:
             text.add(f"**Log of** {_code(task)}\n\n{_folded('Last lines', log)}")
     coverage = details.coverage
     text.add_list([_warning_item(one) for one in details.warnings], "Warnings about the pipeline file")
-    shares = [_coverage_item(one, base) for one in coverage[:_ITEMS_MAX]]
-    text.add_list(shares, "Line coverage", len(coverage[_ITEMS_MAX:]))
-    if count := len(details.saved_s):
+    coverage_items = [_coverage_item(one, base) for one in coverage[:_ITEMS_MAX]]
+    text.add_list(coverage_items, "Line coverage", len(coverage[_ITEMS_MAX:]))
+    count = len(details.saved_s)
+    if count:
         saved = duration_text(round(sum(details.saved_s)))
         noun = "task" if count == 1 else "tasks"
         text.add(f"Reusing the results of {count:,} {noun} saved {saved}.")
     summaries = details.summaries[:_ITEMS_MAX]
     for done, summary in enumerate(summaries):
-        text.add(_summary_block(summary, (text.bytes_left - 2 * _size(_MORE)) // (len(summaries) - done)))
+        usable_bytes = text.bytes_left - 2 * _size(_MORE)  # leaves room to say that something was left out
+        text.add(_summary_block(summary, usable_bytes // (len(summaries) - done)))
     if len(details.summaries) > len(summaries):
         text.add(_MORE)
 
@@ -105,6 +112,7 @@ def _add_details(text: _Text, details: RunDetails, base: str) -> None:
 def _add_problems(text: _Text, problems: RunProblems) -> None:
     failed = problems.get("tasks", [])
     text.add_list(list(map(_task_item, failed)), "Failed tasks", problems.get("failed_tasks", 0) - len(failed))
+    # A test that failed in several tasks is listed once. Group the tasks by the index of the problem's first item.
     tasks: dict[int, list[str]] = {}
     for at, one in enumerate(problems["items"]):
         tasks.setdefault(one.get("same_as", at), []).append(one["task"])
@@ -113,8 +121,9 @@ def _add_problems(text: _Text, problems: RunProblems) -> None:
 
 
 def _task_item(task: FailedTask) -> str:
-    reason = task["reason"] and f": {_code(task['reason'], _MESSAGE_CHARS_MAX)}"
-    return f"{_code(task['task'])}{' (allowed to fail)' * task['may_fail']}{reason}"
+    reason = f": {_code(task['reason'], _MESSAGE_CHARS_MAX)}" if task["reason"] else ""
+    allowance = " (allowed to fail)" if task["may_fail"] else ""
+    return f"{_code(task['task'])}{allowance}{reason}"
 
 
 def _title(run: CommentedRun, url: str) -> str:
@@ -131,7 +140,7 @@ def _run_item(run: CommentedRun, url: str) -> str:
         outcome = "is waiting for approval" if run.state is State.RUNNING else f"{outcome} and is waiting for approval"
     elif run.is_of_other_commit:
         outcome += " for an earlier commit with the same relevant files"
-    reason = run.reason and f": {_code(sentence_of(run.reason), _MESSAGE_CHARS_MAX)}"
+    reason = f": {_code(sentence_of(run.reason), _MESSAGE_CHARS_MAX)}" if run.reason else ""
     return f"{icon} {_title(run, url)} {outcome}{reason}"
 
 
@@ -143,7 +152,7 @@ def _problem_parts(problem: Problem, tasks: list[str]) -> Iterator[str]:
     message = ": ".join(filter(None, (problem["title"], problem["message"])))
     names = list(map(_code, tasks[:_TASKS_NAMED_MAX]))
     where = f"task {names[0]}" if len(tasks) == 1 else counted_names(len(tasks), "task", names)
-    yield f"in {where}" + (message and f": {_code(message, _MESSAGE_CHARS_MAX)}")
+    yield f"in {where}" + (f": {_code(message, _MESSAGE_CHARS_MAX)}" if message else "")
 
 
 def _warning_item(warning: PlanWarning) -> str:
@@ -175,7 +184,9 @@ def _summary_block(summary: StepSummary, bytes_max: int) -> str:
             block += f"\n\n{_MORE}"
         if _size(block) <= bytes_max or not source:
             return block
-        source = source[: max(0, int(0.9 * len(source) * bytes_max / _size(block)))]
+        # Shorten the source in proportion to the excess, and by a tenth more so that few rounds are needed.
+        chars_kept = int(0.9 * len(source) * bytes_max / _size(block))
+        source = source[: max(0, chars_kept)]
         is_cut = True
 
 

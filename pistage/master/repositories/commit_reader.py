@@ -36,12 +36,12 @@ class CommitReader(Frozen):
     were_open: tuple[ObservedHead, ...] = ()
     distrust: UntrustedRules = field(default_factory=UntrustedRules)
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
-    finds_base_commits: bool = False  # all masters can store them
+    finds_base_commits: bool = False  # look up the merge bases of pull requests; set once all masters can store them
 
     async def with_commits(self, move: HeadMove) -> HeadMove:
-        """Add to the update of a branch the commits that it brings, so that everyone who merged them is a starter.
+        """Add to the update of a branch the commits that it brings, in addition to its new tip.
 
-        The new commit must be in the mirror.
+        Everyone who merged one of them then counts as having started the run. The new tip must be in the mirror.
         """
         is_branch_update = move.ref.startswith(BRANCHES) and move.before and move.after
         if self.at_forge is None or not is_branch_update:
@@ -87,17 +87,21 @@ class CommitReader(Frozen):
         """
         # Tags can arrive by the hundred, and mostly point to commits that were already fetched with a branch.
         is_tag = event.git_ref.startswith(TAGS)
-        if not ((is_tag or self.is_rereading) and await self.mirror.has(event.commit)):
+        skips_fetch = (is_tag or self.is_rereading) and await self.mirror.has(event.commit)
+        if not skips_fetch:
             await self.mirror.fetch(event.git_ref)
-        if (text := await self.mirror.text_of(event.commit)) is None:
+        text = await self.mirror.text_of(event.commit)
+        if text is None:
             return []
         files = await self.mirror.definitions_of(event.commit)
         facts = [self.facts_of(event, one) for one in event.moves]
-        if facts[0].branch and (queued := await self._queued_in(event)) is not None:
+        queued = await self._queued_in(event) if facts[0].branch else None
+        if queued is not None:
             push = replace(facts[0], pull_request=queued)
             if not queued.is_fork and await self._has_marked_code(event, queued):
                 push = replace(push, is_marked_untrusted=True)
-            facts[:1] = [push, replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)]
+            as_pull_request = replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)
+            facts = [push, as_pull_request, *facts[1:]]
         if self.finds_base_commits:
             facts = await self._with_base_commits(facts, event.commit)
         return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
@@ -116,6 +120,7 @@ class CommitReader(Frozen):
             return ""
         with suppress(GitError):
             return await self.mirror.merge_base(base.commit, commit)
+        # Git fails both if there is no merge base and if a commit is missing, so fetch a missing base and try again.
         if not await self.mirror.has(base.commit):
             await self.mirror.fetch(ref)
             if not (await self.mirror.has(base.commit) and await self.mirror.has(commit)):
@@ -138,13 +143,15 @@ class CommitReader(Frozen):
 
         Its `is_fork` is set if the branch contains code from any fork.
         """
+        # With no pull requests, `queued_in` only tests whether the ref has the name of a merge queue branch.
         if self.at_forge is None or merge_queue.queued_in(event.git_ref, {}) is None:
             return None
         pulls = self._pull_requests()
         about = merge_queue.queued_in(event.git_ref, pulls)
         if about is None or about.is_fork:
             return about
-        if (base := self.seen.get(BRANCHES + about.base)) is None:
+        base = self.seen.get(BRANCHES + about.base)
+        if base is None:  # the origin of the code cannot be checked, so assume a fork
             return replace(about, is_fork=True)
         added = await self.mirror.commits_between(base.commit, event.commit)
         return replace(about, is_fork=merge_queue.has_code_of_fork(added, self.seen, pulls))
@@ -153,6 +160,7 @@ class CommitReader(Frozen):
         """Return whether a merge queue branch contains code from a pull request that counts as untrusted under the
         repository's settings.
         """
+        # Reuse the test for code of forks, by presenting exactly the untrusted pull requests as forks.
         pulls = {n: replace(one, is_fork=self.distrust.covers(one)) for n, one in self._pull_requests().items()}
         if not any(one.is_fork for one in pulls.values()):
             return False

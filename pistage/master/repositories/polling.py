@@ -1,4 +1,13 @@
-"""Polls a repository: lists its refs, and creates runs for those that have moved. Identifiers call a poll a `look`."""
+"""Polls a repository: lists its refs, and creates runs for those that have moved. Identifiers call a poll a `look`.
+
+A `_Sight` is the raw result of one poll.
+
+A "head" is a branch, tag or pull request with its commit, and a "move" is a change of that commit. `at_forge` is the
+API client for the repository at its Git provider, or None if it has no provider. A repository's `fence` changes with
+its settings, so that the commands of a poll that used older settings are rejected.
+
+The `_knows_*` properties and other tests of `command_version` turn a feature off until all masters support it.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +66,7 @@ from pistage.value import Frozen, field, replace
 from pistage.wire.git import GitRemote
 
 #: Errors that would recur on every poll of the same commit.
-_OF_THE_COMMIT: Final = frozenset({Code.INVALID, Code.TOO_LARGE})
+_COMMIT_ERROR_CODES: Final = frozenset({Code.INVALID, Code.TOO_LARGE})
 _RESTORE_LOOKS_MAX: Final = 3
 _IGNORED: Final = "it is from a fork, and the repository ignores forks"
 _TOO_MANY: Final = f"the repository had more than {limits.EVENTS_A_MINUTE_MAX} events in a minute; push again"
@@ -98,12 +107,12 @@ class RepositoryPoller:
         self._lister = lister
         self._rate = event_runs.EventRate()
         self._looks_since_restore = 0
-        self._compared: object = None  # what the last poll saw, if it completed all its work
-        self._sight: _Sight | None = None
+        self._processed_fingerprint: object = None  # what the last poll saw, if it completed all its work
+        self._last_result: _Sight | None = None
         self._remote: tuple[int, GitRemote] | None = None  # cached remote, with the fence at which it was read
         #: Whether the server denied listing the repository in its latest response; None before the first response.
         self.is_lost: bool | None = None
-        self._witness = PushTracker(parts.replica)
+        self._push_tracker = PushTracker(parts.replica)
         self._awaited: dict[tuple[str, str], float] = {}  # until when to wait for a pusher, by ref and commit
         #: Whether the next poll must reread the provider's push history, which lags behind its refs.
         self.is_behind = False
@@ -119,33 +128,39 @@ class RepositoryPoller:
         state cannot record who pushed what. Set `is_read` to retain the polled refs for a later call of `last_reader`.
         """
         self.pushes = frozenset()
-        sight = await self._sight_of(repository)
-        self._sight = sight if is_read else None
-        asked = sight.at_forge if self._parts.replica.command_version >= versions.PUSHES_SINCE else None
-        pulls = (hash(sight.pull_requests), self._knows_edits)
-        saw = (repository.fence, hashlib.sha256(sight.listing).digest(), pulls, self._parts.replica.command_version)
+        polled = await self._fetch_refs(repository)
+        self._last_result = polled if is_read else None
+        version = self._parts.replica.command_version
+        # The provider to ask for the repository's id and push history, once the state can record them.
+        history_source = polled.at_forge if version >= versions.PUSHES_SINCE else None
+        # If the fingerprint equals that of the last completely processed poll, the refs need no comparison.
+        pulls = (hash(polled.pull_requests), self._knows_edits)
+        fingerprint = (repository.fence, hashlib.sha256(polled.listing).digest(), pulls, version)
         has_moved = False
-        doubt = None
+        provider_error = None  # set if the provider did not confirm the repository's id or a branch's protection
         is_in_place = repository.standing is RepositoryStanding.SAME and not Requester.current().is_redirected
-        if saw != self._compared or not is_in_place:
-            self._compared = None
-            await self._raise_priority_if_pushed(repository, sight)
-            (reader, doubt), protection = await both_of(
-                self._confirmed_reader(repository, sight, asked, sender), self._fetch_protection(repository, sight)
+        if fingerprint != self._processed_fingerprint or not is_in_place:
+            self._processed_fingerprint = None
+            await self._raise_priority_if_pushed(repository, polled)
+            (reader, provider_error), protection = await both_of(
+                self._confirmed_reader(repository, polled, history_source, sender),
+                self._fetch_protection(repository, polled),
             )
             await protection.record(self._parts.replica, repository.id)  # not for a repository that was replaced
-            is_awaited = protection.is_awaited
+            is_protection_awaited = protection.is_awaited
             has_moved = await self._compare(repository, reader, cause)
-            self._compared = saw if doubt is None and not self._awaited else None
-            self.is_behind = (has_moved or self.is_behind) and asked is not None
+            self._processed_fingerprint = fingerprint if provider_error is None and not self._awaited else None
+            self.is_behind = (has_moved or self.is_behind) and history_source is not None
         else:
-            is_awaited = await self._check_protection(repository, sight)
-            if (self.is_behind or self._witness.expects_pushes) and asked is not None:
+            is_protection_awaited = await self._check_protection(repository, polled)
+            if (self.is_behind or self._push_tracker.expects_pushes) and history_source is not None:
                 self.is_behind = False  # also if the request raises
-                self.is_behind = await self._witness.catch_up(repository.id, asked)
-        if is_awaited and doubt is None:
-            doubt = PistageError(Code.UNAVAILABLE, "the Git provider does not report whether a branch is protected")
-        if (problem := sight.problem or doubt) is not None:
+                self.is_behind = await self._push_tracker.catch_up(repository.id, history_source)
+        if is_protection_awaited and provider_error is None:
+            message = "the Git provider does not report whether a branch is protected"
+            provider_error = PistageError(Code.UNAVAILABLE, message)
+        problem = polled.problem or provider_error
+        if problem is not None:
             raise problem
         return has_moved
 
@@ -158,15 +173,15 @@ class RepositoryPoller:
 
     async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
         """Return the latest commit of the default branch without creating runs, or None if the repository is empty."""
-        return await (await self._reader_of(repository, await self._sight_of(repository))).read_default_branch()
+        return await (await self._reader_of(repository, await self._fetch_refs(repository))).read_default_branch()
 
     async def last_reader(self, repository: StoredRepository) -> CommitReader:
         """Return a reader for the branches, tags and pull requests that the last poll of the repository found.
 
         The reader is valid until the next poll.
         """
-        assert self._sight is not None, "a repository was read before it was looked at"
-        return await self._with_distrust(repository, await self._reader_of(repository, self._sight))
+        assert self._last_result is not None, "a repository was read before it was looked at"
+        return await self._with_distrust(repository, await self._reader_of(repository, self._last_result))
 
     async def _with_distrust(self, repository: StoredRepository, reader: CommitReader) -> CommitReader:
         async with self._parts.replica.reader.single() as snapshot:
@@ -181,29 +196,29 @@ class RepositoryPoller:
         """
         return self._parts.mirror_locks[repository.id]
 
-    async def _raise_priority_if_pushed(self, repository: StoredRepository, sight: _Sight) -> None:
+    async def _raise_priority_if_pushed(self, repository: StoredRepository, polled: _Sight) -> None:
         """Give a periodic poll that has to confirm a push the priority of a webhook, because tasks wait for it."""
         requester = Requester.current()
-        if requester.priority is not RequestPriority.POLL or sight.at_forge is None or not repository.has_heads:
+        if requester.priority is not RequestPriority.POLL or polled.at_forge is None or not repository.has_heads:
             return
-        listed = await asyncio.to_thread(read_advertisement, sight.listing)
+        listed = await asyncio.to_thread(read_advertisement, polled.listing)
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
-        seen = heads_of(listed.commits, sight.pull_requests)
-        if repository.standing is RepositoryStanding.UNCONFIRMED or any(
-            known.get(ref) != head.commit for ref, head in seen.items()
-        ):
+        seen = heads_of(listed.commits, polled.pull_requests)
+        has_moved = any(known.get(ref) != head.commit for ref, head in seen.items())
+        if repository.standing is RepositoryStanding.UNCONFIRMED or has_moved:
             requester.priority = RequestPriority.WEBHOOK
 
     async def _confirmed_reader(
-        self, repository: StoredRepository, sight: _Sight, asked: ForgeRepository | None, sender: str
+        self, repository: StoredRepository, polled: _Sight, history_source: ForgeRepository | None, sender: str
     ) -> tuple[CommitReader, PistageError | None]:
-        """Return a reader that knows who pushed, and the error that left the repository's identity in doubt, if any."""
-        if asked is None:
-            return await self._reader_of(repository, sight, sender), None
-        doubt = await self._identify(repository, asked)
-        reader = await self._reader_of(repository, sight, sender)
-        return await self._with_pushers(repository, reader, sight, is_confirmed=doubt is None), doubt
+        """Return a reader that knows who pushed, and the error that prevented checking the repository's id, if any."""
+        if history_source is None:
+            return await self._reader_of(repository, polled, sender), None
+        identity_error = await self._identify(repository, history_source)
+        is_confirmed = identity_error is None
+        reader = await self._reader_of(repository, polled, sender)
+        return await self._with_pushers(repository, reader, polled, is_confirmed=is_confirmed), identity_error
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """Check that the repository has not been replaced by another at the same address, by comparing its id at the
@@ -212,34 +227,36 @@ class RepositoryPoller:
         Call this after listing the refs, so that the result applies to the repository whose refs were listed.
         """
         try:
-            return await self._witness.identify(repository, at_forge)
+            return await self._push_tracker.identify(repository, at_forge)
         finally:
-            self.is_lost = self._witness.is_replaced
+            self.is_lost = self._push_tracker.is_replaced
 
-    async def _check_protection(self, repository: StoredRepository, sight: _Sight) -> bool:
-        if sight.at_forge is None or not self._knows_protection:
+    async def _check_protection(self, repository: StoredRepository, polled: _Sight) -> bool:
+        if polled.at_forge is None or not self._knows_protection:
             return False
-        return await check_protection(self._parts.replica, repository, sight.at_forge, None)
+        return await check_protection(self._parts.replica, repository, polled.at_forge, None)
 
-    async def _fetch_protection(self, repository: StoredRepository, sight: _Sight) -> BranchProtection:
-        if sight.at_forge is None or not self._knows_protection:
+    async def _fetch_protection(self, repository: StoredRepository, polled: _Sight) -> BranchProtection:
+        if polled.at_forge is None or not self._knows_protection:
             return BranchProtection()
-        listed = await asyncio.to_thread(read_advertisement, sight.listing)
-        return await fetch_branch_protection(self._parts.replica, repository, sight.at_forge, listed.commits)
+        listed = await asyncio.to_thread(read_advertisement, polled.listing)
+        return await fetch_branch_protection(self._parts.replica, repository, polled.at_forge, listed.commits)
 
     @property
     def _knows_protection(self) -> bool:
         return self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE
 
     async def _with_pushers(
-        self, repository: StoredRepository, reader: CommitReader, sight: _Sight, *, is_confirmed: bool
+        self, repository: StoredRepository, reader: CommitReader, polled: _Sight, *, is_confirmed: bool
     ) -> CommitReader:
         """Determine which user pushed to each ref that has moved, and return `reader` with those users added.
 
         If the Git provider's API is unavailable, the users may remain unknown. Runs are still created then. Only their
         access to secrets has to wait until the API responds.
+
+        `is_confirmed` is true if the provider's API has just confirmed the repository's id.
         """
-        assert sight.at_forge is not None
+        assert polled.at_forge is not None
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             moved = {}
@@ -255,30 +272,32 @@ class RepositoryPoller:
         may_lack_pushes = None in next_pushers or self.is_behind or not repository.has_heads
         moved_branches = {ref for ref in moved if ref in known and ref.startswith(BRANCHES)}
         if is_confirmed and may_lack_pushes:
-            authors = [replace(one, after=moved[one.ref].commit) for one in sight.authors if one.ref in moved]
-            await self._witness.hear(repository.id, sight.at_forge, beside=authors)
+            authors = [replace(one, after=moved[one.ref].commit) for one in polled.authors if one.ref in moved]
+            await self._push_tracker.hear(repository.id, polled.at_forge, beside=authors)
             merged = [head.commit for ref, head in moved.items() if ref in moved_branches]
-            await self._witness.hear_merges(repository.id, sight.at_forge, merged)
+            await self._push_tracker.hear_merges(repository.id, polled.at_forge, merged)
         unexplained = [
             RefSpan(ref=ref, before=known[ref], after=head.commit)
             for (ref, head), pusher in zip(moved.items(), next_pushers, strict=True)
             if pusher is None and ref in moved_branches
         ]
-        await self._witness.note_moves(repository.id, unexplained, reader.default_branch)
+        await self._push_tracker.note_moves(repository.id, unexplained, reader.default_branch)
         async with self._parts.replica.reader.snapshot() as snapshot:
             senders = {
                 ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)
                 for ref, head in moved.items()
             }
             were_open = () if is_confirmed else await repository_queries.pull_requests(snapshot, repository.id)
+        # Without the API's confirmation, signed webhook deliveries vouch for the repository, if they named a pusher for
+        # every move and no pull request was edited. Otherwise, record that the repository may have been replaced.
         is_edited = self._knows_edits and any(edits_between(were_open, reader.seen))  # perhaps by a new owner
         knows_senders = all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
         is_delivered = knows_senders and not is_edited
         if not (is_confirmed or is_delivered) and repository.forge_id:
-            await self._witness.doubt(repository)
+            await self._push_tracker.doubt(repository)
         return replace(reader, sender="", senders=senders)
 
-    async def _sight_of(self, repository: StoredRepository) -> _Sight:
+    async def _fetch_refs(self, repository: StoredRepository) -> _Sight:
         try:
             remote = await self._remote_of(repository)
             listing = await self._lister.fetch_listing(remote)
@@ -286,13 +305,13 @@ class RepositoryPoller:
             if problem.code not in TRANSIENT_CODES:
                 self.is_lost = True
                 if repository.forge_id and (at_forge := await self._parts.remotes.at_forge(repository)) is not None:
-                    await self._witness.follow(repository, at_forge)
+                    await self._push_tracker.follow(repository, at_forge)
             raise
         self.is_lost = False
         at_forge = await self._parts.remotes.at_forge(repository)
-        sight = _Sight(remote, at_forge, listing)
+        polled = _Sight(remote, at_forge, listing)
         if at_forge is None:
-            return sight
+            return polled
         try:
             listed = await at_forge.fetch_pull_requests()
         except PistageError as problem:
@@ -300,32 +319,36 @@ class RepositoryPoller:
                 raise
             async with self._parts.replica.reader.single() as snapshot:  # pushes are processed even if the API is down
                 known = await repository_queries.pull_requests(snapshot, repository.id)
-            return replace(sight, pull_requests=known, problem=problem)
+            return replace(polled, pull_requests=known, problem=problem)
         if not self._knows_edits:
             listed = [replace(one, about=replace(one.about, is_draft=False, labels=())) for one in listed]
         heads = (ObservedHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
         authors = (
             Push(ref=one.about.ref, after="", account=one.author, is_author=True) for one in listed if one.author
         )
-        return replace(sight, pull_requests=tuple(heads), authors=tuple(authors))
+        return replace(polled, pull_requests=tuple(heads), authors=tuple(authors))
 
     async def _remote_of(self, repository: StoredRepository) -> GitRemote:
         """Return the repository's Git remote.
 
         Without a Git provider, the remote changes only with the repository's settings, so it is cached between polls.
         """
-        if repository.settings.forge or self._remote is None or self._remote[0] != repository.fence:
-            self._remote = repository.fence, await self._parts.remotes.remote_of(repository)
-        return self._remote[1]
+        if self._remote is not None and not repository.settings.forge:
+            cached_fence, cached_remote = self._remote
+            if cached_fence == repository.fence:
+                return cached_remote
+        remote = await self._parts.remotes.remote_of(repository)
+        self._remote = repository.fence, remote
+        return remote
 
-    async def _reader_of(self, repository: StoredRepository, sight: _Sight, sender: str = "") -> CommitReader:
+    async def _reader_of(self, repository: StoredRepository, polled: _Sight, sender: str = "") -> CommitReader:
         self._parts.refuse_unless_space()
-        listed = await asyncio.to_thread(read_advertisement, sight.listing)
+        listed = await asyncio.to_thread(read_advertisement, polled.listing)
         return CommitReader(
             name=repository.name,
-            mirror=self._parts.mirror_of(repository, sight.remote),
-            at_forge=sight.at_forge,
-            seen=heads_of(listed.commits, sight.pull_requests),
+            mirror=self._parts.mirror_of(repository, polled.remote),
+            at_forge=polled.at_forge,
+            seen=heads_of(listed.commits, polled.pull_requests),
             default_branch=listed.default_branch,
             sender=sender,
             finds_base_commits=self._knows_edits,
@@ -336,11 +359,12 @@ class RepositoryPoller:
         return self._parts.replica.command_version >= versions.PULL_REQUEST_EDITS_SINCE
 
     async def _compare(self, repository: StoredRepository, reader: CommitReader, cause: str) -> bool:
+        """Compare the polled refs with the recorded ones, process each event, and return whether there were any."""
         if not repository.has_heads:
             await self._begin(repository, reader)
             return False
         if repository.default_branch != reader.default_branch:
-            await self._take_default_branch(repository, reader)
+            await self._record_default_branch(repository, reader)
         async with self._parts.replica.reader.snapshot() as snapshot:
             known = await repository_queries.commits_of_heads(snapshot, repository.id)
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
@@ -366,7 +390,8 @@ class RepositoryPoller:
         if events:
             await reader.mirror.tidy([head.git_ref for head in reader.seen.values()])
         if unread:
-            raise unread[0][1]
+            _, first_problem = unread[0]
+            raise first_problem
         return bool(events)
 
     async def _with_stored_pushers(
@@ -404,7 +429,9 @@ class RepositoryPoller:
         self._looks_since_restore += 1
         if unread and self._looks_since_restore < _RESTORE_LOOKS_MAX:
             return
-        for event, problem in (one for one in unread if not one[0].is_edit):  # a later poll repeats an edit
+        for event, problem in unread:
+            if event.is_edit:  # a later poll repeats an edit
+                continue
             moves = tuple(
                 replace(one, reason=f"it could not be read after the restore: {problem}") for one in event.moves
             )
@@ -424,29 +451,32 @@ class RepositoryPoller:
         # A default branch is already known after a restore by version 0.3.0. Update the schedules first in that case,
         # because no later poll would notice that they are out of date.
         if repository.default_branch:
-            await self._take_default_branch(repository, reader)
+            await self._record_default_branch(repository, reader)
             await self._parts.replica.propose(replace(begin, default_branch=reader.default_branch))
         else:
             await self._parts.replica.propose(begin)
-            await self._take_default_branch(repository, reader)
+            await self._record_default_branch(repository, reader)
 
-    async def _take_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
+    async def _record_default_branch(self, repository: StoredRepository, reader: CommitReader) -> None:
         """Record the name of the repository's default branch, and reload the cron schedules defined on it."""
         replica = self._parts.replica
         name = reader.default_branch
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
         except PistageError as refusal:
-            if refusal.code not in _OF_THE_COMMIT:  # errors in the commit itself are reported by the next push's run
+            if (
+                refusal.code not in _COMMIT_ERROR_CODES
+            ):  # errors in the commit itself are reported by the next push's run
                 raise
         await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
 
     async def _move(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent, cause: str
     ) -> None:
+        """Plan an event's runs and record its moves. An invalid or oversized commit gets a run that reports why."""
         command = MoveHeads(repository_id=repository.id, fence=repository.fence, cause=cause, moves=event.moves)
         try:
-            moves = await self._planned(repository, reader, event)
+            moves = await self._plan_moves(repository, reader, event)
             is_of_pull_request = not event.is_edit and any(move.ref.startswith(PULL_REQUESTS) for move in moves)
             if is_of_pull_request and self._parts.replica.command_version >= versions.PAUSES_SINCE:
                 async with self._parts.replica.reader.single() as snapshot:
@@ -456,23 +486,21 @@ class RepositoryPoller:
                 moves = [await reader.with_commits(move) for move in moves]
             await self._parts.replica.propose(replace(command, moves=tuple(moves)))
         except PistageError as refusal:
-            if refusal.code not in _OF_THE_COMMIT:
+            if refusal.code not in _COMMIT_ERROR_CODES:
                 raise
             moves = event_runs.with_unreadable_run(event.moves, reader.facts_of(event, event.moves[0]), str(refusal))
             await self._parts.replica.propose(replace(command, moves=tuple(moves)))
 
-    async def _planned(
+    async def _plan_moves(
         self, repository: StoredRepository, reader: CommitReader, event: RepositoryEvent
     ) -> Sequence[HeadMove]:
+        """Return the event's moves, each with its planned runs or the reason why it has none."""
         first = event.moves[0]
         ignores_forks = repository.settings.forks is ForkRule.IGNORE
         if not event.commit:
-            is_closed = first.ref.startswith(PULL_REQUESTS)
-            return (
-                await self._closed(repository, reader, first)
-                if is_closed
-                else [replace(first, reason="it was deleted")]
-            )
+            if first.ref.startswith(PULL_REQUESTS):
+                return await self._plan_closing(repository, reader, first)
+            return [replace(first, reason="it was deleted")]
         if event.is_of_fork and ignores_forks:
             return [replace(first, reason=_IGNORED)]
         commits = await replace(reader, is_rereading=event.is_edit).read(event)
@@ -483,7 +511,7 @@ class RepositoryPoller:
         if first.ref == BRANCHES + reader.default_branch:
             await follow_default_branch(self._parts.replica, self._parts.planner, repository, commits[0])
         moves = await self._with_runs(repository, reader, event, commits)
-        # Runs do not start while restoring.
+        # Only events that start runs count toward the rate limit, and no run starts while restoring.
         is_counted = any(move.runs for move in moves) and not repository.is_restored
         is_admitted = not is_counted or self._rate.admits(
             is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
@@ -492,7 +520,9 @@ class RepositoryPoller:
             raise PistageError(Code.UNAVAILABLE, f"too many events in a minute; edited {ref_text(first.ref)} waits")
         return moves if is_admitted else event_runs.with_failed_runs(moves, _TOO_MANY)
 
-    async def _closed(self, repository: StoredRepository, reader: CommitReader, move: HeadMove) -> Sequence[HeadMove]:
+    async def _plan_closing(
+        self, repository: StoredRepository, reader: CommitReader, move: HeadMove
+    ) -> Sequence[HeadMove]:
         """Plan the runs for a closed pull request. At the rate limit they wait, since no push can repeat this event."""
         move = replace(move, reason="it was closed")
         version = self._parts.replica.command_version
@@ -506,7 +536,7 @@ class RepositoryPoller:
                 self._parts.planner, repository.project, reader, move, about, command_version=version
             )
         except PistageError as refusal:
-            if refusal.code not in _OF_THE_COMMIT:
+            if refusal.code not in _COMMIT_ERROR_CODES:
                 raise
             return [replace(move, reason=f"{move.reason}, and the default branch cannot be read: {refusal}")]
         if not move.runs or repository.is_restored or self._rate.admits(is_of_fork=about.is_fork, is_tag=False):

@@ -1,4 +1,7 @@
-"""Creates the provider tokens of attempts, and revokes each one when its attempt has ended."""
+"""Creates the provider tokens of attempts, and revokes each one when its attempt has ended.
+
+A provider token lets a step call the Git provider's API for the run's repository. Its name lists its permissions.
+"""
 
 from __future__ import annotations
 
@@ -53,11 +56,13 @@ class ProviderTokenIssuer:
             return {}
         async with self._replica.reader.single() as snapshot:
             repository = await repository_queries.with_id(snapshot, attempt["repository_id"])
-        if repository is None or (at_forge := await self._remotes.at_forge(repository)) is None:
+        at_forge = None if repository is None else await self._remotes.at_forge(repository)
+        if repository is None or at_forge is None:
             raise PistageError(Code.FORBIDDEN, "the repository of this run was removed", hint="push a new commit")
         tokens = {}
         for name in names:
-            if (key := (attempt["attempt_id"], name)) not in self._issued:
+            key = (attempt["attempt_id"], name)
+            if key not in self._issued:
                 async with asking_for_agent():
                     token = await at_forge.create_token(repository.forge_id, permissions_in(name))
                 self._issued.setdefault(key, _IssuedToken(run_id=attempt["run_id"], at_forge=at_forge, token=token))
@@ -68,7 +73,9 @@ class ProviderTokenIssuer:
         return any(one.run_id in outcome.runs for one in self._issued.values())
 
     async def _revoke_ended(self) -> bool:
-        if not (issued := list(self._issued)):
+        """Revoke the tokens of the attempts that have ended, and return whether there were any."""
+        issued = list(self._issued)
+        if not issued:
             return False
         async with self._replica.reader.single() as snapshot:
             ended = [key for key in issued if not await attempt_queries.is_unfinished(snapshot, key[0])]

@@ -1,4 +1,8 @@
-"""Queries a Git provider for what Git itself cannot report: a repository's identity, and who pushed to its refs."""
+"""Queries a Git provider for what Git itself cannot report: a repository's identity, and who pushed to its refs.
+
+A branch "moves" when it points to a new commit. The move is "unconfirmed" until a push in the provider's history
+explains it. A repository, in contrast, moves when it is renamed or transferred to another owner.
+"""
 
 from __future__ import annotations
 
@@ -36,10 +40,10 @@ class PushTracker:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._noted = frozenset[Push]()  # pushes in the provider's last response
-        self._is_doubted = False
+        self._is_doubted = False  # whether `doubt` was called since the repository's id was last recorded
         #: Whether the provider's latest response showed a different repository at this address, or a different owner.
         self.is_replaced = False
-        #: Whether a move is unconfirmed that the provider's history may still come to explain.
+        #: Whether a branch has an unconfirmed move whose push may still appear in the provider's history.
         self.expects_pushes = False
 
     async def identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
@@ -61,7 +65,7 @@ class PushTracker:
             return problem
         if repository.forge_id in {"", found.id}:
             await self._note_move(repository, found)
-        is_same = (found.id, RepositoryStanding.SAME) == (repository.forge_id, repository.standing)
+        is_same = found.id == repository.forge_id and repository.standing == RepositoryStanding.SAME
         knows_organizations = self._replica.command_version >= versions.ORGANIZATIONS_SINCE
         organization_id = found.organization_id if knows_organizations else None
         is_current = is_same and organization_id in {None, repository.organization_id}
@@ -91,13 +95,15 @@ class PushTracker:
             await self._note_move(repository, found)
 
     async def _note_move(self, repository: StoredRepository, found: ForgeLocation) -> None:
+        """If the repository was renamed or transferred, record its new path and raise as `follow` describes."""
         if found.path.lower() in {"", repository.settings.path.lower()}:
             return
         if found.is_marked_for_deletion and has_same_owner(found.path, repository.settings.path):
             return  # GitLab renames such a project to NAME-deletion_scheduled-ID
-        path = checked_path(found.path, ForgeKind.GITLAB)  # which allows the most
+        path = checked_path(found.path, ForgeKind.GITLAB)  # GitLab has the most permissive rules for paths
         # Until all masters can record a rename, requests follow the provider's redirects.
-        if is_recorded := self._replica.command_version >= versions.RENAMES_SINCE:
+        is_recorded = self._replica.command_version >= versions.RENAMES_SINCE
+        if is_recorded:
             await self._replica.propose(
                 IdentifyRepository(repository_id=repository.id, fence=repository.fence, forge_id=found.id, path=path)
             )
@@ -134,20 +140,20 @@ class PushTracker:
         If the request fails, no error is raised, and the pushers remain unknown. The released arguments `merge_pages`
         and `completes_run` have no effect; see `hear_merges`.
         """
-        told = [*beside, *await _answer_of(at_forge.fetch_pushes(pages))]
-        new = tuple(one for one in dict.fromkeys(told) if one not in self._noted)
+        reported = [*beside, *await _answer_of(at_forge.fetch_pushes(pages))]
+        new = tuple(one for one in dict.fromkeys(reported) if one not in self._noted)
         if new:
             await self._replica.propose(NotePushes(repository_id=repository_id, pushes=new))
-        self._noted = frozenset(told)
+        self._noted = frozenset(reported)
 
     async def hear_merges(self, repository_id: str, at_forge: ForgeRepository, commits: Sequence[str]) -> None:
         """Ask the Git provider for each commit's pull request, and record who opened and who merged it."""
         for start in range(0, len(commits), _COMMITS_AT_ONCE):
             asked = (_answer_of(at_forge.fetch_merges_of(one)) for one in commits[start : start + _COMMITS_AT_ONCE])
             answers = await asyncio.gather(*asked)
-            told = tuple(push for answer in answers for push in answer)
-            if told:
-                await self._replica.propose(NotePushes(repository_id=repository_id, pushes=told))
+            reported = tuple(push for answer in answers for push in answer)
+            if reported:
+                await self._replica.propose(NotePushes(repository_id=repository_id, pushes=reported))
 
     async def note_moves(self, repository_id: str, moves: Sequence[RefSpan], default_branch: str) -> None:
         """Record moves of branches for which no push was known, before their runs are created.
@@ -178,11 +184,12 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
     This is done before `task` is approved. Providers report pushes with a delay, so the query is repeated for as long
     as the information may still arrive.
     """
-    witness = PushTracker(replica)
-    pages = 0
+    tracker = PushTracker(replica)
+    pages = 0  # history pages read in the previous round; 0 before the first round
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
-            if (causes := await approval_queries.causes_of_waiting(snapshot, run_id, task)) is None:
+            causes = await approval_queries.causes_of_waiting(snapshot, run_id, task)
+            if causes is None:
                 return
             repository = await repository_queries.with_id(snapshot, causes.repository_id)
             commits = [
@@ -190,17 +197,20 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
                 for span in causes.spans
                 for one in await repository_queries.without_author(snapshot, causes.repository_id, span)
             ]
-        if repository is None or (pages and replica.now_ms() >= causes.awaited_until):
+        is_repeat = pages > 0
+        if repository is None or (is_repeat and replica.now_ms() >= causes.awaited_until):
             return
-        await asyncio.sleep(_ASK_AGAIN_S if pages else 0)
-        commits = commits[:_COMMITS_AT_ONCE] if pages else commits  # repeating them all would use up the rate limit
-        pages = 1 if pages or causes.is_traced else _PAGES_MAX
+        await asyncio.sleep(_ASK_AGAIN_S if is_repeat else 0)
+        if is_repeat:
+            commits = commits[:_COMMITS_AT_ONCE]  # repeating them all would use up the rate limit
+        # Only the first round reads further back, and only if some of the run's pushes are unknown.
+        pages = 1 if is_repeat or causes.is_traced else _PAGES_MAX
         with suppress(TimeoutError, PistageError):
             async with asyncio.timeout(_ASK_S):
                 at_forge = await remotes.at_forge(repository)
-                if at_forge is not None and await witness.identify(repository, at_forge) is None:
-                    await witness.hear(repository.id, at_forge, pages=pages)
-                    await witness.hear_merges(repository.id, at_forge, commits)
+                if at_forge is not None and await tracker.identify(repository, at_forge) is None:
+                    await tracker.hear(repository.id, at_forge, pages=pages)
+                    await tracker.hear_merges(repository.id, at_forge, commits)
 
 
 def replaced_error(repository: StoredRepository) -> PistageError:

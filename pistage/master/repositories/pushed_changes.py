@@ -15,7 +15,10 @@ from pistage.value import replace
 
 
 class ChangeFinder:
-    """Compares the commit of one repository event with earlier commits. The commit must be in the reader's mirror."""
+    """Compares the commit of one repository event with earlier commits. The commit must be in the reader's mirror.
+
+    Throughout, None in place of a list of paths means that the changed files are unknown.
+    """
 
     def __init__(self, replica: Replica, repository_id: str, reader: CommitReader, event: RepositoryEvent) -> None:
         self._replica = replica
@@ -25,18 +28,20 @@ class ChangeFinder:
         self._paths: dict[tuple[str, str, bool], tuple[str, ...] | None] = {}
 
     async def with_changes(self, commit: Commit) -> Commit:
-        """Return the commit with what the `changed` filters of its file `commit.git.file` need."""
+        """Return the commit with `pushed` set, if its pipeline file `commit.git.file` may have `changed` filters."""
         git = commit.git
-        # Most files need no comparison. The NUL bytes are those of UTF-16.
+        # Skip the comparison unless the file contains the word "changed". Removing NUL bytes finds it in UTF-16 too.
         if git.is_of_tag or b"changed" not in commit.files[git.file].replace(b"\0", b""):
             return commit
         before = self._before.get(git.ref, "")
         if git.event is GitEvent.PULL_REQUEST or not before:
             return replace(commit, pushed=PushedChanges(paths=await self._since_base(git, git.commit)))
-        if (paths := await self._between(before, git.commit)) is None:
+        paths = await self._between(before, git.commit)
+        if paths is None:
             return commit
         async with self._replica.reader.snapshot() as snapshot:
-            last_id, last = await change_queries.last_push(snapshot, self._repository_id, git) or ("", None)
+            last_push = await change_queries.last_push(snapshot, self._repository_id, git)
+            last_id, last = last_push or ("", None)  # the id and commit of the last run of a push, if there is one
             unpassed = await change_queries.unpassed_tasks(snapshot, self._repository_id, git, last_id)
         missed = await self._missed(git, last, before)
         return replace(commit, pushed=PushedChanges(paths=paths, missed=missed, unpassed=unpassed))
@@ -46,7 +51,7 @@ class ChangeFinder:
         if last is not None:
             return () if last == before else await self._between(last, before)
         if git.branch == git.default_branch or git.file not in await self._reader.mirror.definitions_of(before):
-            return ()  # what precedes the adoption of a pipeline is not its concern
+            return ()  # changes from before the pipeline was in use do not count as missed
         return await self._since_base(git, before)
 
     async def _since_base(self, git: GitFacts, commit: str) -> tuple[str, ...] | None:
@@ -57,6 +62,7 @@ class ChangeFinder:
         return None if head is None else await self._between(head.commit, commit, from_merge_base=True)
 
     async def _between(self, since: str, commit: str, *, from_merge_base: bool = False) -> tuple[str, ...] | None:
-        if (key := (since, commit, from_merge_base)) not in self._paths:
+        key = (since, commit, from_merge_base)
+        if key not in self._paths:
             self._paths[key] = await self._reader.mirror.changed_paths(since, commit, from_merge_base=from_merge_base)
         return self._paths[key]

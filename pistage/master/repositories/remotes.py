@@ -153,7 +153,10 @@ class Remotes:
         return known
 
     async def _refuse_former_url(self, repository: StoredRepository) -> None:
-        """Keep the credentials of a provider that has moved since `repository` was read away from its former URL."""
+        """Raise PistageError `unavailable` if the repository's URL has changed since `repository` was read.
+
+        That happens when its Git provider gets a new address. The provider's credentials must not go to the old one.
+        """
         async with self._replica.reader.single() as snapshot:
             current = await repository_queries.with_id(snapshot, repository.id)
         if current is not None and current.settings.url != repository.settings.url:

@@ -20,8 +20,11 @@ _RETRY_S_MAX: Final = 120.0  # after a temporary error; after a refusal, the del
 class RetryProbes:
     """Limits the retries of one repository's statuses or comments, so that they do not grow with the backlog.
 
-    A round retries failed posts until one is refused again. They take turns, so that none blocks the others for good.
-    Posts that failed temporarily have a probe of their own, and so do not wait behind a backlog of refused ones.
+    A "post" is one status or comment, identified by a key. Each round tries the new posts first, and then the failed
+    ones, starting with the least recently tried, so that none blocks the others for good.
+
+    Failed posts form two groups: those with a temporary error, and those that the provider refused. Once a post fails
+    in a round, the group that matches its error is not retried until the next round. The other group continues.
     """
 
     def __init__(self) -> None:
@@ -37,11 +40,15 @@ class RetryProbes:
         """Return the keys of all open posts in the order in which to try them."""
         self._is_temporary = {key: one for key, one in self._is_temporary.items() if key in keys}
         self._problems = {}
-        return [*(key for key in keys if key not in self._is_temporary), *self._is_temporary]
+        new_keys = [key for key in keys if key not in self._is_temporary]
+        failed_keys = list(self._is_temporary)
+        return new_keys + failed_keys
 
     def admits(self, key: str) -> bool:
         """Return False for a failed post if one that had the same kind of error has failed in this round."""
-        return self._is_temporary.get(key) not in self._problems
+        if key not in self._is_temporary:  # it has not failed
+            return True
+        return self._is_temporary[key] not in self._problems
 
     def note(self, key: str, problem: PistageError | None) -> None:
         """Record how a post ended."""

@@ -48,12 +48,14 @@ class StalePatterns:
         pattern is an error if it matched files in the commit where the task last passed. If that earlier commit cannot
         be read, the list of matching patterns that was recorded at the time is used instead.
         """
-        # These runs record no pass, so a task that only they run would borrow that of another task permanently.
+        # A task without a pass of its own is normally compared with another task's pass. These runs never record a
+        # pass, so a task that runs only in them would be compared that way forever. Use only its own passes.
         records_none = self._git.event is GitEvent.MANUAL or (self._git.event is GitEvent.SCHEDULE and key == "paths")
         passes = [one for one in self._passes if one.task == task or not records_none]
         for last, suspects in passes_to_compare(passes, task, empty).items():
             try:
-                was_empty = await asyncio.to_thread((await self._files_at(last)).empty_patterns, patterns)
+                earlier_files = await self._files_at(last)
+                was_empty = await asyncio.to_thread(earlier_files.empty_patterns, patterns)
             except PistageError as problem:
                 matched_before = [one for one in suspects if one in last.patterns]
                 if failure := failure_for(key, task, matched_before, last):
@@ -108,8 +110,10 @@ class StalePatterns:
         This run's commit may be older than `last.commit`, or on another branch, and so may never have had the same
         files. In that case, the merge base of the two commits is listed instead.
         """
-        may_be_older = self._git.event is GitEvent.MANUAL or "" < self._retry_of < last.run_id
-        wanted = (last.commit, self._git.commit if last.ref != self._git.ref or may_be_older else None)
+        retries_older_run = self._retry_of != "" and self._retry_of < last.run_id  # run ids sort by creation time
+        may_be_older = self._git.event is GitEvent.MANUAL or retries_older_run
+        uses_merge_base = last.ref != self._git.ref or may_be_older
+        wanted = (last.commit, self._git.commit if uses_merge_base else None)
         if wanted not in self._earlier:
             self._earlier[wanted] = await load_files(self._list_earlier_files(*wanted))
         return _unless_failed(self._earlier[wanted])

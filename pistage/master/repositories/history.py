@@ -89,8 +89,9 @@ class CommitHistory:
         except PistageError:
             if not self._may_fetch:
                 raise
-            if (failure := next(filter(None, map(self._failures.get, needed)), None)) is not None:
-                raise failure from None
+            for commit in needed:
+                if commit in self._failures:
+                    raise self._failures[commit] from None
         async with parts.mirror_locks[repository.id]:
             mirror = parts.mirror_of(repository, await parts.remotes.remote_of(repository))
             for commit in needed:

@@ -19,41 +19,47 @@ FoundPushes = frozenset[tuple[str, str]]
 class HookTracker:
     """Notices the pushes of one repository that no delivery has announced. Used on the leader.
 
-    Not every delivery names its ref, so a delivery announces whatever is found until `expect_nothing` is called.
+    Not every delivery names its ref. After a delivery, every push that a poll finds therefore counts as announced,
+    until `expect_nothing` is called.
     """
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._is_announced = False
-        self._reviewed: FoundPushes = frozenset()  # a push that cannot be read is found again by each poll
+        # The pushes of the latest poll that found any. Each poll finds an unreadable push again, but it counts once.
+        self._reviewed: FoundPushes = frozenset()
 
     def note_delivery(self) -> None:
-        """Accept the pushes that the next polls find."""
+        """Treat the pushes that the next polls find as announced."""
         self._is_announced = True
 
     def expect_nothing(self) -> None:
-        """Stop accepting pushes, because the polls for all deliveries have succeeded."""
+        """Treat further pushes as unannounced, because the polls for all deliveries have succeeded."""
         self._is_announced = False
 
     async def doubt_if_restored(self, repository: StoredRepository) -> None:
-        """Stop believing a webhook after a restore, because it may have got another secret since the backup."""
+        """Mark a webhook as unconfirmed after a restore, because its secret may have changed since the backup."""
         if repository.is_restored:
             await note_hook_state(self._replica, repository, HookState.UNCONFIRMED)
 
     async def review(self, repository: StoredRepository, found: FoundPushes) -> None:
         """Record that the webhook has missed a push, if one of those that a poll has `found` is new and unannounced."""
         new = found - self._reviewed
-        self._reviewed = found or self._reviewed
+        if found:
+            self._reviewed = found
         if not new or self._is_announced or repository.is_restored:
             return
         if await note_hook_state(self._replica, repository, HookState.MISSED):
             log.warning("repository=%s is polled, because no webhook delivery announced a push", repository.name)
-            if self._is_announced:  # a delivery has arrived just now, and may have found the former state
+            # A delivery that arrived during the proposal may still have seen the webhook as confirmed, and so left
+            # the state alone. It is confirmed here instead.
+            if self._is_announced:
                 await self._replica.propose(_command_for(repository, HookState.CONFIRMED))
 
 
 async def note_hook_state(replica: Replica, repository: StoredRepository, state: HookState) -> bool:
     """Record the state of a repository's webhook, and return whether that was both necessary and possible."""
+    # None means that the repository is meant to be polled, and DUE that its webhook has yet to be created again.
     if hook_state_of(repository.settings) in {None, state, HookState.DUE}:
         return False
     if replica.command_version < versions.RECONNECTS_SINCE:

@@ -28,7 +28,9 @@ async def read_manual_commit(
     also brings in unreviewed commits, such as a fork's commit that the next commit reverts.
     """
     ref = ref or BRANCHES + reader.default_branch
-    if (head := reader.seen.get(ref)) is None:
+    head = reader.seen.get(ref)
+    if head is None:
+        # The user may have confused a branch with the tag of the same name, or the reverse.
         other = (TAGS if ref.startswith(BRANCHES) else BRANCHES) + ref.split("/", 2)[2]
         hint = f"there is a {ref_text(other)[:200]}" if other in reader.seen else "see pistage repo show"
         raise PistageError(Code.NOT_FOUND, f"{reader.name} has no {ref_text(ref)[:200]}", hint=hint)
@@ -36,9 +38,14 @@ async def read_manual_commit(
     async with replica.reader.snapshot() as snapshot:
         pusher = await repository_queries.pusher_of(snapshot, repository_id, ref, wanted)
         was_head, was_untrusted = await repository_queries.past_of_commit(snapshot, repository_id, ref, wanted)
-    opened = tuple(one.pull_request for one in reader.seen.values() if one.git_ref == ref and one.pull_request)
-    event = RepositoryEvent(moves=(move_to(ref, replace(head, commit=wanted)),), git_ref=ref, pull_requests=opened)
-    found = next(iter(await replace(reader, senders={ref: pusher}, is_rereading=True).read(event)), None)
+    open_pull_requests = tuple(
+        one.pull_request for one in reader.seen.values() if one.git_ref == ref and one.pull_request
+    )
+    event = RepositoryEvent(
+        moves=(move_to(ref, replace(head, commit=wanted)),), git_ref=ref, pull_requests=open_pull_requests
+    )
+    commits = await replace(reader, senders={ref: pusher}, is_rereading=True).read(event)
+    found = next(iter(commits), None)
     if found is None:
         raise PistageError(Code.INVALID, f"{ref_text(ref)[:200]} names no commit")
     if found.git.is_of_fork:

@@ -60,10 +60,13 @@ class MasterMirror:
     async def fetch(self, git_ref: str) -> None:
         """Fetch a ref, or a commit by its id.
 
+        If the fetch fails and the mirror is damaged or out of space, the mirror is deleted. The fetch is then repeated
+        if that can help: if the mirror had earlier content, or other mirrors were evicted in the meantime.
+
         Raises PistageError `too_large` if the repository exceeds the size limit, or `storage` if the disk is full.
         """
         evictions = await self._make_room()
-        is_old = self._directory.exists()
+        existed_before = self._directory.exists()
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
@@ -73,7 +76,7 @@ class MasterMirror:
             if refusal.code not in {Code.TOO_LARGE, Code.STORAGE} and await self._is_sound():
                 raise
             await self._remove()
-            if not (is_old or has_more_room):
+            if not (existed_before or has_more_room):
                 raise
             await self.fetch(git_ref)  # start afresh: the old mirror may have been full of obsolete objects
 
@@ -89,6 +92,7 @@ class MasterMirror:
         """Return the message and author of a commit, or None for another type of object, which a tag may point to."""
         asked = f"{commit}\n".encode()
         found = await self._read("cat-file", "--batch", stdin=asked, output_bytes_max=limits.MIB, may_cut=True)
+        # The first line is `ID TYPE SIZE` or `ID missing`. A commit follows as headers, a blank line and the message.
         line, _, content = found.partition(b"\n")
         if line.endswith(b" missing"):
             raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {commit[:10]}")
@@ -97,7 +101,7 @@ class MasterMirror:
         head, _, message = content.partition(b"\n\n")
         found_author = _AUTHOR.search(head)
         author = found_author[1] if found_author else b""
-        if b"\nencoding " in head:
+        if b"\nencoding " in head:  # the commit is not in UTF-8, so Git has to convert it
             words = ("log", "--no-walk", "--encoding=UTF-8", "--format=%an%n%B", commit, "--")
             author, _, message = (await self._read(*words, output_bytes_max=limits.MIB, may_cut=True)).partition(b"\n")
         return CommitText(
@@ -117,7 +121,7 @@ class MasterMirror:
         sizes = {}
         links = {}
         for entry in listed.split(b"\0")[:-1]:
-            about, _, name = entry.partition(b"\t")
+            about, _, name = entry.partition(b"\t")  # an entry is `MODE TYPE ID SIZE`, a tab, and the path
             mode, kind, blob, size = about.split()
             path = name.decode(errors="replace")
             if kind == b"blob" and path.endswith(ENDINGS) and path not in sizes:
@@ -166,8 +170,9 @@ class MasterMirror:
         except PistageError:
             return None
         fields = listed.decode(errors="replace").split("\0")[:-1]
+        # Each change has two fields: `:OLD_MODE NEW_MODE OLD_ID NEW_ID STATUS`, and the path.
         changes = zip(fields[::2], fields[1::2], strict=True)
-        paths = tuple(f"{path}/" if _SUBMODULE_MODE in about[1:].split()[:2] else path for about, path in changes)
+        paths = tuple(f"{path}/" if _is_submodule_change(about) else path for about, path in changes)
         return paths if len(paths) <= limits.CHANGED_PATHS_MAX else None
 
     async def commits_between(self, since: str, commit: str) -> set[str]:
@@ -190,10 +195,13 @@ class MasterMirror:
         Raises PistageError if the history in the local clone is incomplete.
         """
         found = await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode())
-        if not (was_missing := found.endswith(b" missing\n")):
+        was_missing = found.endswith(b" missing\n")
+        if not was_missing:
+            # `--independent` omits each commit that is an ancestor of another one.
             newest = (await self._git("merge-base", "--independent", commit, of)).decode().split()
             if newest == [of]:
                 return True
+        # The answer seems to be no, but that is reliable only if the history of `of` is complete.
         if (self._directory / "shallow").exists():
             raise PistageError(Code.UNAVAILABLE, "the mirror is shallow")
         # Fails on a missing commit, such as after fetching from a shallow server.
@@ -227,15 +235,18 @@ class MasterMirror:
         # `one...other` expands to both commits, and a `^` line for each merge base. Unrelated commits have none.
         lines = (await self._git("rev-parse", f"{one}...{other}")).decode().split()
         bases = [line[1:] for line in lines if line.startswith("^")]
-        return list(dict.fromkeys([entry for base in bases for entry in await self.log(since, base, count)]))[:count]
+        entries = [entry for base in bases for entry in await self.log(since, base, count)]
+        unique_entries = list(dict.fromkeys(entries))
+        return unique_entries[:count]
 
     async def tidy(self, kept: Collection[str]) -> None:
         """Free disk space in the local clone: delete all refs that are not listed in `kept`, then run `git gc
         --auto`.
         """
         with suppress(GitError):
-            there = (await self._git("for-each-ref", "--format=%(refname)")).decode().split()
-            if gone := set(there) - set(map(_local_name, kept)):
+            local_refs = (await self._git("for-each-ref", "--format=%(refname)")).decode().split()
+            gone = set(local_refs) - set(map(_local_name, kept))
+            if gone:
                 await self._git("update-ref", "--stdin", stdin="".join(f"delete {ref}\n" for ref in gone).encode())
             await self._git("gc", "--auto", "--quiet", timeout_s=FETCH_S)
 
@@ -254,12 +265,12 @@ class MasterMirror:
         words = ("fetch", "--quiet", "--no-tags", "--", self._remote.url, f"+{git_ref}:{_local_name(git_ref)}")
         async with running(self._watch_size()):
             await self._git(*words, remote=self._remote, settings=_IN_PACKS, timeout_s=FETCH_S)
-        await self._refuse_unless_small()
+        await self._check_size_and_space()
 
     async def _watch_size(self) -> None:
         while True:
             await asyncio.sleep(_MEASURE_EVERY_S)
-            await self._refuse_unless_small()
+            await self._check_size_and_space()
 
     async def _make_room(self) -> int:
         """Delete the local clones of other repositories if disk space is low.
@@ -272,7 +283,7 @@ class MasterMirror:
             await self._space.make_room()
         return self._space.evictions
 
-    async def _refuse_unless_small(self) -> None:
+    async def _check_size_and_space(self) -> None:
         size = 0
         for pack in (self._directory / "objects/pack").glob("*"):
             with suppress(OSError):
@@ -339,6 +350,12 @@ def _local_name(git_ref: str) -> str:
     deleted and a branch `a/b` is created.
     """
     return f"refs/seen/{hashlib.sha256(git_ref.encode()).hexdigest()}"
+
+
+def _is_submodule_change(about: str) -> bool:
+    """Return whether the old or the new mode in a line of `git diff --raw` is that of a submodule."""
+    modes = about[1:].split()[:2]
+    return _SUBMODULE_MODE in modes
 
 
 def _text(raw: bytes, chars_max: int) -> str:

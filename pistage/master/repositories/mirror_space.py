@@ -31,7 +31,7 @@ class MirrorSpace:
         self._locks = locks
         self._free_bytes_min = max(free_bytes_min, limits.MIB)  # a full disk rarely reports exactly zero free bytes
         self._readers = Counter[str]()
-        self._turn = asyncio.Lock()
+        self._eviction_lock = asyncio.Lock()
         self._is_used = asyncio.Event()
         self.evictions = 0
 
@@ -48,7 +48,7 @@ class MirrorSpace:
         try:
             yield
         finally:
-            self._readers -= Counter([repository_id])
+            self._readers -= Counter([repository_id])  # unlike `-= 1` on the item, this drops a count of zero
 
     async def until_used(self) -> None:
         """Wait until this master has a local clone of at least one repository, or is about to create one."""
@@ -58,10 +58,10 @@ class MirrorSpace:
     async def make_room(self) -> None:
         """Delete local Git clones, oldest first, until enough disk space is free. Clones in use are skipped."""
         self._is_used.set()
-        async with self._turn:
-            mirrors = await run_in_thread(self._oldest_first) if self._is_short() else []
+        async with self._eviction_lock:
+            mirrors = await run_in_thread(self._oldest_first) if self._is_low_on_space() else []
             for mirror in mirrors:
-                if not self._readers[mirror.name] and self._is_short():
+                if not self._readers[mirror.name] and self._is_low_on_space():
                     await self._evict(mirror)
 
     async def _evict(self, mirror: Path) -> None:
@@ -71,6 +71,7 @@ class MirrorSpace:
         disk space in `make_room`.
         """
         with suppress(OSError, TimeoutError):
+            # A timeout of 0 takes the lock only if it is free. Once the lock is held, the timeout is turned off.
             async with asyncio.timeout(0) as at_once, self._locks[mirror.name]:
                 at_once.reschedule(None)
                 await run_in_thread(self._remove, mirror)
@@ -85,7 +86,7 @@ class MirrorSpace:
         self.evictions += 1
         log.info("mirror=%s was evicted to free disk space", mirror.name)
 
-    def _is_short(self) -> bool:
+    def _is_low_on_space(self) -> bool:
         try:
             return shutil.disk_usage(self._directory).free < self._free_bytes_min
         except OSError:  # there is no mirror yet

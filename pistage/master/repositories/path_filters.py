@@ -1,4 +1,8 @@
-"""Path filters: applies `paths` to the runs of a commit, by comparing it with each task's last result using Git."""
+"""Path filters: applies `paths` to the runs of a commit, by comparing it with each task's last result using Git.
+
+Results, failures and fingerprints are keyed by task name. The special name `WHOLE_FILE` stands for the pipeline file
+as a whole.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +72,7 @@ class PathFilter:
         run = replace(run, plan=checked)
         if WHOLE_FILE in failures or not self._may_skip:
             return run, ""
-        if failures:
+        if failures:  # a task with a stale pattern must fail, so neither it nor the whole file may be skipped
             results = {task: last for task, last in results.items() if task not in {*failures, WHOLE_FILE}}
         since = {
             other: replace(commit, changed=await self._changed_between(other, commit.git.commit))
@@ -98,6 +102,7 @@ class PathFilter:
         return replace(with_failures(plan, failures) if failures else plan, fingerprints=marked), failures
 
     async def _changed_between(self, other: str, commit: str) -> tuple[str, ...] | None:
+        """Return the paths that differ, or None if they are unknown or too many commits have been compared."""
         if other not in self._changed and len(self._changed) < _COMPARED_MAX:
             self._changed[other] = await self._mirror.changed_paths(other, commit, from_merge_base=False)
         return self._changed.get(other)

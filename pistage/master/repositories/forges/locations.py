@@ -21,7 +21,7 @@ class LocatedRepository(ForgeItem):
     archived: bool = False
     mirror: bool = False
     marked_for_deletion_on: str | None = None  # GitLab's
-    marked_for_deletion_at: str | None = None  # its former name
+    marked_for_deletion_at: str | None = None  # the same field in older versions of GitLab
 
     @property
     def location(self) -> ForgeLocation:
@@ -58,7 +58,10 @@ async def fetch_wrapped_locations(http: ForgeHttp, path: str, token: str) -> lis
 
 
 def _active(listed: Iterable[LocatedRepository]) -> list[ForgeLocation]:
-    """Omit mirrors too, because whoever can push to the original would run code in the project."""
+    """Return the locations of the repositories that are not archived, marked for deletion, or mirrors.
+
+    Mirrors are omitted because whoever can push to the original would run code in the project.
+    """
     active = []
     for one in listed:
         if not (one.archived or one.mirror or one.location.is_marked_for_deletion):

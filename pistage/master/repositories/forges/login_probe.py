@@ -15,7 +15,7 @@ from pistage.errors import PistageError
 from pistage.master.repositories.forges.http import ForgeHttp, ForgeItem, ForgeRefusalError
 from pistage.validation import Model
 
-_ASK_S = 5.0
+_TIMEOUT_S = 5.0
 _APPLICATIONS_MAX: Final = 500
 
 
@@ -29,7 +29,7 @@ class _Application(ForgeItem):
 
 
 class LoginProbe:
-    """Tests the parts of a login. Each method returns None if the provider does not tell."""
+    """Tests the parts of a login. Each method returns None if the provider gives no clear answer."""
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge) -> None:
         self._session = session
@@ -38,7 +38,7 @@ class LoginProbe:
     async def fetch_issuer(self) -> str | None:
         """Return the URL by which the provider calls itself, such as Gitea's `ROOT_URL`."""
         if self._forge.kind is not ForgeKind.GITHUB:
-            async with _patiently():
+            async with _best_effort():
                 found = await self._http().fetch(_Discovery, "/.well-known/openid-configuration", "")
                 return found.issuer.removesuffix("/")
         return None
@@ -46,7 +46,7 @@ class LoginProbe:
     async def fetch_redirect_uris(self, token: str, client_id: str) -> list[str] | None:
         """Return the redirect URIs of an OAuth application in the account of a Gitea token."""
         if self._forge.kind is ForgeKind.GITEA:
-            async with _patiently():
+            async with _best_effort():
                 path = "/api/v1/user/applications/oauth2?limit=50"
                 listed = await self._http().fetch_all(_Application, path, token, per_page=50, most=_APPLICATIONS_MAX)
                 for application in listed:
@@ -58,7 +58,7 @@ class LoginProbe:
         """Return whether Gitea accepts a client, by asking it about a token that does not exist (RFC 7662)."""
         if self._forge.kind is ForgeKind.GITEA:
             headers = {"Authorization": "Basic " + b64encode(f"{client_id}:{secret}".encode()).decode()}
-            async with _patiently():
+            async with _best_effort():
                 try:
                     await self._http(headers).send("POST", "/login/oauth/introspect", "", {"token": "none"})
                 except ForgeRefusalError as refusal:
@@ -73,7 +73,8 @@ class LoginProbe:
 
 
 @asynccontextmanager
-async def _patiently() -> AsyncIterator[None]:
+async def _best_effort() -> AsyncIterator[None]:
+    """Run the block with a timeout. If a request fails or times out, execution continues after the block."""
     with suppress(PistageError, TimeoutError):
-        async with asyncio.timeout(_ASK_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             yield

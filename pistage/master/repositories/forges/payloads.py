@@ -56,8 +56,11 @@ class ForgePayload(Model):
 
     @property
     def account(self) -> ForgeAccount:
-        account = (self.sender or ForgeUser(login=self.user_username, id=self.user_id)).account
-        return replace(account, email=account.email or (self.pusher or ForgeUser()).account.email)
+        """Return the account that caused the event. If it has no email address, it gets that of `pusher`."""
+        sender = self.sender or ForgeUser(login=self.user_username, id=self.user_id)
+        pusher = self.pusher or ForgeUser()
+        account = sender.account
+        return replace(account, email=account.email or pusher.account.email)
 
     def is_about(self, forge_id: str) -> bool:
         """Return False if the payload names a repository other than the one with the id `forge_id`."""
@@ -67,7 +70,9 @@ class ForgePayload(Model):
 
     def has_owner_of(self, path: str) -> bool:
         """Return False if the payload names an owner other than the one in `path`. Webhooks survive a transfer."""
-        return not (self.repository and self.repository.path) or has_same_owner(self.repository.path, path)
+        if not (self.repository and self.repository.path):
+            return True
+        return has_same_owner(self.repository.path, path)
 
     def pushes_of(self, event: str) -> list[Push]:
         """Return the pushes that a webhook event reports, or an empty list if no ref moved.
@@ -76,7 +81,8 @@ class ForgePayload(Model):
         """
         if event == "delete" and self.ref_type == "branch":
             return [Push(ref=BRANCHES + self.ref.removeprefix(BRANCHES), after="", account=self.account)]
-        if event == "pull_request" and (pull := self.pull_request):
+        pull = self.pull_request
+        if event == "pull_request" and pull:
             pushed = Push(ref=f"{PULL_REQUESTS}{pull.number}", after=pull.head.sha, account=self.account)
             return [pushed] if self.action.startswith("synchronize") else pull.pushes
         # Gitea's test delivery moves no ref.

@@ -1,4 +1,11 @@
-"""The request queue of one credential or GitHub App installation, which divides its rate limit by priority."""
+"""The request queue of one credential or GitHub App installation, which divides its rate limit by priority.
+
+A Git provider allows a number of requests per period, such as 5,000 an hour. Two rules divide them:
+
+- A priority stops sending when the remaining requests drop to its reserve, which is kept for more urgent priorities.
+- Polls are paced so that they use only a share of the remaining requests per period. With 4,000 requests left and a
+  period of an hour, polls may send 1,000 an hour, so each of their requests postpones the next poll by 3.6 seconds.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +24,8 @@ from pistage.value import Frozen
 REQUESTS_AT_ONCE: Final = 8  # of each priority; further requests wait, within their timeout
 _POLL_SHARE: Final = 0.25  # of the remaining requests, for each period of the rate limit
 _POLL_BURST: Final = 0.5  # how much of a period's share polls may use at once, as they do after an election
-# Polls write only to renew an App's tokens. With the polls under way, this is below half of GitHub's 180 per endpoint.
+# The only write requests of polls renew an App's tokens. GitHub allows 180 writes a minute per endpoint. This limit,
+# plus the writes of polls that have already started, stays below half of that.
 _POLL_WRITES_A_MINUTE: Final = 60
 
 
@@ -31,7 +39,12 @@ class RequestPriority(Enum):
 
 
 #: The share of the rate limit that each priority leaves to the more urgent ones.
-_RESERVES: Final = dict(zip(RequestPriority, (0, 0.02, 0.05, 0.1), strict=True))
+_RESERVES: Final = {
+    RequestPriority.WEBHOOK: 0,
+    RequestPriority.STATUS: 0.02,
+    RequestPriority.COMMENT: 0.05,
+    RequestPriority.POLL: 0.1,
+}
 _REQUESTER: Final[ContextVar[Requester | None]] = ContextVar("requester", default=None)
 
 
@@ -115,7 +128,8 @@ class RequestQueue:
         self._period_s = 0.0  # the longest time until a reset so far; providers do not report the period itself
         self._polls = asyncio.Semaphore(REQUESTS_AT_ONCE)
         self._next_poll_at_s = -float("inf")
-        #: The times of the latest writes of polls. The queues of one App share them.
+        #: The times of the latest writes of polls, oldest first. The queues of one App share them. The deque is always
+        #: full, so the limit per minute is reached while its first entry is less than a minute old.
         self.poll_writes_s = deque([-float("inf")] * _POLL_WRITES_A_MINUTE, _POLL_WRITES_A_MINUTE)
 
     @property
@@ -146,8 +160,10 @@ class RequestQueue:
         self._period_s = max(self._period_s, reset_in_s)
 
     def count_poll_request(self) -> None:
-        """Postpone the next poll by what one request takes from the share of polls."""
-        if (known := self.rate_limit) is not None and not self.wait_s(RequestPriority.POLL):
+        """Account for one request of a poll, by postponing the next poll."""
+        known = self.rate_limit
+        if known is not None and not self.wait_s(RequestPriority.POLL):
+            # The time of the next poll may lag behind the clock by part of a period, which allows a burst of polls.
             since_s = max(self._next_poll_at_s, self._monotonic_s() - _POLL_BURST * self._period_s)
             self._next_poll_at_s = since_s + self._period_s / (_POLL_SHARE * max(1, known.remaining))
 
@@ -155,7 +171,8 @@ class RequestQueue:
     async def polling(self) -> AsyncIterator[None]:
         """Wait until the share of polls allows another one, and run it in the block. Polls start in order.
 
-        While polls may send no API request at all, they cost nothing and do not wait: they still find pushes with Git.
+        While `wait_s` blocks the API requests of polls, polls are not paced. They then use only Git, which still finds
+        pushes.
         """
         async with self._polls:
             while (left_s := self.poll_writes_s[0] + 60 - self._monotonic_s()) > 0:  # noqa: ASYNC110 - a known time
@@ -163,5 +180,5 @@ class RequestQueue:
             if not self.wait_s(RequestPriority.POLL):
                 await asyncio.sleep(min(self._next_poll_at_s - self._monotonic_s(), self._period_s))
             if not self.is_unchanged_free:
-                self.count_poll_request()  # the list of refs
+                self.count_poll_request()  # the Git request that lists the refs also counts against the limit
             yield

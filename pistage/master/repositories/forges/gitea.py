@@ -49,8 +49,10 @@ _STATES: Final = {
 }
 #: The broader `pull_request` event would include comments and reviews.
 _EVENTS: Final = ("push", "delete", "pull_request_only", "pull_request_sync", "pull_request_label")
-_NEW_BRANCH_COMMITS: Final = 10  # Gitea compares a new branch with the commit that precedes this many
-_ITEMS_APART: Final = timedelta(seconds=30)  # the most time between the two items of a new branch
+#: For the push that creates a branch, Gitea lists this many commits, and names the one before them as "before".
+_NEW_BRANCH_COMMITS: Final = 10
+#: The longest time between the two items that the activity feed has for a new branch.
+_ITEMS_APART: Final = timedelta(seconds=30)
 
 
 class _Found(Model):
@@ -144,7 +146,10 @@ class GiteaApi:
         return None
 
     async def fetch_may_write(self, token: str) -> bool | None:
-        """Send an empty request, whose scope Gitea checks before it rejects the body. No route reports the scopes."""
+        """Return whether a token can write. No route reports its scopes, so probe with an invalid write request.
+
+        Gitea checks the scope first. It answers 403 if the token cannot write, and otherwise 422 for the empty body.
+        """
         try:
             await self._http.send("POST", "/repos/migrate", token, {})
         except ForgeRefusalError as refusal:
@@ -197,9 +202,9 @@ class _Repository(RestRepository):
 
     async def fetch_pushes(self, pages: int) -> Sequence[Push]:
         feed = await self._fetch_newest(_Activity, "/activities/feeds?", pages)
-        return list(
-            _pushes_in(sorted(feed, key=lambda one: one.id), is_partial=len(feed) >= pages * self._PAGE_SIZE[1])
-        )
+        _, page_size = self._PAGE_SIZE
+        is_partial = len(feed) >= pages * page_size
+        return list(_pushes_in(sorted(feed, key=lambda one: one.id), is_partial=is_partial))
 
     async def fetch_pull_requests(self) -> Sequence[OpenPullRequest]:
         try:
@@ -207,6 +212,7 @@ class _Repository(RestRepository):
         except ForgeRefusalError as refusal:
             if refusal.status != 404:
                 raise
+            # A 404 is expected from a repository that is empty, is a mirror, or has pull requests turned off.
             about = await self._fetch_about()
             if about.has_pull_requests and not (about.empty or about.mirror):
                 raise
@@ -214,7 +220,11 @@ class _Repository(RestRepository):
         return [one for pull in pulls for one in self._opened(pull)]
 
     async def fetch_merges_of(self, commit: str) -> Sequence[Push]:
-        """Add the author of the pull request's own commits, because Gitea finds it only by its merge commit."""
+        """Return who opened and who merged the pull request whose merge commit is `commit`.
+
+        Gitea finds a pull request only by its merge commit. The result therefore also attributes each of the pull
+        request's own commits to the user who opened it.
+        """
         try:
             pull = await self._http.fetch(ListedPull, f"{self._path}/commits/{commit}/pull", await self._token())
         except ForgeRefusalError as refusal:
@@ -278,7 +288,7 @@ def _pushes_in(feed: Sequence[_Activity], *, is_partial: bool) -> Iterator[Push]
     Gitea reports a new branch as two items: an empty one, then a push that is compared with some other branch. The
     "before" commit of that push is therefore ignored. If the feed `is_partial`, it may start between those two items.
     """
-    creators: dict[str, ForgeUser] = {}
+    creators: dict[str, ForgeUser] = {}  # by ref, for new branches whose second item is still to come
     for one in feed:
         if (user := one.act_user) is None:
             continue
@@ -293,6 +303,7 @@ def _pushes_in(feed: Sequence[_Activity], *, is_partial: bool) -> Iterator[Push]
             with suppress(InvalidValueError):
                 pushed = _Pushed.model_validate_json(one.content)
                 compared = pushed.compare_url.rpartition("/compare/")[2].partition("...")[0]
+                # This may be a new branch whose first item was cut off, so its "before" commit cannot be trusted.
                 if (
                     is_partial
                     and pushed.commits == _NEW_BRANCH_COMMITS
@@ -300,7 +311,11 @@ def _pushes_in(feed: Sequence[_Activity], *, is_partial: bool) -> Iterator[Push]
                 ):
                     compared = UNTOLD
                 push = replace(push, after=pushed.head.sha)
-                if one.op_type == "mirror_sync_push":  # it explains a move, but the mirror's owner did not push
+                # A mirror's sync explains why the ref moved. It is not attributed to the mirror's owner.
+                if one.op_type == "mirror_sync_push":
                     push = replace(push, account=ForgeAccount(login=""), is_author=True)
                 is_new = creators.pop(ref, None) == user
-                yield replace(push, before="", at=at) if is_new else replace(push, before=commit_in(compared or UNTOLD))
+                if is_new:
+                    yield replace(push, before="", at=at)
+                else:
+                    yield replace(push, before=commit_in(compared or UNTOLD))

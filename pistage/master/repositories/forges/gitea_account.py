@@ -37,6 +37,7 @@ class GiteaAccount:
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, username: str, password: str) -> None:
         headers = {"Authorization": "Basic " + b64encode(f"{username}:{password}".encode()).decode()}
+        # Every request authenticates with this header, and therefore passes "" as its token.
         self._http = ForgeHttp(session, f"{forge.url}/api/v1", forge.authority, headers=headers)
         self._created: dict[str, str] = {}  # the name of each token and application, by its API path
         self.token_names: list[str] = []  # of the tokens that `create_tokens` has created

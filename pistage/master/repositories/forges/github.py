@@ -87,7 +87,8 @@ class _Activity(Model):
         before = commit_in(self.before)
         after = commit_in(self.after)
         account = (self.actor or ForgeUser()).account
-        at = None if before and after else round(1000 * self.timestamp.timestamp())
+        is_created_or_deleted = not before or not after
+        at = round(1000 * self.timestamp.timestamp()) if is_created_or_deleted else None
         return Push(ref=self.ref, before=before, after=after, account=account, at=at)
 
 
@@ -146,7 +147,7 @@ class GitHubApi:
     async def fetch_group_id(self, group: str) -> str:
         organization, _, team = (quote(one, safe="") for one in group.partition(":"))
         if self._app is None:
-            path = f"/orgs/{organization}" + (team and f"/teams/{team}")
+            path = f"/orgs/{organization}/teams/{team}" if team else f"/orgs/{organization}"
             return str((await self._http.fetch(ForgeItem, path, self._credentials.token)).id)
         return await self._app.fetch_group_id(organization, team)
 
@@ -242,7 +243,7 @@ class _Repository(RestRepository):
         return self._credentials.token if self._app is None else await self._app.fetch_token(self._name)
 
     async def _token_for_id(self, forge_id: str) -> str:
-        """Return a token that does not depend on the repository's name, as an App's other tokens do."""
+        """Return a token for looking the repository up by its id. An App's usual tokens are requested by name."""
         return await (self._token() if self._app is None else self.create_token(forge_id, {"metadata": "read"}))
 
     async def _fetch_login(self) -> str:

@@ -78,6 +78,7 @@ class GitHubApp:
         self._http = http
         self._app_id = app_id
         self._key = _key_in(key)
+        # Both are keyed by the repository's path, and by whether the token is the read-only one for Git.
         self._tokens: dict[tuple[str, bool], _CachedToken] = {}
         self._fetching: defaultdict[tuple[str, bool], asyncio.Lock] = defaultdict(asyncio.Lock)
 
@@ -127,7 +128,8 @@ class GitHubApp:
         GitHub cannot send this webhook a test, and lists only three days of deliveries.
         """
         listed = await self._http.fetch(list[_Delivery], "/app/hook/deliveries?per_page=100", self._jwt())
-        if (last := max(listed, key=lambda one: (one.delivered_at, one.id), default=None)) is None:
+        last = max(listed, key=lambda one: (one.delivered_at, one.id), default=None)
+        if last is None:
             return None
         has_arrived = any(200 <= one.status_code < 300 for one in listed)
         return "" if has_arrived else f"every recent delivery has failed: {last.status[:200]!r}"
@@ -151,7 +153,7 @@ class GitHubApp:
         return (await self._token(path, is_for_git=False)).permissions
 
     async def may_post(self, path: str, permission: str = "statuses") -> bool:
-        """Return whether the App has write access to a `permission`, for callers of 0.6.0."""
+        """Return whether the App has write access to a `permission`. This is kept for code written against 0.6.0."""
         return (await self.fetch_permissions(path)).get(permission) == "write"
 
     async def configure_hook(self, url: str, secret: str) -> None:
@@ -165,30 +167,36 @@ class GitHubApp:
             self._tokens.pop((path, is_for_git), None)
 
     async def _token(self, path: str, *, is_for_git: bool) -> _Token:
-        async with self._fetching[path, is_for_git]:
-            known = self._tokens.get((path, is_for_git))
-            now = time.time()
-            if known is None or not known.asked_at <= now < known.usable_until:
-                known = await self._fetch_new(path, is_for_git=is_for_git)
-            elif now >= max(known.asked_at + _KEPT_S, known.retry_at):
-                known = await self._renewed(known, path, is_for_git=is_for_git)
-            self._tokens[path, is_for_git] = known
-            return known.token
+        """Return the cached token, or a new one if there is none that is usable.
 
-    async def _renewed(self, known: _CachedToken, path: str, *, is_for_git: bool) -> _CachedToken:
-        """Return a new token, or the valid token `known` if GitHub has a temporary error."""
+        Once a token is `_KEPT_S` old, it is renewed, but stays in use if GitHub is unavailable.
+        """
+        async with self._fetching[path, is_for_git]:
+            cached = self._tokens.get((path, is_for_git))
+            now = time.time()
+            if cached is None or not cached.asked_at <= now < cached.usable_until:
+                cached = await self._fetch_new(path, is_for_git=is_for_git)
+            elif now >= max(cached.asked_at + _KEPT_S, cached.retry_at):
+                cached = await self._renewed(cached, path, is_for_git=is_for_git)
+            self._tokens[path, is_for_git] = cached
+            return cached.token
+
+    async def _renewed(self, cached: _CachedToken, path: str, *, is_for_git: bool) -> _CachedToken:
+        """Return a new token, or the valid token `cached` if GitHub has a temporary error."""
         try:
             async with asyncio.timeout(_RENEWAL_S):
                 return await self._fetch_new(path, is_for_git=is_for_git)
         except (TimeoutError, PistageError) as error:
             if isinstance(error, PistageError) and error.code is not Code.UNAVAILABLE:
                 raise
-            return replace(known, retry_at=time.time() + _RENEWAL_PAUSE_S)
+            return replace(cached, retry_at=time.time() + _RENEWAL_PAUSE_S)
 
     async def _fetch_new(self, path: str, *, is_for_git: bool) -> _CachedToken:
-        asked = {"repositories": [path.partition("/")[2]]}
+        scope: dict[str, object] = {"repositories": [path.partition("/")[2]]}
+        if is_for_git:
+            scope["permissions"] = {"contents": "read"}
         now = time.time()
-        token = await self._create(path, asked | {"permissions": {"contents": "read"}} if is_for_git else asked)
+        token = await self._create(path, scope)
         expires_at = token.expires_at.timestamp() if token.expires_at else now + _LIFE_S
         return _CachedToken(token=token, asked_at=now, usable_until=expires_at - _DRIFT_S)
 

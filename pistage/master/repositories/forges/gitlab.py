@@ -45,7 +45,7 @@ _EVENTS: Final = ("push_events", "tag_push_events", "merge_requests_events")
 _DEVELOPER: Final = 30  # lowest access level that can set commit statuses
 # The lowest access level that may push to a protected branch by default, which setting its statuses requires.
 _MAINTAINER: Final = 40
-_OF_DEVELOPER: Final = (
+_DEVELOPER_WARNING: Final = (
     "the Git provider's token has the role Developer, so GitLab refuses statuses on protected "
     "branches that Developers may neither push nor merge to; give it the role Maintainer"
 )
@@ -94,7 +94,8 @@ class _Event(Model):
         after = commit_in(pushed.commit_to)
         before = commit_in(pushed.commit_from)
         account = (self.author or ForgeUser()).account
-        at = None if before and after else round(1000 * self.created_at.timestamp())
+        is_created_or_deleted = not before or not after
+        at = round(1000 * self.created_at.timestamp()) if is_created_or_deleted else None
         return [Push(ref=ref, before=before, after=after, account=account, at=at)]
 
 
@@ -142,6 +143,8 @@ class GitLabApi:
         scopes = (await http.fetch(_Token, "/personal_access_tokens/self", token)).scopes
         if not scopes:
             return None
+        # The main token writes through the API, which needs `api`. The clone token is used with Git, where
+        # `write_repository` is enough.
         return "api" in scopes or (not is_main and "write_repository" in scopes)
 
     async def fetch_repositories(self) -> Sequence[ForgeLocation]:
@@ -186,7 +189,8 @@ class _Repository(RestRepository):
         found = await super().fetch_location(forge_id)
         if not found.organization_id or found.path.count("/") < 2:
             return found
-        # A project names only its own subgroup.
+        # The project is in a subgroup, as in `group/subgroup/name`, and GitLab reports only that subgroup's id. Look up
+        # the top-level group.
         path = f"/groups/{quote(found.path.partition('/')[0], safe='')}?with_projects=false"
         try:
             group = await self._http.fetch(ForgeItem, path, self._credentials.token)
@@ -200,7 +204,7 @@ class _Repository(RestRepository):
         about = await self._fetch_about()
         levels = [member.access_level for member in (about.permissions or {}).values() if member is not None]
         level = max(levels, default=_MAINTAINER)
-        warning = _OF_DEVELOPER if _DEVELOPER <= level < _MAINTAINER else ""
+        warning = _DEVELOPER_WARNING if _DEVELOPER <= level < _MAINTAINER else ""
         return ForgeAccess(
             may_post=level >= _DEVELOPER,
             can_test=not about.empty_repo,
@@ -217,7 +221,11 @@ class _Repository(RestRepository):
         try:
             merges = await self._fetch_open(_Merge, "/merge_requests?state=opened&order_by=created_at&sort=asc")
         except ForgeRefusalError as refusal:
-            if refusal.status != 403 or (await self._fetch_about()).merge_requests_access_level != "disabled":
+            if refusal.status != 403:
+                raise
+            # A 403 is expected from a project that has merge requests turned off.
+            about = await self._fetch_about()
+            if about.merge_requests_access_level != "disabled":
                 raise
             return []
         return [one for merge in merges for one in self._opened(merge)]

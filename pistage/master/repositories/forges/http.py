@@ -40,9 +40,10 @@ _ANSWER_BYTES_MAX = 32 * limits.MIB  # enough for a hundred pull requests with m
 _PAUSE_S: Final = 60.0  # pause after a rate limit response without a reset time
 _PAUSE_MAX_S: Final = 3600.0
 _PAGES_BYTES_MAX: Final = 32 * limits.MIB  # size of the cache of pages for conditional requests
-_SAID_CHARS_MAX: Final = 200
+_MESSAGE_CHARS_MAX: Final = 200
 _WRITES_KEPT: Final = 1_000
-#: The beginning of an API path that names a repository, at any provider.
+#: The beginning of an API path that names a repository, at any provider: `/repos/shop/prices`, `/repositories/42` or
+#: `/projects/shop%2Fprices`.
 _REPOSITORY: Final = re.compile(r"/(?:repos/[\w.+-]+/[\w.+-]+|repositories/[0-9]+|projects/[\w.+%-]+)", re.ASCII)
 
 
@@ -64,7 +65,8 @@ class ForgeRefusalError(PistageError):
 
     def __init__(self, forge_url: str, what: str, status: int, said: str, *, challenge: str = "") -> None:
         code, hint = _meaning_of(status, said)
-        super().__init__(code, f"{forge_url} answered {status} to {what}" + (said and f": {said}"), hint=hint)
+        detail = f": {said}" if said else ""
+        super().__init__(code, f"{forge_url} answered {status} to {what}{detail}", hint=hint)
         self.status = status
         self.said = said
         self.challenge = challenge
@@ -138,7 +140,11 @@ class ForgeHttp:
         """Count a write, or raise `RateLimitedError`. `writes_max` maps periods in seconds to the writes they allow."""
         now = self._monotonic_s()
         for period_s, most in writes_max.items():
-            if len(self._writes) >= most and (wait_s := self._writes[-most] + period_s - now) > 0:
+            if len(self._writes) < most:
+                continue
+            # The next write is allowed once the oldest of the last `most` writes has left the period.
+            wait_s = self._writes[-most] + period_s - now
+            if wait_s > 0:
                 message = f"Pistage writes at most {most} comments in {period_s} s to {self._origin}"
                 raise RateLimitedError(f"{message}, to leave its rate limit to commit statuses", wait_s)
         self._writes.append(now)
@@ -148,7 +154,9 @@ class ForgeHttp:
 
         An empty `body` is not sent.
         """
-        return self._parsed(kind, path, await self._ask("GET" if body is None else "POST", path, token, body or None))
+        method = "GET" if body is None else "POST"
+        answer = await self._ask(method, path, token, body or None)
+        return self._parsed(kind, path, answer)
 
     async def fetch_header(self, name: str, path: str, token: str) -> str:
         """Send a GET request, and return a header of the response, or "" if it is missing."""
@@ -175,7 +183,7 @@ class ForgeHttp:
             pages.append(page.items)
             count += len(page.items)
             if count > most:
-                raise PistageError(Code.TOO_LARGE, f"{self._origin} lists more than {most} at {_named(path)}")
+                raise PistageError(Code.TOO_LARGE, f"{self._origin} lists more than {most} at {_without_query(path)}")
             may_have_more = page.has_next or len(page.items) >= per_page or count < page.total
             has_next = bool(page.items) and may_have_more
         # Reread the earlier pages. If an item was removed from one in the meantime, an item from the next page moved up
@@ -183,52 +191,58 @@ class ForgeHttp:
         for number, items in enumerate(pages[:-1], 1):
             again = await self._fetch_page(kind, f"{path}&page={number}", token)
             if [item.id for item in again.items] != [item.id for item in items]:
-                raise PistageError(Code.UNAVAILABLE, f"the list at {_named(path)} changed while it was read")
+                raise PistageError(Code.UNAVAILABLE, f"the list at {_without_query(path)} changed while it was read")
         return list({item.id: item for items in pages for item in items}.values())
 
     async def _fetch_page(self, kind: type[Item], path: str, token: str) -> _Page:
         """Fetch one page with a conditional request, because GitHub does not count 304 responses against its rate
         limit.
         """
-        known = self._pages.get(path)
-        answer = await self._ask("GET", path, token, None, etag=known.etag if known else "")
-        if known is None or answer.status != 304:
+        page = self._pages.get(path)
+        answer = await self._ask("GET", path, token, None, etag=page.etag if page else "")
+        if page is None or answer.status != 304:
             # The type is built at run time, so the type checker cannot verify it.
             listed: list[Item | None] = self._parsed(list[kind | None], path, answer)  # type: ignore[valid-type]
-            known = _Page(
+            page = _Page(
                 items=[item for item in listed if item is not None],
                 etag=answer.headers.get("ETag", ""),
                 has_next='rel="next"' in answer.headers.get("Link", ""),
                 total=_number_in(answer.headers, "X-Total-Count") or 0,
             )
-            if known.etag:
-                self._pages.keep(path, known, len(path) + len(repr(known)))
-        return known
+            if page.etag:
+                self._pages.keep(path, page, len(path) + len(repr(page)))
+        return page
 
     async def _ask(
         self, method: str, path: str, token: str, body: object, *, etag: str = "", pauses: bool = True
     ) -> _Answer:
+        """Send a request, and repeat it once at the new path if its repository has moved.
+
+        Raises `RateLimitedError` or `ForgeRefusalError` unless it succeeds. With an `etag`, 304 counts as success.
+        """
         headers = dict(self._headers)
         if token:
             headers["Authorization"] = f"Bearer {token}"
         if etag:
             headers["If-None-Match"] = etag
         answer = await self._exchange(method, path, headers, body)
-        old = _REPOSITORY.match(path)
-        new = await self._find_moved(old, answer, headers) if old else None
-        if old and new:
+        repository = _REPOSITORY.match(path)
+        new_prefix = await self._find_moved(repository, answer, headers) if repository else None
+        if repository and new_prefix:
             Requester.current().is_redirected = True
-            answer = await self._exchange(method, new + path[old.end() :], headers, body)
+            answer = await self._exchange(method, new_prefix + path[repository.end() :], headers, body)
         is_refused = answer.status >= 300 and not (etag and answer.status == 304)
-        said = _said_in(answer.body, token) if is_refused else ""
-        pause_s = _pause_after(answer, said)
+        message = _error_message_in(answer.body, token) if is_refused else ""
+        pause_s = _pause_after(answer, message)
         if pauses:
             self._note_limit(answer, pause_s)
         if pause_s and answer.status in {403, 429}:
             raise self._limited(pause_s)
         if is_refused:
             challenge = answer.headers.get("WWW-Authenticate", "")
-            raise ForgeRefusalError(self._origin, f"{method} {_named(path)}", answer.status, said, challenge=challenge)
+            raise ForgeRefusalError(
+                self._origin, f"{method} {_without_query(path)}", answer.status, message, challenge=challenge
+            )
         return answer
 
     async def _exchange(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Answer:
@@ -244,16 +258,21 @@ class ForgeHttp:
                 ) as response:
                     answer = _Answer(response.status, response.headers, await self._body_of(response))
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
-            raise self._silence(error) from None
-        if requester.priority is RequestPriority.POLL and not (answer.status == 304 and self.queue.is_unchanged_free):
+            raise self._connection_error(error) from None
+        is_free = answer.status == 304 and self.queue.is_unchanged_free  # it does not count against the rate limit
+        if requester.priority is RequestPriority.POLL and not is_free:
             self.queue.count_poll_request()
             if method != "GET":
                 self.queue.poll_writes_s.append(self._monotonic_s())
         return answer
 
     async def _find_moved(self, old: re.Match[str], answer: _Answer, headers: Mapping[str, str]) -> str | None:
-        """Return what replaces `old` in a path, if `answer` says that its repository has moved on this server."""
-        below = _named(old.string[old.end() :])
+        """Return the new path prefix of a repository, if `answer` says that it has moved on this server.
+
+        `old` is the match of the prefix in the requested path. A redirect from `/repos/a/old/pulls` to
+        `/repos/a/new/pulls` gives `/repos/a/new`. Any redirect that changes more than the prefix gives None.
+        """
+        below = _without_query(old.string[old.end() :])  # what follows the prefix
         if answer.status == 405:  # GitLab redirects only GET requests
             below = ""
             answer = await self._exchange("GET", old[0], headers, None)
@@ -265,13 +284,16 @@ class ForgeHttp:
             is_here = (target.scheme, target.host, target.port) == (base.scheme, base.host, base.port)
         except ValueError:
             return None
-        new = _REPOSITORY.match(target.raw_path.removeprefix(base.raw_path.rstrip("/")))
+        target_path = target.raw_path.removeprefix(base.raw_path.rstrip("/"))
+        new = _REPOSITORY.match(target_path)
         if not is_here or not new:
             return None
-        # GitHub also redirects from a renamed branch, whose successor must not answer for it.
-        return new[0] if unquote(new.string[new.end() :]) == unquote(below) else None
+        # GitHub also redirects from a renamed branch. That is not followed: the answer would be about another branch.
+        target_below = target_path[new.end() :]
+        return new[0] if unquote(target_below) == unquote(below) else None
 
     def _note_limit(self, answer: _Answer, pause_s: float) -> None:
+        """Pass a response's rate limit headers to the queue, and pause the queue if `pause_s` is not 0."""
         limit = _limit_in(answer.headers, "Limit")
         remaining = _limit_in(answer.headers, "Remaining")
         reset_in_s = _reset_in(answer.headers) if limit and remaining is not None else None
@@ -295,14 +317,14 @@ class ForgeHttp:
         except InvalidValueError as problem:
             raise PistageError(
                 Code.UNAVAILABLE,
-                f"{self._origin} did not answer {_named(path)} as this kind of Git provider does: {problem}",
+                f"{self._origin} did not answer {_without_query(path)} as this kind of Git provider does: {problem}",
                 hint="check that the address is the Git provider's home page, and that no login page is in front of it",
             ) from None
 
     def _limited(self, wait_s: float) -> RateLimitedError:
         return RateLimitedError(f"the rate limit of {self._origin} is used up", wait_s)
 
-    def _silence(self, error: Exception) -> PistageError:
+    def _connection_error(self, error: Exception) -> PistageError:
         """Convert a failed connection to the Git provider into a PistageError that is safe to show to users.
 
         The message of the original `error` is omitted, because that message may name a proxy or quote a response.
@@ -323,18 +345,18 @@ class ForgeHttp:
         return PistageError(Code.UNAVAILABLE, f"{self._origin} does not answer: {reason}", hint=hint)
 
 
-def _named(path: str) -> str:
+def _without_query(path: str) -> str:
     return path.partition("?")[0]
 
 
-def _meaning_of(status: int, said: str = "") -> tuple[Code, str | None]:
+def _meaning_of(status: int, message: str = "") -> tuple[Code, str | None]:
     """Return the error code and hint for a provider's HTTP status.
 
     The code is never `unauthenticated` or `forbidden`, because a client would blame its own token.
     """
     if status < 400:
         return Code.CONFLICT, "redirects are not followed, except for a renamed repository: has the Git provider moved?"
-    if status in {400, 410} and "version" in said.lower():
+    if status in {400, 410} and "version" in message.lower():
         return Code.CONFLICT, "the Git provider does not support the API version that Pistage uses: upgrade Pistage"
     if status == 401:
         return Code.CONFLICT, "the credentials are wrong or have expired: give new ones with pistage forge add"
@@ -342,10 +364,12 @@ def _meaning_of(status: int, said: str = "") -> tuple[Code, str | None]:
         hint = "check that it exists, and that the Git provider's token has access to it"
         return Code.NOT_FOUND if status == 404 else Code.CONFLICT, hint
     # GitLab responds with 409 while another status of the same commit is being set.
-    return Code.UNAVAILABLE if status >= 500 or status in {408, 409} else Code.CONFLICT, None
+    if status >= 500 or status in {408, 409}:
+        return Code.UNAVAILABLE, None
+    return Code.CONFLICT, None
 
 
-def _said_in(body: bytes, token: str) -> str:
+def _error_message_in(body: bytes, token: str) -> str:
     """Extract a short, single-line message from a provider's JSON error response.
 
     The token is masked, because Gitea echoes tokens that it does not recognize.
@@ -359,10 +383,10 @@ def _said_in(body: bytes, token: str) -> str:
     parts = [found[key] for key in ("message", "error", "errors") if found.get(key)]
     text = " ".join(part if isinstance(part, str) else json.dumps(part) for part in parts)
     text = text.replace(token, "***") if token else text
-    return "".join(char if char.isprintable() else " " for char in truncate_end(text, _SAID_CHARS_MAX))
+    return "".join(char if char.isprintable() else " " for char in truncate_end(text, _MESSAGE_CHARS_MAX))
 
 
-def _pause_after(answer: _Answer, said: str) -> float:
+def _pause_after(answer: _Answer, message: str) -> float:
     """Return how many seconds to pause requests after this response, according to its rate limit headers."""
     headers = answer.headers
     is_refused = answer.status in {403, 429}
@@ -370,7 +394,7 @@ def _pause_after(answer: _Answer, said: str) -> float:
     if pause_s is None and _limit_in(headers, "Remaining") == 0:
         reset_in_s = _reset_in(headers)
         pause_s = _PAUSE_S if reset_in_s is None else reset_in_s
-    is_rate_limited = answer.status == 429 or (is_refused and "rate limit" in said.lower())
+    is_rate_limited = answer.status == 429 or (is_refused and "rate limit" in message.lower())
     if pause_s is None and is_rate_limited:
         pause_s = _PAUSE_S
     return 0.0 if pause_s is None else min(max(pause_s, 1.0), _PAUSE_MAX_S)
@@ -388,6 +412,7 @@ def _reset_in(headers: Mapping[str, str]) -> float | None:
 
 
 def _seconds_of(date: tuple[Any, ...] | None) -> float:
+    """Convert a parsed `Date` header to Unix time. Use our own clock if it is missing or invalid."""
     try:
         return time.time() if date is None else mktime_tz(date)
     except (ValueError, OverflowError):

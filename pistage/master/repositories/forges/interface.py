@@ -46,7 +46,7 @@ class ForgeAccess(Frozen):
     warning: str = ""  # set if only some statuses may be posted
     id: str = ""  # as in `ForgeLocation`
     path: str = ""  # as in `ForgeLocation`
-    may_comment: bool = True  # for callers of 0.6.0; `permissions` tells more
+    may_comment: bool = True  # kept for code written against 0.6.0; `permissions` tells more
     permissions: Mapping[str, str] | None = None  # of a GitHub App, such as `contents: read`; None for a token
 
 

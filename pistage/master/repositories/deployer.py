@@ -54,36 +54,42 @@ class Deployer:
 
         Return whether any decision was proposed through Raft.
         """
-        return any([(await self._decide(place))[0] for place in await self._due()])
+        has_proposed_any = False
+        for environment in await self._due():
+            has_proposed, _ = await self._decide(environment)
+            if has_proposed:
+                has_proposed_any = True
+        return has_proposed_any
 
     async def _due(self) -> list[EnvironmentKey]:
         async with self._replica.reader.single() as snapshot:
             return await deployment_queries.due_environments(snapshot)
 
-    async def _follow(self, place: EnvironmentKey) -> bool:
-        has_proposed, has_problem = await self._decide(place)
+    async def _follow(self, environment: EnvironmentKey) -> bool:
+        """Decide once for an environment, and return whether `DueWorkers` should check it again."""
+        has_proposed, has_problem = await self._decide(environment)
         if has_problem and not has_proposed:
             await asyncio.sleep(_RETRY_S)
         return has_proposed or has_problem
 
-    async def _decide(self, place: EnvironmentKey) -> tuple[bool, bool]:
+    async def _decide(self, environment: EnvironmentKey) -> tuple[bool, bool]:
         """Decide whether each deployment that is waiting for one environment may proceed.
 
         Returns two flags: whether any decision was proposed through Raft, and whether any had to be postponed.
         """
         async with self._replica.reader.snapshot() as snapshot:
-            cases = await deployment_queries.due_cases(snapshot, *place)
+            cases = await deployment_queries.due_cases(snapshot, *environment)
         repositories = {one.repository_id: one.stored for one in cases if one.stored is not None}
         ancestries = {key: self._ancestry_of(one) for key, one in repositories.items()}
         verdicts = [await self._safe_verdict_of(one, ancestries.get(one.repository_id)) for one in cases]
-        news = []
+        to_propose = []
         for verdict, case in zip(verdicts, cases, strict=True):
             is_still_postponed = verdict.problem and case.has_problem
             if not is_still_postponed:
-                news.append(verdict)
-        if news:
-            await self._replica.propose(DecideDeployments(verdicts=tuple(news)))
-        return bool(news), any(one.problem for one in verdicts)
+                to_propose.append(verdict)
+        if to_propose:
+            await self._replica.propose(DecideDeployments(verdicts=tuple(to_propose)))
+        return bool(to_propose), any(one.problem for one in verdicts)
 
     async def _safe_verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
         """Refuse a deployment whose state cannot be read, since an exception would crash each leader in turn."""
@@ -97,7 +103,10 @@ class Deployer:
             return DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence, refusal=refusal)
 
     async def _verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
-        """Decide on a deployment from its rule and the history, then check its grants and identify its release."""
+        """Decide on a deployment from its rule and the history, then check its grants and identify its release.
+
+        `DeploymentVerdict` defines the fields. The version checks leave out those that an older master does not know.
+        """
         verdict = await verdict_of(case, ancestry)
         has_remedies = self._replica.command_version >= versions.STORED_REMEDIES_SINCE
         if not has_remedies:
@@ -109,14 +118,17 @@ class Deployer:
             if refusal.code is Code.UNAVAILABLE:
                 return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
             return replace(verdict, refusal=str(refusal), refusal_problem=problem_text(refusal) if has_remedies else "")
+        # Older masters do not pause an environment after a rollback, so a person must confirm the deployment instead.
         if self._replica.command_version < versions.PAUSES_SINCE and (rollback := _rollback_before(case)):
             verdict = replace(verdict, question=f"It would replace the rollback {rollback}. {verdict.question}".strip())
-        if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:  # older masters only ask an admin
+        # Still older masters have no `question`, which a runner confirms. It becomes a `doubt`, which an admin does.
+        if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:
             return replace(verdict, doubt=verdict.doubt or verdict.question, question="")
         verdict = await self._with_release(verdict, case)
+        # Despite its name, a higher `age` means a newer run.
         has_later_rollback = any(one.is_rollback and one.age > case.own.age for one in case.begun)
         if verdict.contents and has_later_rollback:
-            # That rollback may have replaced the release, which was unknown until now.
+            # That rollback may have replaced the release, which was unknown until now, so decide again.
             identified = replace(case, own=replace(case.own, contents=verdict.contents))
             return replace(await self._verdict_of(identified, ancestry), contents=verdict.contents)
         return verdict
@@ -126,12 +138,14 @@ class Deployer:
         if self._contents_of is None or case.own.contents or case.own.is_retirement or case.own.is_rollback:
             return verdict
         try:
-            return replace(verdict, contents=(await self._contents_of(case))[0])
+            digest, _ = await self._contents_of(case)
+            return replace(verdict, contents=digest)
         except PistageError as problem:
             text = f"waits until its files can be read, to identify its release: {problem}"
             return replace(verdict, problem=text[: limits.REASON_CHARS_MAX])
 
     async def _refusal_of_grants(self, case: DeploymentCase) -> PistageError | None:
+        """Return the error with which the task would be refused its secrets, or None."""
         try:
             async with self._replica.reader.snapshot() as snapshot:
                 await refuse_unless_grantable(snapshot, case.run_id, case.position)

@@ -10,6 +10,11 @@
 
 A deployment waits while the Git history that these rules need cannot be read. Its *rivals* are the deployments that
 have begun in the environment and that it is compared with, latest start first.
+
+In a `DeploymentCase`, `own` is the waiting deployment. A deployment is *protected* if it is of the default branch or
+the environment's rule allows it, and `home` is the repository of the last protected one. `age` identifies a run with
+its retries, and is higher for a newer run. In a verdict, a `question` asks a runner to confirm (rule 4), and a `doubt`
+asks an admin (rule 5).
 """
 
 from __future__ import annotations
@@ -157,7 +162,7 @@ def _rule_change(case: DeploymentCase) -> str:
     """Say what an admin can do so that a refused run may deploy."""
     repository = case.own.repository
     has_rule = bool(case.rule.repositories)
-    owners = case.rule.repositories or (case.home or "",)
+    owners = case.rule.repositories if has_rule else (case.home or "",)
     has_one_other_owner = len(owners) == 1 and repository not in owners
     if case.repository_id and case.scope == SHARED and has_one_other_owner:
         options = ["--no-shared"] if has_rule else ["--no-shared", "--repo", owners[0]]
@@ -234,7 +239,7 @@ async def _with_current_names(case: DeploymentCase, ancestry: Ancestry | None) -
         return list(case.begun)
     current_name = case.own.repository
     last_commits = {}
-    for one in reversed(case.begun):
+    for one in reversed(case.begun):  # oldest first, so that the latest commit of each name remains
         if one.commit and one.repository != current_name:
             last_commits[one.repository] = one.commit
     former_names = {
@@ -267,7 +272,8 @@ async def _compare_with_rivals(
         may_be_newer = is_later or rival.is_rollback or not is_ahead
         newer = ""  # describes the rival, if it takes precedence
         if is_overruled:
-            newer = f"{rival.title}, {'a rollback that was' if rival.is_rollback else 'which was'} started later"
+            clause = "a rollback that was" if rival.is_rollback else "which was"
+            newer = f"{rival.title}, {clause} started later"
         elif rival.is_rollback and is_later:
             is_ahead = False  # the deployments before a rollback may be newer than those after it
         elif may_be_newer and not own.is_rollback:  # a rollback's commit is meant to be older
@@ -303,9 +309,11 @@ def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, *, before: Seq
     """
     own = case.own
     is_later = _was_created_later(rival, case)
-    if not case.has_pauses:  # nothing else would hold an earlier run back
+    # With older masters, a rollback does not pause the environment, so only this check holds an earlier run back.
+    if not case.has_pauses:
         return is_later and (own.is_rollback or rival.is_rollback)
     if own.is_rollback:
+        # The rollback has paused the environment, so a deployment that began after it was requested was let through.
         was_let_through_pause = not rival.is_rollback and rival.begun_at > case.asked_at
         return is_later or was_let_through_pause
     return is_later and rival.is_rollback and _would_undo_rollback(own, rival, before)
@@ -325,7 +333,8 @@ def _would_undo_rollback(
     if own.commit in deployed_commits:
         return True
     replaced_release = of_same_task[0].contents if of_same_task else ""
-    return own.contents == replaced_release and replaced_release not in {"", rollback.contents}
+    has_rollback_changed_release = replaced_release not in {"", rollback.contents}
+    return has_rollback_changed_release and own.contents == replaced_release
 
 
 async def _order_of(
@@ -347,6 +356,7 @@ async def _order_of(
     if is_preview_of_ref and not is_same_commit and case.head in {own.commit, rival.commit}:
         return _CommitOrder.NO_CONFLICT if own.commit == case.head else _CommitOrder.RIVAL_IS_NEWER
 
+    # The Git history can order only two different commits of one repository.
     git = ancestry if is_same_repository and not is_same_commit else None
     if git is not None and await git.is_ancestor(rival.commit, own.commit):
         return _CommitOrder.DESCENDS_FROM_RIVAL

@@ -70,19 +70,26 @@ class EditPlanner(Frozen, kw_only=False):
     async def _outdated_push(
         self, own: Commit, former: PullRequest | None, open_refs: Container[str]
     ) -> FileRun | None:
-        """Plan a file's push again, if the current title alters tasks that the pull request's own plan lacks."""
+        """Plan a file's push again, if the current title alters tasks that the pull request's own plan lacks.
+
+        `own` is the commit and file of the pull request's event, and `former` is the pull request before the edit, if
+        there was one. Return None if the push is not outdated.
+        """
         about = own.git.pull_request
         assert about is not None, "the event is of a pull request"
         push = replace(own.git, event=GitEvent.PUSH, branch=about.branch)
         async with self.replica.reader.snapshot() as snapshot:
             last = await repository_queries.last_run(snapshot, self.repository, push)
             own_last = await repository_queries.last_run(snapshot, self.repository, own.git)
-        seen = former if last is None else last.pull_request  # a check stays green if its run is deleted
-        is_push_first = last is not None and seen is None
+        # `seen` is the pull request as the push was planned with it. If the push has no run, assume `former`: the run
+        # may have been deleted, and its commit status would still be green.
+        seen = former if last is None else last.pull_request
+        is_push_first = last is not None and seen is None  # the push ran before the pull request was opened
         if is_push_first:
             # Opening a pull request fails nothing, but a new title can, and that failure stays.
             has_failed = own_last is not None and own_last.is_refused
-            if not has_failed and (former is None or former.title == about.title):
+            is_title_edited = former is not None and former.title != about.title
+            if not has_failed and not is_title_edited:
                 return None
             seen = None if has_failed else former
         elif seen is None or not _is_outdated(seen, about, open_refs):
@@ -90,25 +97,28 @@ class EditPlanner(Frozen, kw_only=False):
         if push.branch == push.default_branch:
             return None
         push = replace(push, sender=last.sender) if last else push
-        seen = seen and replace(seen, base_commit=about.base_commit)
+        if seen:  # the plans must differ only by the edit, and not because the base branch has moved
+            seen = replace(seen, base_commit=about.base_commit)
         current = seen.with_edits_of(about) if seen else about
-        new = await self._plan(replace(own, git=replace(push, pull_request=current)))
-        if not new:
+        new_push = await self._plan(replace(own, git=replace(push, pull_request=current)))
+        if not new_push:
             return None
+        # The tasks that count as done: those for `seen`, and those without a pull request if the push came first.
         done: list[Task] = []
         earlier_views = (seen, None) if is_push_first and seen else (seen,)
         for view in earlier_views:
-            old = await self._plan(replace(own, git=replace(push, pull_request=view)), new.plan.scheduled)
-            if old:
-                done += old.plan.tasks
-        run = await self._plan(own, new.plan.scheduled)
-        altered = replace(new.plan, tasks=tuple(one for one in new.plan.tasks if one not in done))
+            old_push = await self._plan(replace(own, git=replace(push, pull_request=view)), new_push.plan.scheduled)
+            if old_push:
+                done += old_push.plan.tasks
+        own_run = await self._plan(own, new_push.plan.scheduled)
+        altered = replace(new_push.plan, tasks=tuple(one for one in new_push.plan.tasks if one not in done))
         was_refused = last and last.is_refused
-        is_own_run_refused = run and run.plan.refusal
-        is_newly_refused = new.plan.refusal and not was_refused and not is_own_run_refused
-        return new if is_newly_refused or _has_other_steps(altered, run) else None
+        is_own_run_refused = own_run and own_run.plan.refusal
+        is_newly_refused = new_push.plan.refusal and not was_refused and not is_own_run_refused
+        return new_push if is_newly_refused or _has_other_steps(altered, own_run) else None
 
     async def _plan(self, commit: Commit, scheduled: ScheduledTime | None = None) -> FileRun | None:
+        """Plan one file, or return None if it gets no run. Plans that are compared must share their `scheduled`."""
         run = await plan_file(self.planner, await self.finder.with_changes(commit), self.repository.project, scheduled)
         return None if isinstance(run, str) else run
 
@@ -129,13 +139,16 @@ class EditPlanner(Frozen, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             last = await repository_queries.last_run(snapshot, self.repository, commit.git)
             push = replace(commit.git, event=GitEvent.PUSH, branch=self.event.git_ref.removeprefix(BRANCHES))
-            result = last or await repository_queries.last_run(snapshot, self.repository, push)
+            # Without a run of its own, the pull request has the result of the push.
+            deciding_run = last or await repository_queries.last_run(snapshot, self.repository, push)
         if last is not None:
             commit = replace(commit, git=replace(commit.git, sender=last.sender))
         if (run := await self._plan(commit)) is None:
             return None
-        # Two equal refusals, as for a deleted action, do not show that an earlier pass still holds.
-        is_newly_refused = bool(run.plan.refusal) and not (result is not None and result.is_refused)
+        # If an action was deleted since the last run, the old and the new values give the same refused plan. That does
+        # not show that the earlier result still holds, so a new refusal always gets a run.
+        was_refused = deciding_run is not None and deciding_run.is_refused
+        is_newly_refused = bool(run.plan.refusal) and not was_refused
         if not (is_newly_refused or await self._is_altered(run.plan, commit, former)):
             return None
         outcome, _ = await self.skipper.apply(run, commit, [])

@@ -61,16 +61,20 @@ async def with_runs(
     tasks whose `paths` have not changed. If `skipper` is None, `paths` filters are ignored. Without `finder`, `changed`
     filters cannot be decided.
 
+    `commits` holds the event's commit once for each ref that it affects, with a push before its pull requests. The
+    reasons why files get no run are recorded on the first ref update.
+
     Raises PistageError `unavailable` if a later retry may succeed.
     """
-    made: defaultdict[str, list[FileRun | FileSkip]] = defaultdict(list)
+    outcomes_by_ref: defaultdict[str, list[FileRun | FileSkip]] = defaultdict(list)
     reasons = [] if commits[0].pipelines else [f"it has no file {DIRECTORY}/*.yaml"]
     for path in commits[0].pipelines:
         of_file = [replace(commit, git=replace(commit.git, file=path)) for commit in commits]
         of_file = [await finder.with_changes(one) for one in of_file] if finder else of_file
-        if reason := await _plan(planner, project, of_file, skipper, made):
+        if reason := await _plan(planner, project, of_file, skipper, outcomes_by_ref):
             reasons.append(f"{path}: {reason}")
-    moved = [_with_outcomes(replace(move, files=tuple(commits[0].pipelines)), made[move.ref]) for move in moves]
+    files = tuple(commits[0].pipelines)
+    moved = [_with_outcomes(replace(move, files=files), outcomes_by_ref[move.ref]) for move in moves]
     return [replace(moved[0], reason="; ".join(reasons)), *moved[1:]]
 
 
@@ -91,13 +95,13 @@ async def _plan(
     project: str,
     commits: Sequence[Commit],
     skipper: PathFilter | None,
-    made: Mapping[str, list[FileRun | FileSkip]],
+    outcomes_by_ref: Mapping[str, list[FileRun | FileSkip]],
 ) -> str:
     """Plan the run of one pipeline file for a repository event, such as a push.
 
     Returns "" if the file gets a run, otherwise the reason why not.
 
-    An event can affect several refs, and `commits` has one item for each ref. `made` collects the results by ref:
+    An event can affect several refs, and `commits` has one item for each ref. `outcomes_by_ref` collects the results:
     either the planned run, or a record that the file was skipped.
 
     A pull request of a pushed branch gets no run of its own, unless that run would have more steps than the run for the
@@ -105,27 +109,35 @@ async def _plan(
     """
     push: FileRun | None = None
     outcomes: list[FileRun | FileSkip] = []
-    said = []
+    reasons = []
     for commit in commits:
         planned = await plan_file(planner, commit, project)
-        of_ref = made[commit.git.ref]
-        if isinstance(planned, str):
-            said.append(planned)
+        of_ref = outcomes_by_ref[commit.git.ref]
+        if isinstance(planned, str):  # the reason why the file gets no run
+            reasons.append(planned)
+            # A file that only `[skip ci]` keeps from running is not recorded as skipped.
             if not await asyncio.to_thread(matches_ignoring_skip_ci, commit):
                 of_ref.append(FileSkip(file=commit.git.file))
         elif push is not None and _covers(push.plan, planned.plan):
-            of_ref += [one for one in outcomes[:1] if isinstance(one, FileSkip)]
+            # The pull request shares the outcome of the push, so it is skipped if the push was.
+            if outcomes and isinstance(outcomes[0], FileSkip):
+                of_ref.append(outcomes[0])
         else:
-            push = planned if commit.git.event is GitEvent.PUSH else push
-            stands_for = [one.git.ref for one in commits[1:] if push is planned]
+            if commit.git.event is GitEvent.PUSH:
+                push = planned
+            # The run of a push also serves the pull requests that follow it in `commits`.
+            stands_for = [one.git.ref for one in commits[1:]] if push is planned else []
             outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit, stands_for)
             outcomes.append(outcome)
             of_ref.append(outcome)
-            said.append(reason)
-    return "" if any(isinstance(one, FileRun) for one in outcomes) else ", and ".join(dict.fromkeys(said))
+            reasons.append(reason)
+    if any(isinstance(one, FileRun) for one in outcomes):
+        return ""
+    return ", and ".join(dict.fromkeys(reasons))
 
 
 def _covers(plan: Plan, other: Plan) -> bool:
+    """Return whether `plan` runs every step of `other`. A refused plan is covered only by another refused plan."""
     return bool(plan.refusal) if other.refusal else other.selected_steps <= plan.selected_steps
 
 

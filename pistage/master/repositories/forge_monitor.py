@@ -27,9 +27,10 @@ from pistage.wire.metrics import LabelValues
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S: Final = 6 * 3_600.0
-_ASK_S: Final = 10.0
-# For some tokens, GitHub has reported the current time instead of the expiry.
-_PLAUSIBLE_MS: Final = range(300_000, 100 * 365 * 86_400_000)
+_REQUEST_TIMEOUT_S: Final = 10.0
+# A reported expiry is believed only if it is 5 minutes to 100 years away. For some tokens, GitHub has reported the
+# current time instead of the expiry.
+_PLAUSIBLE_REMAINING_MS: Final = range(300_000, 100 * 365 * 86_400_000)
 
 
 class ForgeMonitor(Frozen, kw_only=False):
@@ -45,7 +46,7 @@ class ForgeMonitor(Frozen, kw_only=False):
         """
         while True:
             for row in await self._load_forges():
-                await problem_of(self._check(*row))  # the next round repeats it
+                await problem_of(self._check(*row))  # a failure is ignored, and retried in the next round
             await asyncio.sleep(_CHECK_EVERY_S)
 
     async def load_samples(self) -> dict[str, list[tuple[LabelValues, float]]]:
@@ -90,10 +91,13 @@ async def with_expiries(forge: Forge, api: ForgeApi, credentials: ForgeCredentia
 
     async def fetch(token: str, known_at: int) -> int:
         with suppress(PistageError, TimeoutError):
-            async with asyncio.timeout(_ASK_S):
+            async with asyncio.timeout(_REQUEST_TIMEOUT_S):
                 expiry = await api.fetch_expiry(token) if token else None
-            if expiry is not None and (at := round(1000 * expiry.timestamp())) - now_ms in _PLAUSIBLE_MS:
-                return at
+            if expiry is not None:
+                expires_at = round(1000 * expiry.timestamp())
+                remaining_ms = expires_at - now_ms
+                if remaining_ms in _PLAUSIBLE_REMAINING_MS:
+                    return expires_at
         return known_at
 
     return replace(
@@ -123,5 +127,6 @@ def expiring_tokens(forge: Forge, now_ms: int) -> dict[str, int]:
 
 
 def _expiries_of(forge: Forge) -> dict[str, int]:
+    """Return the known expiries in milliseconds UTC, by kind of token. A stored 0 means that none is known."""
     expiries = {"token": forge.token_expires_at, "clone token": forge.clone_token_expires_at}
     return {token: at for token, at in expiries.items() if at}

@@ -82,10 +82,12 @@ class ClosedPull(Model):
 
     @property
     def commit(self) -> str | None:
+        """Return the commit that the merge put on the base branch, or None if the pull request was not merged."""
         return self.merged_at and (self.merge_commit_sha or self.squash_commit_sha or self.sha)
 
     @property
     def pushes(self) -> list[Push]:
+        """Describe the merge as one push for the author and one for the user who merged, as far as they are known."""
         ref = BRANCHES + (self.target_branch if self.base is None else self.base.ref)
         commit = self.commit
         pushes = []
@@ -105,6 +107,8 @@ class _Repository(Model):
 
 
 class _Side(_Base):
+    """The head or the base of a pull request at Gitea or GitHub."""
+
     label: str | None = None
     sha: str = ""
     repo: _Repository | None = None
@@ -127,21 +131,23 @@ class ListedPull(ClosedPull):
 
     @property
     def merged(self) -> MergedPullRequest | None:
-        if self.head is None or self.base is None:
+        """Describe the merge, or return None if there is no merge commit."""
+        if self.head is None or self.base is None:  # GitLab
             branch = self.source_branch
             base = self.target_branch
             head = self.sha or ""
-            is_own = self.source_project_id is not None and self.source_project_id == self.target_project_id
+            is_same_repository = self.source_project_id is not None and self.source_project_id == self.target_project_id
         else:
             branch = self.head.branch
             base = self.base.ref
             head = self.head.sha
-            is_own = self.head.repo not in (None, _Repository()) and self.head.repo == self.base.repo
-        about = PullRequest(number=self.number, branch=branch, base=base, is_fork=not is_own)
+            is_source_known = self.head.repo is not None and self.head.repo.id is not None
+            is_same_repository = is_source_known and self.head.repo == self.base.repo
+        about = PullRequest(number=self.number, branch=branch, base=base, is_fork=not is_same_repository)
         commit = self.commit or ""
-        return (
-            MergedPullRequest(about=about, merge_commit=commit, listed_head=head) if _COMMIT.fullmatch(commit) else None
-        )
+        if not _COMMIT.fullmatch(commit):
+            return None
+        return MergedPullRequest(about=about, merge_commit=commit, listed_head=head)
 
 
 class _Branch(Model):
@@ -167,11 +173,13 @@ class ListedComment(ForgeItem):
 class RestRepository:
     """Base class of the `ForgeRepository` implementations.
 
-    `path` is the repository's API path, and `url` its web page.
+    `path` is the repository's API path, and `url` its web page. Subclasses override the class constants where their
+    provider differs. A parameter `below` is a path relative to `path`. For a list, it ends in `?` or `&`, so that the
+    page size can be appended, except in `_fetch_open`, which adds the `&`.
     """
 
     _GIT_USER = "pistage"
-    _PAGE_SIZE = ("per_page", 100)
+    _PAGE_SIZE = ("per_page", 100)  # the query parameter and its value
     _BY_ID = "/repositories"
     _BRANCHES = "/branches"
     _PULLS = "/pulls"
@@ -180,7 +188,7 @@ class RestRepository:
     _COMMENTS = "/issues/{number}/comments"
     _COMMENT = "/issues/comments/{id}"
     _EDIT = "PATCH"
-    _COMMENT_SCOPES: ClassVar[str]
+    _COMMENT_SCOPES: ClassVar[str]  # the token's permissions that comments need, for a hint
     _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {}  # see `ForgeHttp.count_write`
 
     def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
@@ -245,6 +253,7 @@ class RestRepository:
         pushes = [
             push for one in await self._http.fetch(list[ClosedPull], path, await self._token()) for push in one.pushes
         ]
+        # The author is credited with `commit` itself, and the user who merged only with the merge commit.
         return [replace(push, after=commit) if push.is_author else push for push in pushes]
 
     async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:
@@ -324,8 +333,8 @@ class RestRepository:
 
     async def _fetch_newest(self, kind: type[T], below: str, pages: int, size: int = 0) -> list[T]:
         """Fetch the first `pages` pages of a list that may be arbitrarily long."""
-        name = self._PAGE_SIZE[0]
-        size = size or self._PAGE_SIZE[1]
+        name, default_size = self._PAGE_SIZE
+        size = size or default_size
         items = list[T]()
         for number in range(1, pages + 1):
             path = f"{self._path}{below}{name}={size}&page={number}"

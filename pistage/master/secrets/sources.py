@@ -1,4 +1,8 @@
-"""External secret sources: files, the master's environment variables, Vault or OpenBao, and credential helpers."""
+"""External secret sources: files, the master's environment variables, Vault or OpenBao, and credential helpers.
+
+A "place" is the address of one value, such as `env:TOKEN` or `vault:team/app#password`. A "document" is what one read
+returns: the same address without a Vault field.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +22,16 @@ from pistage.master.secrets.credential_helpers import CredentialHelpers
 from pistage.master.secrets.vault import VaultReader
 from pistage.wire.secrets import RegistryLogin
 
-_VAULT_PLACE: Final = re.compile(r"[^/]+/.*[^/]")
+_VAULT_PLACE: Final = re.compile(r"[^/]+/.*[^/]")  # MOUNT/PATH, without a leading or trailing slash
 _FORMS: Final = "write file:NAME, env:NAME or vault:MOUNT/PATH#FIELD"
 
 
 class StoredLogin(RegistryLogin):
-    """A registry login as it is stored. If it has a `source`, that has the password. A helper also has the user."""
+    """A registry login as it is stored.
+
+    If `source` is set, the password is read from there. A credential helper (`helper:NAME`) also supplies the user
+    name, unless the login has one.
+    """
 
     source: str = ""
 
@@ -70,11 +78,11 @@ class SecretSources:
         try:
             if kind == "helper":
                 if name not in self._settings.credential_helpers:
-                    _refuse_unnamed(stored.source, "credential_helpers")
-                given = await self._helpers.fetch(name, registry)
+                    _refuse_unconfigured(stored.source, "credential_helpers")
+                from_helper = await self._helpers.fetch(name, registry)
                 # "<token>" stands for an OAuth 2 refresh token, which has no user.
-                username = username or given.username.replace("<token>", "")
-                password = given.password
+                username = username or from_helper.username.replace("<token>", "")
+                password = from_helper.password
             elif stored.source and username:
                 password = await self.read(stored.source)
             elif stored.source:
@@ -100,21 +108,23 @@ class SecretSources:
     async def _from_file(self, name: str) -> str:
         directory = self._settings.secret_files
         if directory is None:
-            _refuse_unnamed("file", "secret_files")
+            _refuse_unconfigured("file", "secret_files")
         return await asyncio.to_thread(_file_in, directory, name)
 
     async def _from_variable(self, name: str) -> str:
         if name not in self._settings.secret_variables:
-            _refuse_unnamed(f"env:{name}", "secret_variables")
-        if not (value := os.environ.get(name)):
+            _refuse_unconfigured(f"env:{name}", "secret_variables")
+        value = os.environ.get(name)
+        if not value:
             raise PistageError(Code.NOT_FOUND, f"this master was started without the variable {name}")
         return value
 
     async def _from_vault(self, place: str) -> dict[str, Any]:
-        if _VAULT_PLACE.fullmatch(place) is None or {".", ".."} & set(place.split("/")):
+        has_dot_segment = any(segment in {".", ".."} for segment in place.split("/"))
+        if _VAULT_PLACE.fullmatch(place) is None or has_dot_segment:
             raise PistageError(Code.INVALID, f"{place[:200]!r} is not a valid Vault path", hint=_FORMS)
         if not self._settings.vault:
-            _refuse_unnamed("vault", "vault")
+            _refuse_unconfigured("vault", "vault")
         return await self._vault.fields(place)
 
     async def _outcome(self, document: str) -> str | Mapping[str, Any] | PistageError:
@@ -157,7 +167,9 @@ def _field_in(fields: Mapping[str, Any], place: str) -> str:
     The `#FIELD` suffix may be omitted if the secret has only one field. A non-string value is encoded as JSON.
     """
     document, _, name = place.partition("#")
-    value = fields.get(name or (next(iter(fields)) if len(fields) == 1 else ""))
+    if not name and len(fields) == 1:
+        name = next(iter(fields))
+    value = fields.get(name)
     if value is None:
         hint = f"write {document}#FIELD; it has {', '.join(sorted(fields)) or 'none'}"
         raise PistageError(Code.NOT_FOUND, f"{place} does not name an existing field", hint=hint)
@@ -175,6 +187,6 @@ def _file_in(directory: Path, name: str) -> str:
     return text.removesuffix("\n").removesuffix("\r") if text.count("\n") == 1 else text
 
 
-def _refuse_unnamed(place: str, key: str) -> NoReturn:
+def _refuse_unconfigured(place: str, key: str) -> NoReturn:
     hint = f"set {key} in the configuration of every master, and restart them"
     raise PistageError(Code.CONFLICT, f"this master may not read secrets from {place}", hint=hint)

@@ -2,6 +2,9 @@
 
 The Raft log, the state and its copies contain only ciphertext. This is envelope encryption: a data key encrypts the
 values, and the cluster key encrypts the data key.
+
+In identifiers, to "seal" is to encrypt a value, to "wrap" is to encrypt a data key, and to "open" is to decrypt one. A
+"given" value is a secret that was submitted with a run.
 """
 
 from __future__ import annotations
@@ -83,8 +86,11 @@ class SecretStore:
         """Return whether every master is known to have the current cluster key, and so can decrypt the secrets that
         this master encrypts.
         """
-        is_known = self._replica.command_version > versions.FIRST
-        return is_known and bool(self._keys) and self._others_have(next(iter(self._keys)))
+        supports_secrets = self._replica.command_version > versions.FIRST
+        if not supports_secrets or not self._keys:
+            return False
+        current_fingerprint = next(iter(self._keys))
+        return self._others_have(current_fingerprint)
 
     async def refuse_foreign_key(self) -> None:
         """Raise PistageError `usage` if this master's keys cannot decrypt the stored secrets.
@@ -130,9 +136,10 @@ class SecretStore:
                 if value is None:
                     if known is None:
                         raise PistageError(Code.NOT_FOUND, f"no secret {name!r}", hint="give a value to create it")
-                    value = await self._value(snapshot, known, project, name)
+                    value = await self._decrypt(snapshot, known, project, name)
             new_rule = rule(SecretRule() if known is None else codec.from_json(SecretRule, known["rule"]))
-            sealed, new_key = self._next(known, floor, newest, project, name)(value)
+            seal_next = self._sealer_of_next_version(known, floor, newest, project, name)
+            sealed, new_key = seal_next(value)
             is_renewal = is_renewal and self._replica.command_version >= versions.PUSHES_SINCE
             await self._replica.propose(
                 PutSecret(
@@ -214,13 +221,15 @@ class SecretStore:
                 known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
                 newest = await secret_queries.newest_data_key(snapshot)
                 floor = await counted_from(snapshot)
-            yield self._next(known, floor, newest, project, name)
+            yield self._sealer_of_next_version(known, floor, newest, project, name)
 
-    def _next(self, known: Row | None, floor: int, newest: Row | None, project: str, name: str) -> Seal:
+    def _sealer_of_next_version(
+        self, known: Row | None, floor: int, newest: Row | None, project: str, name: str
+    ) -> Seal:
         """Return a function that encrypts a value as the next version of a secret.
 
         `known` is the secret's current database row, if any. The new version number is higher than both that row's
-        version and `floor`.
+        version and `floor`, the number from which versions are counted after a restore from backup.
 
         `newest` is the database row of the latest encryption key. If that key is missing or unusable, the returned
         function creates a new key.
@@ -246,12 +255,12 @@ class SecretStore:
                 hint="copy the file to all of them, restart them, and check `pistage cluster status`",
             )
         async with self._changing:
-            key = self._made_key()
+            key = self._create_data_key()
             count = 0
             new_key: DataKey | None = key
             while anew := await self._sealed_anew(key.id):
                 await self._replica.propose(SealAnew(secrets=anew, new_key=new_key))
-                new_key = None
+                new_key = None  # only the first command stores the key
                 count = count + len(anew)
             return count
 
@@ -264,18 +273,11 @@ class SecretStore:
             rows = await secret_queries.secrets_to_reencrypt(
                 snapshot, key_id, self._lost, limits.SECRETS_SEALED_AT_ONCE
             )
-            return tuple(
-                [
-                    self._sealed(
-                        key_id,
-                        await self._value(snapshot, row, row["project"], row["name"]),
-                        row["project"],
-                        row["name"],
-                        row["version"],
-                    )
-                    for row in rows
-                ]
-            )
+            reencrypted = []
+            for row in rows:
+                value = await self._decrypt(snapshot, row, row["project"], row["name"])
+                reencrypted.append(self._sealed(key_id, value, row["project"], row["name"], row["version"]))
+            return tuple(reencrypted)
 
     async def read(self, snapshot: Snapshot, project: str, name: str) -> StoredSecret | None:
         """Return a decrypted secret, or None if it does not exist.
@@ -287,10 +289,13 @@ class SecretStore:
     async def read_all(
         self, snapshot: Snapshot, project: str, names: Iterable[str], task: Row | None = None
     ) -> dict[str, StoredSecret]:
-        """Return the existing secrets among `names`, decrypted and keyed by name. A `task` selects their values."""
+        """Return the existing secrets among `names`, decrypted and keyed by name.
+
+        A secret can have several values. If `task` is given, the value that applies to that task is returned.
+        """
         found = {}
         for name, row in (await secret_queries.sealed(snapshot, project, names, task)).items():
-            value = await self._value(snapshot, row, project, row["name"])
+            value = await self._decrypt(snapshot, row, project, row["name"])
             rule = SecretRule() if row["rule"] == _NO_RULE else codec.from_json(SecretRule, row["rule"])
             found[name] = StoredSecret(value, rule)
         return found
@@ -320,7 +325,7 @@ class SecretStore:
 
     # --- keys ----------------------------------------------------------------------------------------------------
 
-    def _made_key(self) -> DataKey:
+    def _create_data_key(self) -> DataKey:
         wrapping = next(iter(self._keys.values()))
         key_id = wire.new_id()
         key = os.urandom(KEY_BYTES)
@@ -335,7 +340,7 @@ class SecretStore:
         key is new, otherwise None. The key is also decrypted and cached.
         """
         if newest is None or newest["wrapped_by"] in self._lost:
-            made = self._made_key()
+            made = self._create_data_key()
             return made.id, made
         self._open_key(newest)
         return newest["id"], None
@@ -350,7 +355,7 @@ class SecretStore:
         sealed = seal(self._opened[key_id], value, project, name, version)
         return SealedSecret(project=project, name=name, version=version, data_key=key_id, sealed=sealed)
 
-    async def _value(self, snapshot: Snapshot, row: Row, project: str, name: str) -> bytes:
+    async def _decrypt(self, snapshot: Snapshot, row: Row, project: str, name: str) -> bytes:
         if not self._keys:
             raise self.missing_key()
         if row["data_key"] not in self._opened:

@@ -84,15 +84,16 @@ class PasswordMigration:
 
     async def _search(self) -> None:
         """Encrypt the passwords that were stored since the recorded search, or record that there are none."""
+        # Run ids sort by time, and every run with an id below this one has been committed by now.
         before = ids.make_id(max(0, wire.now_ms() - _COMMITTED_WITHIN_MS), bytes(10))
         async with self._replica.reader.snapshot() as snapshot:
             recorded = await secret_queries.redacted_before(snapshot)
-            # A record from a clock that was ahead would hide new runs.
+            # A position in the future, from a clock that was ahead, would hide new runs. Search all runs ("") then.
             first_run = "" if recorded and ids.time_of(recorded) > wire.now_ms() else recorded
-            has_news = await secret_queries.has_runs_between(snapshot, first_run, before)
+            has_new_runs = await secret_queries.has_runs_between(snapshot, first_run, before)
         if await self._take_all(first_run):  # search again: more passwords may have been stored meanwhile
             self._given.has_passwords_left = True
-        elif has_news and self._may_record:
+        elif has_new_runs and self._may_record:
             await self._replica.propose(RecordRedacted(before=before))
 
     async def _take_all(self, first_run: str) -> int:
@@ -103,7 +104,7 @@ class PasswordMigration:
         count = 0
         for of in TextOf:
             row = 0
-            while (found := await asyncio.to_thread(self._next, of, row, first_run)) is not None:
+            while (found := await asyncio.to_thread(self._next_batch, of, row, first_run)) is not None:
                 row = found.row
                 if not found.texts:
                     continue
@@ -120,7 +121,7 @@ class PasswordMigration:
             await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
         return count
 
-    def _next(self, of: TextOf, after: int, first_run: str) -> _Found | None:
+    def _next_batch(self, of: TextOf, after: int, first_run: str) -> _Found | None:
         """Read the next batch of stored pipeline files or tasks that contain plaintext passwords, and rewrite them in
         memory without the passwords.
 
@@ -131,7 +132,8 @@ class PasswordMigration:
         with closing(connect_reader(self._replica.reader.path)) as db:
             for row, text, owner, *key in secret_queries.texts_with_passwords(db, of, after, first_run):
                 found.row = row
-                changed = _without(of, text, partial(self._name, found.passwords.setdefault(owner, {})))
+                passwords_of_project = found.passwords.setdefault(owner, {})
+                changed = _without(of, text, partial(self._name, passwords_of_project))
                 if changed != text:
                     found.texts.append(StoredText(of=of, key=tuple(map(str, key)), text=changed))
                     size += len(changed)
@@ -140,12 +142,14 @@ class PasswordMigration:
         return found if found.row > after else None
 
     def _name(self, passwords: dict[str, str], password: str) -> str:
+        """Return the name under which `password` will be stored, and add it to `passwords` under that name."""
         name = KEPT_PASSWORD + self._given.name(password)
         passwords[name] = password
         return name
 
 
 def _without(of: TextOf, text: str, name_of: Callable[[str], str]) -> str:
+    """Return a pipeline file or a task's JSON with each plaintext password replaced by `name_of(password)`."""
     if of is not TextOf.TASK:
         return without_passwords(text, name_of) if has_passwords(text) else text
     task = json.loads(text)

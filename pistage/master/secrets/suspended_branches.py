@@ -1,4 +1,9 @@
-"""Denies secrets, identity tokens and environments to runs of a suspended branch or repository."""
+"""Denies secrets, identity tokens and environments to runs of a suspended branch or repository.
+
+A branch is suspended when its name can no longer be trusted: it was deleted, lost its protection, or moved to a commit
+that no known push explains. An admin lifts a suspension by "renewing" it. A suspension whose `branch` is "" covers the
+whole repository.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +38,12 @@ async def refuse_if_suspended(
     for one in await suspension_queries.blocking_suspensions(snapshot, run["run_id"], secret):
         if one["lacks_protection"] and branches:
             raise _refusal(run, one, what)
-        others = [pattern for pattern in branches if pattern != one["branch"]]
-        if not one["branch"] or (one["branch"] in branches and not is_among(run["ref"], others, ())):
+        # Otherwise, a branch's suspension matters only if the rule grants access by its exact name and by no other
+        # pattern. A wildcard would also grant it to anyone who creates a matching branch.
+        other_patterns = [pattern for pattern in branches if pattern != one["branch"]]
+        is_whole_repository = not one["branch"]
+        is_granted_only_by_name = one["branch"] in branches and not is_among(run["ref"], other_patterns, ())
+        if is_whole_repository or is_granted_only_by_name:
             raise _refusal(run, one, what, remedy, secret)
 
 

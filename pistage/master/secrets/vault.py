@@ -50,12 +50,17 @@ class VaultReader:
 
         Raises PistageError `unavailable` if Vault may recover, and other codes for problems with the path.
         """
+        # Guess the engine's mount path: the longest known one that matches, or else the first segment. If the read is
+        # refused, ask Vault for the real mount path, and try again if it differs.
         known = (engine for engine in self._engines if place.startswith(engine))
         engine = max(known, key=len, default=place.partition("/")[0] + "/")
         try:
             return await self._newest(engine, place)
         except PistageError as refusal:
-            if refusal.code is Code.UNAVAILABLE or (found := await self._engine_of(place)) in {"", engine}:
+            if refusal.code is Code.UNAVAILABLE:
+                raise
+            found = await self._engine_of(place)
+            if not found or found == engine:
                 raise
         self._engines.add(found)
         return await self._newest(found, place)
@@ -67,9 +72,9 @@ class VaultReader:
         """
         if not self._settings.vault or self._settings.vault_token_file is None:
             return
-        renewed = None
+        renewed = None  # the headers, and thus the token, of the last renewal attempt
         due_s = 0.0
-        trouble = ""
+        warning = ""
         while True:
             try:
                 headers = await asyncio.to_thread(self._headers)
@@ -78,14 +83,14 @@ class VaultReader:
                         self.token_lifetime = None
                     renewed = headers
                     due_s = time.monotonic() + _RENEW_AGAIN_S
-                    wait_s, trouble = await self._renew()
+                    wait_s, warning = await self._renew()
                     due_s = time.monotonic() + wait_s
             except PistageError as error:
-                trouble = error.message
+                warning = error.message
                 due_s = min(due_s, time.monotonic() + _RENEW_AGAIN_S)
-            if trouble and trouble != self.last_error:
-                log.warning("the token for Vault may expire: %s", trouble)
-            self.last_error = trouble
+            if warning and warning != self.last_error:
+                log.warning("the token for Vault may expire: %s", warning)
+            self.last_error = warning
             await asyncio.sleep(_LOOK_EVERY_S)
 
     async def _renew(self) -> tuple[float, str]:
@@ -94,13 +99,13 @@ class VaultReader:
         match status, body:
             case 200, {"auth": {"lease_duration": int(left_s)}}:
                 # Vault warns if it grants less time than requested. Renewing at a third of the TTL allows two failures.
-                trouble = (
+                warning = (
                     "Vault limits its lifetime; a token created with -period can be renewed indefinitely"
                     if body.get("warnings")
                     else ""
                 )
-                self.token_lifetime = await self._fetch_lifetime(is_final=bool(trouble))
-                return min(left_s / 3, _RENEW_EVERY_MAX_S), trouble
+                self.token_lifetime = await self._fetch_lifetime(is_final=bool(warning))
+                return min(left_s / 3, _RENEW_EVERY_MAX_S), warning
             case 400, _:  # not renewable: the token never expires, or something else replaces the file
                 self.token_lifetime = await self._fetch_lifetime(is_final=True)
                 return _RENEW_EVERY_MAX_S, ""
@@ -154,8 +159,11 @@ class VaultReader:
         """Send a request and return the status and JSON body. After a 403, retry if the token file has changed."""
         headers, tls = await asyncio.to_thread(lambda: (self._headers(), self._tls))
         answer = await self._send(method, path, headers, tls)
-        if answer[0] == 403 and (newer := await asyncio.to_thread(self._headers)) != headers:
-            return await self._send(method, path, newer, tls)
+        status, _ = answer
+        if status == 403:
+            newer = await asyncio.to_thread(self._headers)
+            if newer != headers:
+                return await self._send(method, path, newer, tls)
         return answer
 
     async def _send(
@@ -221,7 +229,7 @@ def _refusal(status: int, body: Mapping[str, Any], place: str) -> PistageError:
             hint = "leave out `data/`, which only its HTTP API has" if "/data/" in place else ""
             return PistageError(Code.NOT_FOUND, f"there is nothing in Vault at {place}", hint=hint)
         case 400, _ if reason.startswith("Upgrading"):  # a KV engine is being upgraded from version 1 to 2
-            pass
+            pass  # this is temporary, so it is reported as `unavailable` below
         case ((400 | 401 | 403), _):
             hint = "see vault_token_file of the masters, and the policies of that token"
             return PistageError(Code.FORBIDDEN, f"Vault denies access to {place}: {reason}", hint=hint)

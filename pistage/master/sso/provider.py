@@ -35,7 +35,7 @@ _ALIVE_S: Final = 5.0  # users are redirected only to a provider that responded 
 _KEPT_S: Final = 600.0  # cache lifetime, which bounds how long a revoked key is accepted
 _BASIC = "client_secret_basic"
 _POST = "client_secret_post"
-_MEANWHILE: Final = "try again later; existing logins and tokens continue to work"
+_OUTAGE_HINT: Final = "try again later; existing logins and tokens continue to work"
 
 Answer = TypeVar("Answer")
 
@@ -49,6 +49,8 @@ class StoredClient(Frozen):
 
 class IdentityProvider:
     """A client for the configured OIDC identity provider. It sends no request before the first login.
+
+    Section numbers without a source refer to OpenID Connect Core 1.0.
 
     Call `close` when done. The constructor raises PistageError `usage` if a configured file is unusable. Requests raise
     `unavailable` if the provider gives no valid response, and `unauthenticated` if a login fails.
@@ -122,7 +124,7 @@ class IdentityProvider:
     async def _user_of(self, metadata: ProviderMetadata, tokens: ProviderTokens, nonce: str) -> ProviderUser:
         settings = self.settings
         claims = await self._verified(tokens.id_token, metadata.issuer, nonce)
-        if not (settings.userinfo and metadata.userinfo_endpoint and lacks_claims(settings, claims)):
+        if not settings.userinfo or not metadata.userinfo_endpoint or not lacks_claims(settings, claims):
             return user_in(settings, claims, {})
         headers = {"Authorization": f"Bearer {tokens.access_token}"}
         try:
@@ -143,6 +145,7 @@ class IdentityProvider:
         return answer["code"]
 
     async def _redeem(self, metadata: ProviderMetadata, flow: SsoFlow, code: str) -> ProviderTokens:
+        """Exchange a code for tokens. If the provider rejects one way to authenticate the client, try the next."""
         form = {
             "grant_type": "authorization_code",
             "code": code,
@@ -152,8 +155,8 @@ class IdentityProvider:
         # Discovery lists all methods that the provider supports, but a client is registered for only one (section 9).
         listed = metadata.token_endpoint_auth_methods_supported or ()
         supported = [one for one in self._methods if one in listed]
-        *first, last = supported or self._methods
-        for method in first:
+        *earlier, last = supported or self._methods
+        for method in earlier:
             try:
                 return await self._redeem_by(method, metadata.token_endpoint, form)
             except PistageError as error:
@@ -170,7 +173,8 @@ class IdentityProvider:
             pair = f"{quote(client_id, safe='')}:{quote(self._secret, safe='')}"
             headers = {"Authorization": f"Basic {b64encode(pair.encode()).decode()}"}
         tokens = await self._ask(ProviderTokens, "tokens", url, headers, form)
-        self._methods.sort(key=lambda one: one != method)  # some providers lock a client out after repeated failures
+        # Move the method that worked to the front, because some providers lock a client out after repeated failures.
+        self._methods.sort(key=lambda one: one != method)
         return tokens
 
     async def _verified(self, token: str, issuer: str, nonce: str) -> dict[str, Any]:
@@ -183,7 +187,7 @@ class IdentityProvider:
 
         settings = self.settings
         began_s = time.monotonic()
-        for oldest_s in (began_s - _KEPT_S, began_s):
+        for oldest_s in (began_s - _KEPT_S, began_s):  # first the cached keys, then ones fetched since this call began
             keys = (await self._keys.get(oldest_s)).keys
             claims = id_token.verified_claims(token, keys, issuer=issuer, client_id=settings.client_id, nonce=nonce)
             if claims is not None:
@@ -199,7 +203,8 @@ class IdentityProvider:
         url = issuer.removesuffix("/") + "/.well-known/openid-configuration"
         found = await self._ask(ProviderMetadata, "its configuration", url)
         # Versions of Gitea differ in the trailing slash, and an upgrade must not change its users' subjects.
-        if (found.issuer.removesuffix("/") if self.is_git_provider else found.issuer) != issuer:
+        reported_issuer = found.issuer.removesuffix("/") if self.is_git_provider else found.issuer
+        if reported_issuer != issuer:
             setting = "the Git provider's URL" if self.is_git_provider else "sso.issuer of the masters"
             raise PistageError(
                 Code.UNAVAILABLE,
@@ -234,7 +239,7 @@ class IdentityProvider:
                 status = response.status
                 body = await _bounded_body(response)
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError) as error:
-            raise self._silence(error) from None
+            raise self._connection_error(error) from None
         if form is not None and status in {400, 401}:  # RFC 6749, section 5.2
             raise refused_code(_error_in(body))
         problem = f"it answered {status}"
@@ -246,12 +251,12 @@ class IdentityProvider:
         raise PistageError(
             Code.UNAVAILABLE,
             f"the provider {self.settings.issuer} did not return {what}: {problem}",
-            hint=_MEANWHILE if status >= 429 else "see sso of the masters, and the provider's log",
+            hint=_OUTAGE_HINT if status >= 429 else "see sso of the masters, and the provider's log",
         )
 
-    def _silence(self, error: Exception) -> PistageError:
+    def _connection_error(self, error: Exception) -> PistageError:
         reason = truncate_end(str(error), 200) or type(error).__name__
-        hint = _MEANWHILE
+        hint = _OUTAGE_HINT
         if isinstance(error, aiohttp.ClientConnectorCertificateError):
             reason = "its certificate is not trusted"
             hint = "set sso.ca of the masters to the file with its CA certificate"
@@ -341,5 +346,5 @@ def refused_code(said: Mapping[str, Any]) -> PistageError:
 
 def _reason_in(answer: Mapping[str, Any]) -> str:
     """Format the error in an OAuth response as one printable line."""
-    said = ": ".join(str(answer[key]) for key in ("error", "error_description") if answer.get(key))
-    return "".join(char if char.isprintable() else " " for char in truncate_end(said, 300))
+    text = ": ".join(str(answer[key]) for key in ("error", "error_description") if answer.get(key))
+    return "".join(char if char.isprintable() else " " for char in truncate_end(text, 300))

@@ -32,10 +32,12 @@ async def sso_error_page_middleware(request: web.Request, handler: Handler) -> w
         if not (request.path.startswith("/api/v1/sso/") and csrf.wants_html(request)):
             raise
         top = escape(csrf.path_prefix_of(request))
-        links = (_TO_ACCOUNTS if error.details.get("remedy") in _AFTER_PASSWORD else _BACK).format(top=top)
+        template = _TO_ACCOUNTS if error.details.get("remedy") in _AFTER_PASSWORD else _BACK
+        links = template.format(top=top)
         content = _CONTENT.format(links=links, message=_with_code(error.message), hint=_with_code(error.hint or ""))
         return plain_page(request, "Not logged in", content, status=error.http_status)
 
 
 def _with_code(text: str) -> str:
+    """Escape `text` for HTML, and turn the parts in backticks into <code> elements."""
     return re.sub("`([^`]+)`", r"<code>\1</code>", escape(text))

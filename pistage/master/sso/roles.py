@@ -28,8 +28,10 @@ def sync_command(
     """
     roles: dict[str, Role] = {}
     for group in user.groups:
-        for project, role in settings.groups.get(group.lower() if ignores_case else group, {}).items():
-            if project in projects and role.includes(roles.get(project, role)):
+        granted = settings.groups.get(group.lower() if ignores_case else group, {})
+        for project, role in granted.items():
+            highest_so_far = roles.get(project, role)
+            if project in projects and role.includes(highest_so_far):
                 roles[project] = role
     # Groups with invalid names need not be stored: their roles were applied above, and an approval rule cannot refer to
     # them.
@@ -44,7 +46,7 @@ def sync_command(
         logins=tuple(one for one in user.logins if len(one) <= limits.NAME_CHARS_MAX and one.isprintable()),
         groups=tuple(sorted(groups)),
         roles=roles,
-        is_operator=not set(settings.operators).isdisjoint(user.groups),
+        is_operator=any(group in user.groups for group in settings.operators),
     )
 
 
@@ -63,17 +65,18 @@ def subject_of(settings: SingleSignOn, sub: str) -> str:
 
 def names_for(user: ProviderUser) -> list[str]:
     """Return the candidate names for a new user, best first: the name claim, then the verified email address."""
-    return [name for name in dict.fromkeys(map(_user_name, (user.name, user.address))) if is_user_name(name)]
+    candidates = dict.fromkeys((_user_name(user.name), _user_name(user.address)))
+    return [name for name in candidates if is_user_name(name)]
 
 
-def _user_name(given: str) -> str:
+def _user_name(name: str) -> str:
     """Convert a name to the closest valid user name, so that "Zoë Berg" becomes zoe-berg.
 
     Returns "" if letters would be lost, or if an email address would turn into a different one.
     """
-    decomposed = unicodedata.normalize("NFKD", given[:1000]).casefold().translate(_LETTERS)
+    decomposed = unicodedata.normalize("NFKD", name[:1000]).casefold().translate(_LETTERS)
     if "@" in decomposed:
-        return given.lower() if given.isascii() else ""
+        return name.lower() if name.isascii() else ""
     if any(char.isalnum() and not char.isascii() for char in decomposed):
         return ""
     return re.sub(r"[^a-z0-9._-]+", "-", decomposed.encode("ascii", "ignore").decode()).strip("._-")

@@ -1,4 +1,13 @@
-"""The catalog of a backup: a SQLite database that locates each run's logs and each content block in the packs."""
+"""The catalog of a backup: a SQLite database that locates each run's logs and each content block in the packs.
+
+- A *pack* is a tar file of the backup.
+- A *member* is the range of a pack that holds one run's logs or one block.
+- An *item* is something that the cluster's state refers to: a run, or the bundle of an artifact.
+- A *part* records that an item needs a member. A run needs its logs, and a bundle needs each of its blocks, which other
+  bundles may share.
+
+A member that no item needs is pruned, and a pack with too much unused space is rewritten.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +56,8 @@ CREATE TABLE IF NOT EXISTS part (
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS part_by_member ON part (member);
 """
+# Deletes the items that the state no longer has, then adds its bundles, then its runs that still have logs. A run whose
+# end time has changed becomes incomplete again. SQLite needs `WHERE true` to parse ON CONFLICT after a SELECT.
 _FOLLOW_STATE: Final = """
 BEGIN;
 DELETE FROM item WHERE name IN (
@@ -70,6 +81,8 @@ INSERT OR IGNORE INTO part SELECT item.id, member.id FROM item, member WHERE ite
 _REOPEN: Final = """
 UPDATE item SET is_complete = 0 WHERE id IN (SELECT item FROM part JOIN member ON member.id = member WHERE name = ?)
 """
+# Selects the packs to rewrite: those without members, and those whose members fill less than half of them, or less than
+# all of them if the pack was just checked.
 # A tar archive pads each entry to 512 bytes, and ends with 1,024 zeros.
 _WASTEFUL: Final = """
 SELECT id FROM pack WHERE (SELECT TOTAL((member.size + 511) / 512 * 512) FROM member WHERE member.pack = pack.id)

@@ -2,6 +2,9 @@
 
 The index is a local SQLite file that is derived from the state and the root blocks. It can be deleted while the master
 is stopped, and is then rebuilt.
+
+A bundle is the stored files of one artifact or cache. It consists of blocks, which other bundles may share. Its root
+block refers to the others, and the root's digest in hexadecimal is the bundle's name.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ class BlockIndex:
         self._db: sqlite3.Connection | None = None
         self._lock = threading.Lock()
         #: The bundle up to which the index has been compared with the state; None once all have been.
+        #: It is "" before the comparison starts.
         self.compared_to: str | None = ""
         self.invalidations = 0
 
@@ -75,7 +79,10 @@ class BlockIndex:
             self._db = None
 
     def record(self, bundles: Iterable[tuple[str, Sequence[bytes] | None]], has_failed: bool = False) -> None:
-        """Store the distinct blocks of each bundle: none if its root is unreadable, or None if the bundle is gone.
+        """Store the blocks of each bundle, from pairs of a bundle's name and its distinct blocks.
+
+        The blocks are an empty sequence if the bundle's root is unreadable, and None if the bundle is gone. Once a
+        bundle's blocks are stored, they are never replaced or counted again.
 
         Blocks that lose their last reference are queued for deletion. `has_failed` marks the bundles as incomplete.
         """
@@ -87,7 +94,7 @@ class BlockIndex:
                     self._release(db, known)
                     continue
                 if not known:
-                    db.executemany(_REFER, zip(blocks))
+                    db.executemany(_REFER, ((digest,) for digest in blocks))
                 row = (name, b"".join(known or blocks), time.time() if has_failed else None)
                 db.execute("INSERT OR REPLACE INTO bundle (name, blocks, failed_s) VALUES (?, ?, ?)", row)
 
@@ -107,7 +114,8 @@ class BlockIndex:
     def failed(self, count: int, *, is_unread: bool = False) -> list[str]:
         """Return the incomplete bundles that were tried longest ago; with `is_unread`, those with unknown blocks."""
         with self._transaction() as db:
-            return [name for (name,) in db.execute(_FAILED.format("AND blocks = x''" if is_unread else ""), (count,))]
+            sql = _FAILED.format("AND blocks = x''" if is_unread else "")
+            return [name for (name,) in db.execute(sql, (count,))]
 
     def unreferenced(self, digests: Iterable[bytes]) -> set[bytes]:
         """Return the blocks that no bundle references. Raise PistageError if the index may lack bundles."""
@@ -150,7 +158,7 @@ class BlockIndex:
         with self._transaction() as db:
             if is_first:
                 db.execute("DELETE FROM listed")
-            db.executemany("INSERT OR IGNORE INTO listed (digest) VALUES (?)", zip(digests))
+            db.executemany("INSERT OR IGNORE INTO listed (digest) VALUES (?)", ((digest,) for digest in digests))
 
     def unlisted(self, names: Iterable[str]) -> list[str]:
         """Return the bundles with a block that the archive's listing lacks."""
@@ -170,6 +178,7 @@ class BlockIndex:
                 with self._db:
                     yield self._db
             except (sqlite3.DatabaseError, OSError) as error:
+                # A full disk or a lock is an OperationalError or OSError. Any other error counts as damage.
                 if not isinstance(error, sqlite3.OperationalError | OSError):
                     self.invalidate()
                     self.close()
@@ -190,5 +199,7 @@ def _connect(path: Path) -> sqlite3.Connection:
 
 
 def _blocks_of(db: sqlite3.Connection, name: str) -> list[bytes]:
-    (packed,) = db.execute("SELECT blocks FROM bundle WHERE name = ?", (name,)).fetchone() or (b"",)
+    """Return the digests of a bundle's blocks, or [] if the bundle or its blocks are unknown."""
+    row = db.execute("SELECT blocks FROM bundle WHERE name = ?", (name,)).fetchone()
+    packed = b"" if row is None else row[0]
     return [packed[begin : begin + _DIGEST_BYTES] for begin in range(0, len(packed), _DIGEST_BYTES)]

@@ -32,7 +32,10 @@ from pistage.master.state.progress import ProgressLog
 _HEAD = struct.Struct("<8sIQI")
 _MAGIC = b"pistage1"
 # https://www.sqlite.org/fileformat2.html#walformat
-_WAL_MAGIC = 0x377F0682
+# The WAL's header has its magic number at offset 0, the page size at 8, a salt at 16 and a checksum at 24. Each frame
+# is a header and one page. That header has the page number at offset 0, the salt at 8 and a running checksum at 16. At
+# offset 4, the last frame of a transaction has the database's size in pages, and any other frame has 0.
+_WAL_MAGIC = 0x377F0682  # with the lowest bit set, the checksums read big-endian words
 _WAL_HEAD = 32
 _FRAME_HEAD = 24
 _PAGES_PER_READ = 256
@@ -125,19 +128,25 @@ class PageChecksums:
         pages = len(self._sums)
         progress = ProgressLog(f"verifying {self.path}")
         with self.path.open("rb", buffering=0) as file:
-            last = max(pages, -(-os.fstat(file.fileno()).st_size // self._page_size))
+            file_bytes = os.fstat(file.fileno()).st_size
+            file_pages = (file_bytes + self._page_size - 1) // self._page_size  # rounded up
+            last = max(pages, file_pages)
             # A checkpoint may already have cut off the pages that a vacuum freed. Any that are in use again are in the
             # WAL.
             for number, found in self._computed(file.fileno(), 1, min(last, smallest), progress):
-                if (number > pages or found != self._sums[number - 1]) and number not in in_log:
+                is_mismatch = number > pages or found != self._sums[number - 1]
+                if is_mismatch and number not in in_log:
                     raise damaged(self.path, f"page {number} does not match its checksum")
         return mark
 
     def of_open_read(self) -> tuple[Sequence[int], set[int]] | None:
         """Return the checksums that a read transaction's pages must match, and the pages that are exempt.
 
-        Return None if there are no checksums. No checkpoint can pass an open transaction, and the WAL is emptied only
-        after the checksums are written. The WAL is therefore read first.
+        The exempt pages are those in the WAL. Return None if there are no checksums.
+
+        A checkpoint may run meanwhile, but it cannot copy anything newer than the open transaction. It empties the WAL
+        only after it has written the checksums. Reading the WAL first therefore ensures that each page that it copies
+        is either exempt or has its new checksum.
         """
         in_log, _ = self._pages_in_log()
         try:
@@ -198,6 +207,8 @@ class PageChecksums:
         if busy or in_log != moved:
             return False
         pages = os.fstat(db.file).st_size // self._page_size
+        # Keep the checksums of the pages that existed throughout, and update those that changed. All later pages are
+        # new or were cut off at some point, so their checksums are computed from scratch.
         known = min(len(self._sums), pages, smallest)
         del self._sums[known:]
         # A frame that SQLite discarded after a power loss may refer to a page that never reached the file.
@@ -244,7 +255,8 @@ class PageChecksums:
         for start in range(first, last + 1, _PAGES_PER_READ):
             count = min(_PAGES_PER_READ, last + 1 - start)
             view = memoryview(os.pread(fd, count * size, (start - 1) * size))
-            yield from enumerate([zlib.crc32(view[at : at + size]) for at in range(0, count * size, size)], start)
+            sums = [zlib.crc32(view[at : at + size]) for at in range(0, count * size, size)]
+            yield from enumerate(sums, start)
             progress.report(start * size, last * size)
 
     def _sync_log(self) -> None:
@@ -264,18 +276,22 @@ class PageChecksums:
         smallest = sys.maxsize
         try:
             with self._wal_path.open("rb", buffering=0) as file:
-                at, end = _WAL_HEAD, os.fstat(file.fileno()).st_size
+                at = _WAL_HEAD
+                end = os.fstat(file.fileno()).st_size
                 page_size = self._page_size or int.from_bytes(os.pread(file.fileno(), 4, 8), "big")
                 while at + _FRAME_HEAD <= end:
                     head = os.pread(file.fileno(), 8, at)
                     pages.add(int.from_bytes(head[:4], "big"))
-                    smallest = min(smallest, int.from_bytes(head[4:], "big") or smallest)
+                    pages_after_commit = int.from_bytes(head[4:], "big")
+                    if pages_after_commit:
+                        smallest = min(smallest, pages_after_commit)
                     at += _FRAME_HEAD + page_size
         except FileNotFoundError:
             pass
         return pages, smallest
 
     def _read(self) -> int:
+        """Load the checksum file, and return its progress marker."""
         raw = self._sums_path.read_bytes()
         body = raw[:-4]
         check = raw[-4:]
@@ -320,20 +336,23 @@ def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
     if raw[24:32] != struct.pack(">II", *running):
         return pages, smallest
     for at in range(_WAL_HEAD, len(raw) - _FRAME_HEAD - page_size + 1, _FRAME_HEAD + page_size):
-        number, commit = struct.unpack_from(">II", raw, at)
+        number, pages_after_commit = struct.unpack_from(">II", raw, at)
         page = raw[at + _FRAME_HEAD : at + _FRAME_HEAD + page_size]
         running = _wal_checksum(running, raw[at : at + 8] + page, sums_are_big)
-        if raw[at + 8 : at + 16] != raw[16:24] or raw[at + 16 : at + 24] != struct.pack(">II", *running):
+        has_same_salt = raw[at + 8 : at + 16] == raw[16:24]
+        has_valid_checksum = raw[at + 16 : at + 24] == struct.pack(">II", *running)
+        if not has_same_salt or not has_valid_checksum:
             break
         pending.add(number)
-        if commit:
+        if pages_after_commit:
             pages |= pending
             pending.clear()
-            smallest = min(smallest, commit)
+            smallest = min(smallest, pages_after_commit)
     return pages, smallest
 
 
 def _wal_checksum(before: tuple[int, int], data: bytes, is_big: bool) -> tuple[int, int]:
+    """Continue SQLite's running WAL checksum over `data`, read as pairs of 32-bit words, big-endian if `is_big`."""
     words = array("I", data)
     if is_big is not (sys.byteorder == "big"):
         words.byteswap()
@@ -362,7 +381,8 @@ def open_error(path: Path, error: sqlite3.DatabaseError) -> PistageError:
     if is_disk_full(error, path):
         return PistageError(Code.STORAGE, f"{path} cannot be opened: its disk is full", hint="free some space on it")
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
-    if code & 0xFF in _NOT_DAMAGE or code in _NO_SHARED_MEMORY:
+    primary_code = code & 0xFF  # the low byte of an extended result code
+    if primary_code in _NOT_DAMAGE or code in _NO_SHARED_MEMORY:
         hint = "check the owner and permissions of the data directory, and whether another process has the file open"
         return PistageError(Code.STORAGE, f"{path} cannot be opened: {error}", hint=hint)
     return damaged(path, str(error))

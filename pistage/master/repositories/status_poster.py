@@ -1,4 +1,10 @@
-"""Posts commit statuses to a Git provider, one at a time, sending only the latest state of each."""
+"""Posts commit statuses to a Git provider, one at a time, sending only the latest state of each.
+
+Each run stores what has been posted for it in `posted`. The first line is the pipeline's own status, as `STATE
+DESCRIPTION`. Every further line is the status of a deployment, as `STATE DESCRIPTION CONTEXT`, where the context is the
+status's name. A status is posted again if its line differs from the stored one. The description `?` marks a pending
+status that was about to be posted, and may or may not have arrived.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +40,8 @@ from pistage.value import Frozen, replace
 log = logging.getLogger(__name__)
 
 _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
-# A line of `posted` for a deployment's status that is not final. Its group is the environment.
+# A line of `posted` for a deployment's status that is not final. Its group is the environment, such as `prod` in
+# the line `pending ? Deploy to prod: CONTEXT`.
 _OPEN_DEPLOYMENT: Final = re.compile(rf"\n(?:{'|'.join(_UNDER_WAY)}) .* {deployment_context('', '([^ ]+)')}")
 
 
@@ -72,7 +79,8 @@ class _Due(Frozen, kw_only=False):
         return untold
 
     def _line_of(self, one: CommitStatus) -> str:
-        return f"{one.state} {one.description}{'' if one is self.status else f' {one.context}'}"
+        line = f"{one.state} {one.description}"
+        return line if one is self.status else f"{line} {one.context}"
 
     @property
     def is_posted(self) -> bool:
@@ -137,7 +145,9 @@ class StatusPoster:
             together = batches[key]
             unposted = [one for one in together if not one.is_posted]
             has_failed = all(part.problem for one in unposted for part in one.parts)
-            if has_failed and not (is_retry and probes.admits(key)):  # only record the ends of the posted ones
+            may_retry = is_retry and probes.admits(key)
+            if has_failed and not may_retry:
+                # Send nothing. For the statuses that are already posted, this only records that their runs have ended.
                 await self._post_together(repository, [one for one in together if one.is_posted])
                 continue
             try:
@@ -157,6 +167,7 @@ class StatusPoster:
         A Git provider may combine the statuses of a group into one overall result. On GitLab, the statuses are grouped
         by both commit and ref.
         """
+        # GitLab collects the statuses of each commit and ref in a "pipeline" of its own.
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
         for one in statuses:
@@ -198,8 +209,8 @@ class StatusPoster:
         for part in parts:
             for environment, standing in part.deployments.items():
                 state, description = state_and_description(standing)
-                is_shared = state is StatusState.SUCCESS or (state is StatusState.FAILURE and not standing.may_fail)
-                if is_shared or not has_pipelines:
+                fails_check = state is StatusState.FAILURE and not standing.may_fail
+                if not has_pipelines or state is StatusState.SUCCESS or fails_check:
                     found[environment] = (state, description, part.run_id)
         return [
             replace(
@@ -229,13 +240,13 @@ class StatusPoster:
         for one in together:
             if one.is_posted:
                 await self._record(one)
-        checks = [one for one in due if one.status in one.untold]
+        checks = [one for one in due if one.status in one.untold]  # those whose pipeline's own status must be sent
         refusal = None
         is_given_up = True
         for one in due:
             try:
                 if refusal is not None and (one.status.state is StatusState.SUCCESS or _is_denial(refusal)):
-                    raise refusal
+                    raise refusal  # do not send this status; the handler below records the earlier error for it
                 if _must_announce_last(checks) and one is checks[0]:
                     await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
                 await self._record_intent(one)
@@ -243,7 +254,9 @@ class StatusPoster:
                     await self._send(repository, status)
             except PistageError as error:
                 refusal = error
-                is_given_up = all([is_given_up, *[await self._record_problem(part, error) for part in one.parts]])
+                for part in one.parts:
+                    is_part_given_up = await self._record_problem(part, error)
+                    is_given_up = is_given_up and is_part_given_up
                 if _is_outage(error):
                     raise
             else:
@@ -252,7 +265,8 @@ class StatusPoster:
             raise refusal
 
     async def _send(self, repository: StoredRepository, status: CommitStatus) -> None:
-        if (at_forge := await self._remotes.at_forge(repository)) is not None:
+        at_forge = await self._remotes.at_forge(repository)
+        if at_forge is not None:
             await at_forge.post_status(status)
 
     async def _record_intent(self, due: _Due) -> None:
@@ -279,7 +293,8 @@ class StatusPoster:
         """
         is_old = one.has_ended and self._replica.now_ms() > (one.finished_at or 0) + limits.NOTICE_AGE_MAX_MS
         is_given_up = is_old and not (one.is_at_head and error.code in TRANSIENT_CODES)
-        if (is_given_up, str(error)[: limits.REASON_CHARS_MAX]) != (one.is_final, one.problem):
+        is_recorded = one.is_final == is_given_up and one.problem == str(error)[: limits.REASON_CHARS_MAX]
+        if not is_recorded:
             await self._replica.propose(RecordStatus(run_id=one.run_id, problem=str(error), is_final=is_given_up))
         if is_given_up:
             log.warning("run=%s giving up on posting its commit status: %s", one.run_id, error)

@@ -24,13 +24,15 @@ async def check_paths(parts: PollContext, project: str, plan: Plan, paths: Mappi
 
     Returns the plan, changed so that each task with such a pattern fails.
     """
-    if (git := plan.git) is None or git.event not in _UNFILTERED:
+    git = plan.git
+    if git is None or git.event not in _UNFILTERED:
         return plan
     async with parts.replica.reader.snapshot() as snapshot:
-        if (repository := await repository_queries.named(snapshot, project, git.repository)) is None:
+        repository = await repository_queries.named(snapshot, project, git.repository)
+        if repository is None:
             return plan
         passes = await last_passes(snapshot, repository.id, git, "paths")
-    if not passes:
+    if not passes:  # no earlier success shows which patterns used to match
         return plan
     # The run of a tag is planned during a poll, which holds the mirror's lock.
     history = CommitHistory(parts, repository, may_fetch=git.event is not GitEvent.TAG)

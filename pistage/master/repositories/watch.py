@@ -1,4 +1,12 @@
-"""The leader's loop for one repository: polls it when due, and updates commit statuses and comments."""
+"""The leader's loop for one repository: polls it when due, and updates commit statuses and comments.
+
+A poll ("look" in identifiers) reads the repository's refs, and starts runs for those that have moved. It is triggered
+by a webhook delivery, by a request, or by a timer. An "asker" is the future of a request that waits for the next poll
+in order to read from the repository.
+
+A delivery must not wait for a slow provider API. Its poll therefore abandons an API request that takes longer than the
+current "patience". Such a poll is "cut short": pushes get their runs, and the next poll follows at once to do the rest.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +50,7 @@ _URGENT_RETRIES: Final = 3  # further retries of a failed poll count as periodic
 _PATIENCE_S = 1.0  # how long a push waits for a response of the API, unless the API is usually slower
 _DOUBLED_PATIENCE_MAX_S: Final = 8.0
 _COMMENT_PAUSE_S = 1.0  # between two rounds of comments, which coalesces changes
-_UNTIL_NOTED_S: Final = 0.2
+_UNTIL_NOTED_S: Final = 0.2  # time for `note_change` to deliver new settings before a poll is repeated
 _RECENT_S: Final = 10.0  # how long read-only requests reuse a poll's result or error
 #: How long a schedule waits for a poll of its repository.
 REFRESH_S: Final = 3.0
@@ -179,7 +187,7 @@ class Watch:
             self._end_backoff()
             self._request_look(_Urgency.REQUEST)
         elif poll_interval_s(repository.settings) and not poll_interval_s(self._repository.settings):
-            self._request_look(_Urgency.PERIODIC)  # its webhook is in doubt
+            self._request_look(_Urgency.PERIODIC)  # its webhook is no longer relied on, so polling starts
         self._repository = repository
         self.note_progress()
 
@@ -214,10 +222,12 @@ class Watch:
     async def _view(self, read: Read[T]) -> T:
         async with self._one_viewer:  # so that a push waits for at most one read-only request
             async with self._looker.mirror_lock(self._repository):
-                if self._recent is not None and time.monotonic() < self._recent[0]:
-                    if isinstance(found := self._recent[1], PistageError):
-                        raise PistageError(found.code, found.message, hint=found.hint)
-                    return await read(found)
+                if self._recent is not None:
+                    expires_at, found = self._recent
+                    if time.monotonic() < expires_at:
+                        if isinstance(found, PistageError):
+                            raise PistageError(found.code, found.message, hint=found.hint)
+                        return await read(found)
             answer: T = await self.ask(read)
             return answer
 
@@ -230,20 +240,24 @@ class Watch:
         if urgency < self._urgency:
             self._urgency = urgency
             if self._queued is not None and not self._queued.expired():
-                self._queued.reschedule(0)
+                self._queued.reschedule(0)  # interrupts `_await_turn`, which then queues with the new urgency
         self._must_look.set()
 
     async def _look_when_due(self) -> None:
+        """Poll, then wait until the next poll is due or requested, and repeat until cancelled."""
         cause = "catching up"
-        failures = 0
-        cut_at_s = math.inf
-        must_recheck = False
+        failures = 0  # failed polls in a row
+        cut_at_s = math.inf  # when the previous poll was cut short; infinite if it was not
+        must_recheck = False  # a delivery still needs its follow-up poll; see `_AFTER_DELIVERY_S`
         while True:
             async with await self._await_turn():
                 self._must_look.clear()
                 urgency, self._urgency = self._urgency, _Urgency.PERIODIC
-                cause = self._deliveries[-1][0] if self._deliveries else cause
-                is_over, self._next_look_is_over, began_s = self._next_look_is_over, asyncio.Event(), time.monotonic()
+                if self._deliveries:
+                    cause, _ = self._deliveries[-1]
+                is_over = self._next_look_is_over
+                self._next_look_is_over = asyncio.Event()
+                began_s = time.monotonic()
                 with self._new_requester(urgency).acting():
                     problem = await problem_of(self._look(cause))
             if not self._requester.is_cut_short:
@@ -252,8 +266,9 @@ class Watch:
             self._is_slow = time.monotonic() - began_s > REFRESH_S
             is_over.set()
             must_recheck |= urgency is _Urgency.DELIVERY
-            if self._requester.is_cut_short:  # pushes have their runs, and the next poll waits for the API
-                # An API that answers statuses is only slow. Frequent pushes must not hide pull requests for good.
+            if self._requester.is_cut_short:
+                # If the API has answered a status request since the previous cut, it is slow, not down. Wait longer for
+                # it. Otherwise frequent pushes could cut every poll short, and pull requests would never be found.
                 if self._statuses.requester.answered_at_s > cut_at_s:
                     self._patience_s = max(self._patience_s, min(2 * self._patience_s, _DOUBLED_PATIENCE_MAX_S))
                 cut_at_s = time.monotonic()
@@ -264,19 +279,35 @@ class Watch:
             failures = 0 if problem is None else failures + 1
             if not (failures or must_recheck or self._deliveries):
                 self._hook.expect_nothing()
-            period_s = poll_interval_s(self._repository.settings)
-            cause = "catching up" if period_s is None else "a poll"
-            wait_s = (period_s or _WITHOUT_POLL_S) * random.uniform(0.9, 1)  # jitter spreads the polls out
-            is_unfinished = failures <= _URGENT_RETRIES if failures else self._looker.is_behind
-            if must_recheck or (urgency is _Urgency.REQUEST and is_unfinished):
+            cause = "catching up" if poll_interval_s(self._repository.settings) is None else "a poll"
+            if must_recheck or (urgency is _Urgency.REQUEST and self._needs_urgent_repeat(failures)):
                 self._urgency = min(self._urgency, _Urgency.REQUEST)
-            if failures or must_recheck or self._looker.is_behind:
-                wait_s = min(wait_s, retry_delay_s(failures, problem) if failures else _AFTER_DELIVERY_S)
+            wait_s = self._delay_s(failures, problem, must_recheck=must_recheck)
             must_recheck = False
             await wait_at_most(self._must_look, wait_s)
 
+    def _needs_urgent_repeat(self, failures: int) -> bool:
+        """Return whether a requested poll has left work undone, so that the next poll keeps its urgency."""
+        if failures:
+            return failures <= _URGENT_RETRIES
+        return self._looker.is_behind
+
+    def _delay_s(self, failures: int, problem: PistageError | None, *, must_recheck: bool) -> float:
+        """Return the time until the next poll: the usual period, or less for a retry or a follow-up poll."""
+        period_s = poll_interval_s(self._repository.settings) or _WITHOUT_POLL_S
+        wait_s = period_s * random.uniform(0.9, 1)  # jitter spreads the polls out
+        if failures:
+            return min(wait_s, retry_delay_s(failures, problem))
+        if must_recheck or self._looker.is_behind:
+            return min(wait_s, _AFTER_DELIVERY_S)
+        return wait_s
+
     async def _await_turn(self) -> AsyncExitStack:
-        """Wait until the next poll may start, and return what it holds. A poll that becomes more urgent queues anew."""
+        """Wait until the next poll may start, and return the lock and slots that it must release when it ends.
+
+        The timeout `_queued` has no deadline. `_request_look` expires it if the poll becomes more urgent. The poll then
+        releases what it has acquired, and queues again with its new urgency.
+        """
         while True:
             with suppress(TimeoutError):
                 async with AsyncExitStack() as turn:
@@ -297,7 +328,9 @@ class Watch:
         return self._requester
 
     async def _look(self, cause: str) -> None:
-        deliveries, askers, self._askers = list(self._deliveries), self._askers, {}
+        """Poll once, for the deliveries and askers that have arrived so far, and give each asker its result."""
+        deliveries = list(self._deliveries)
+        askers, self._askers = self._askers, {}
         self._deliveries.clear()
         self._recent = None
         senders = {sender for _, sender in deliveries}
@@ -307,7 +340,7 @@ class Watch:
             reader = await self._looker.last_reader(self._repository) if askers else None
             self._recent = None if reader is None else (time.monotonic() + _RECENT_S, reader)
         except PistageError as problem:
-            if self._requester.is_cut_short:
+            if self._requester.is_cut_short:  # hand the askers on to the next poll, instead of failing them
                 self._askers = askers | self._askers
                 askers = {}
                 raise
@@ -340,7 +373,8 @@ class Watch:
         repository = self._repository
         text = str(problem or "")[: limits.REASON_CHARS_MAX]
         is_lost = self._looker.is_lost if self._replica.command_version >= versions.RESULTS_SINCE else None
-        if text != repository.problem or is_lost not in {None, repository.is_lost}:
+        has_is_lost_changed = is_lost is not None and is_lost != repository.is_lost  # None keeps the stored value
+        if text != repository.problem or has_is_lost_changed:
             log.log(
                 logging.WARNING if text else logging.INFO, "repository=%s %s", repository.name, text or "is readable"
             )
@@ -360,7 +394,8 @@ class Watch:
         self._comments.recheck_at = self._commenter.recheck_at
         if self._repository.settings.has_comments:
             await asyncio.sleep(_COMMENT_PAUSE_S)
-        if (problem := self._commenter.probes.problem) is not None:
+        problem = self._commenter.probes.problem
+        if problem is not None:
             raise problem
 
     def _follow(self, posts: _Posts, run_ids: frozenset[str]) -> None:
@@ -374,14 +409,22 @@ class Watch:
 
 
 async def _keep_posting(posts: _Posts, post: Callable[[bool], Awaitable[None]]) -> None:
-    """Post changes immediately, and retry failed posts in rounds, until cancelled. `post` is told if a round is due."""
+    """Call `post` whenever something has changed, and retry failed posts with a backoff, until cancelled.
+
+    The argument of `post` is true if the backoff has passed, so that failed posts may be sent again. Only such a call
+    counts as a round in `posts.failures`. A failure in between can bring the next round forward, but not delay it.
+    """
     while True:
         posts.must_run.clear()
         is_retry = time.monotonic() >= posts.retry_at
         with posts.requester.acting():
             problem = await problem_of(post(is_retry))
-        if is_retry:
-            posts.failures, posts.retry_at = (0, 0.0) if problem is None else (posts.failures + 1, math.inf)
+        if is_retry and problem is None:
+            posts.failures = 0
+            posts.retry_at = 0.0
+        elif is_retry:
+            posts.failures += 1
+            posts.retry_at = math.inf  # replaced just below
         if problem is not None and posts.failures:
             posts.retry_at = min(posts.retry_at, time.monotonic() + retry_delay_s(posts.failures, problem))
         wake_at = min(posts.retry_at if posts.failures else math.inf, posts.recheck_at)

@@ -43,16 +43,17 @@ class Watcher:
         self._by_run: dict[str, Watch] = {}  # the watch that posts each run's status, by run id
         self._changed: set[tuple[str, str]] = set()  # (project, repository name)
         self._has_changed = asyncio.Event()
-        self._is_settled = asyncio.Event()
+        self._is_up_to_date = asyncio.Event()  # set while `_watches` reflects every change to the repositories
         self._is_leading = False
-        self._replica.on_applied(self._note)
+        self._replica.on_applied(self._on_applied)
 
     def wake(self, repository_id: str, cause: str, sender: str = "") -> None:
         """Request an immediate poll of a repository for which a webhook has arrived.
 
         Nothing is done if the repository is not being watched yet, because watching starts with a poll anyway.
         """
-        if (watch := self._watches.get(repository_id)) is not None:
+        watch = self._watches.get(repository_id)
+        if watch is not None:
             watch.wake(cause, sender)
 
     async def look_now(self, repository_id: str) -> Commit | None:
@@ -68,9 +69,10 @@ class Watcher:
         Call this on the leader. Raises PistageError if the poll or the callback fails.
         """
         # The leader's services start only after the election.
-        while self._replica.is_leading and not self._is_settled.is_set():
-            await wait_at_most(self._is_settled, 1)
-        if (watch := self._watches.get(repository_id)) is None:
+        while self._replica.is_leading and not self._is_up_to_date.is_set():
+            await wait_at_most(self._is_up_to_date, 1)
+        watch = self._watches.get(repository_id)
+        if watch is None:
             raise watch_is_gone()
         found: T = await watch.read(read, is_viewer=is_viewer)
         return found
@@ -82,8 +84,9 @@ class Watcher:
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(REFRESH_S):
-                await self._is_settled.wait()
-                if (watch := self._watches.get(repository_id)) is not None:
+                await self._is_up_to_date.wait()
+                watch = self._watches.get(repository_id)
+                if watch is not None:
                     await watch.refresh()
 
     def history_of(self, repository: StoredRepository) -> CommitHistory:
@@ -119,12 +122,14 @@ class Watcher:
                 await self._follow_state(lister, group)
         finally:
             self._is_leading = False
-            self._is_settled.clear()
+            self._is_up_to_date.clear()
             for known in (self._watches, self._by_run, self._changed):
                 known.clear()
 
     async def _follow_state(self, lister: HeadLister, group: asyncio.TaskGroup) -> None:
+        """Start, update and end a `Watch` for each repository as the state changes, until cancelled."""
         slots: defaultdict[str, ServerSlots] = defaultdict(ServerSlots)
+        # The repository's id and the task of its watch, by project and repository name.
         running_as: dict[tuple[str, str], tuple[str, asyncio.Task[None]]] = {}
 
         def begin(repository: StoredRepository) -> None:
@@ -142,13 +147,15 @@ class Watcher:
                 key = self._changed.pop()
                 async with self._replica.reader.single() as snapshot:
                     found = await repository_queries.named(snapshot, *key)
-                if key in running_as and (found is None or found.id != running_as[key][0]):
-                    await self._end(*running_as.pop(key))
+                if key in running_as:
+                    watched_id, _ = running_as[key]
+                    if found is None or found.id != watched_id:  # it was removed, or another now has its name
+                        await self._end(*running_as.pop(key))
                 if found is not None and key in running_as:
                     self._watches[found.id].note_change(found)
                 elif found is not None:
                     begin(found)
-            self._is_settled.set()
+            self._is_up_to_date.set()
             self._has_changed.clear()
             await self._has_changed.wait()
 
@@ -160,12 +167,12 @@ class Watcher:
 
     async def _remove_mirrors(self) -> None:
         # List the mirrors before reading the state, so that a new mirror is not mistaken for a leftover.
-        there = [mirror.name for mirror in self._parts.mirrors.glob("*")]
+        on_disk = [mirror.name for mirror in self._parts.mirrors.glob("*")]
         async with self._replica.reader.single() as snapshot:
             needed = await repository_queries.ids(snapshot)
-        await run_in_thread(remove_mirrors, self._parts.mirrors, there, needed)
+        await run_in_thread(remove_mirrors, self._parts.mirrors, on_disk, needed)
 
-    def _note(self, outcome: Outcome) -> None:
+    def _on_applied(self, outcome: Outcome) -> None:
         if not self._is_leading:
             return
         for run_id in self._by_run.keys() & outcome.runs:
@@ -176,5 +183,5 @@ class Watcher:
         changed = {(one.project, one.name) for one in outcome.subjects if one.kind == "repository"}
         if changed:
             self._changed |= changed
-            self._is_settled.clear()
+            self._is_up_to_date.clear()
             self._has_changed.set()

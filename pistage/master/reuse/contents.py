@@ -85,6 +85,10 @@ class ContentDigests:
     async def _selections_of(
         self, source: tuple[str, str], list_files: Callable[[], Awaitable[bytes]], wanted: Sequence[Patterns]
     ) -> list[SelectedFiles]:
+        """Return the cached selections if all of them are cached. Otherwise list the files, and compute them all.
+
+        `source` identifies the files in the cache: a repository id and a commit, or "" and an uploaded bundle.
+        """
         known = [self._selections.get((*source, one)) for one in wanted]
         if None not in known:
             return list(filter(None, known))
@@ -155,14 +159,16 @@ class ContentDigests:
 
         Timestamps are excluded, because a rebuild changes them.
         """
-        if (known := self._recent.get(bundle)) is None:
+        known = self._recent.get(bundle)
+        if known is None:
             root = await self._bundles.root(bundle)
             digest = hashlib.sha256(b"".join(block.digest for block in root.contents))
             for number in range(len(root.entries)):
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.entries(root, number)))
             if root.outer_links:
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.outer_links(root)))
-            digest.update(b"keeps times" * root.keeps_times)
+            if root.keeps_times:
+                digest.update(b"keeps times")
             known = digest.hexdigest()
             self._recent.keep(bundle, known, 0)
         return known
@@ -191,10 +197,11 @@ def _selections_in(files: CommitFiles, wanted: Sequence[Patterns]) -> list[Selec
 
 
 def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
-    passes = expression_of_list(patterns).fullmatch
+    """Return the changed `paths` that affect the digest for `patterns`. A path that ends in "/" is a submodule."""
+    matches = expression_of_list(patterns).fullmatch
     submodules = reached_submodules(patterns, [path[:-1] for path in paths if path.endswith("/")])
     files = (path for path in paths if not path.endswith("/"))
-    named = [path for path in files if passes(path) or shapes_checkout(patterns, path)]
+    named = [path for path in files if matches(path) or shapes_checkout(patterns, path)]
     named += submodules
     if named:
         return named
@@ -203,11 +210,11 @@ def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
 
 
 def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patterns: Patterns) -> Mapping[str, str]:
-    passes = expression_of_list(patterns).fullmatch
+    matches = expression_of_list(patterns).fullmatch
     found = {}
     for one in files:
         path = prefix + one.path
-        if one.mode == tree.SUBMODULE or not passes(path):
+        if one.mode == tree.SUBMODULE or not matches(path):
             continue
         if one.mode == tree.LINK:
             found[path] = digest_of_file(_MODES[one.mode], os.fsdecode(one.target), ())

@@ -2,6 +2,9 @@
 
 An agent resolves the image names as it would for the task. Any agent that could run the task can resolve a registry
 tag, but only the agent that produced the result can check its local images.
+
+`source` is the database row of the attempt that produced the earlier result. Its `images` column maps each image name
+to a "pin": the registry digest or local image id that the name resolved to then.
 """
 
 from __future__ import annotations
@@ -62,8 +65,10 @@ class ImageCheck:
         self.notes = ()
         policies = {name: policy for name, policy in policies_of(task).items() if policy is not None}
         tags = {name: pin for name, pin in old.items() if _must_resolve_tag(name, pin, policies.get(name))}
-        if tags and (change := await self._change_of_tags(run, task, source, tags, policies)):
-            return change
+        if tags:
+            change = await self._change_of_tags(run, task, source, tags, policies)
+            if change:
+                return change
         others = tuple(name for name in task.images if name not in tags and not built_digest(name))
         return await self.change_since(source, others, policies)
 
@@ -74,15 +79,17 @@ class ImageCheck:
 
         Returns a description of the change or possible change, or "" if there is none.
         """
-        if not names or not (await self._can_be_asked(source) or self._is_personal):
+        must_check = bool(names) and (await self._can_be_asked(source) or self._is_personal)
+        if not must_check:  # there are no images, or they are assumed to be unchanged
             return ""
         asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})
-        if (answer := await self._ask(source["agent_id"], asked)) is None or answer.ids is None:
+        answer = await self._ask(source["agent_id"], asked)
+        if answer is None or answer.ids is None:
             return "its agent has not reported whether the images have changed"
         if answer.runtime != source["runtime"]:
             return f"the runtime has changed from {source['runtime']} to {answer.runtime}"
         for name, old in json.loads(source["images"]).items():
-            # The image may have been updated before it was removed.
+            # The image may have been updated before it was removed, unless its name has a digest (`@sha256:…`).
             if name in names and name not in answer.ids and "@" not in name:
                 return f"the image {name} was removed from its agent, and may have changed"
             if answer.ids.get(name, old) != old:
@@ -92,6 +99,7 @@ class ImageCheck:
     async def _change_of_tags(
         self, run: Row, task: Task, source: Row, tags: Mapping[str, str], policies: Mapping[str, PullPolicy]
     ) -> str:
+        """Have an agent resolve `tags` (earlier pins, by image name). Describe a possible change, or return ""."""
         unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
         await self._can_be_asked(source)  # after an election, this waits for the agents to connect
         # In a task that needs approval, registry credentials from the pipeline file may be used only by the approved
@@ -101,6 +109,7 @@ class ImageCheck:
         agents = [one for one in await self._lookups.load_agents(run, task) if self._sessions.takes_work(one.id)]
         if not agents:
             return unknown
+        # Prefer the agent that produced the result, and then one with the same runtime.
         agent = min(agents, key=lambda one: (one.id != source["agent_id"], source["runtime"] not in one.runtimes))
         asked = wire.AskImages(question="", names=tuple(tags), policies=policies, tags=tuple(tags))
         answer = await self._ask(agent.id, asked, partial(self._lookups.hand_out, run, task, tags, agent))
@@ -124,7 +133,7 @@ class ImageCheck:
         until = self._sessions.opened_at + (_OWN_CONNECT_S if self._is_personal else _CONNECT_S)
         while not self._sessions.takes_work(source["agent_id"]) and time.monotonic() < until:  # noqa: ASYNC110 - no event exists
             await asyncio.sleep(_POLL_S)
-        # An agent that accepts no work will not respond, which causes a miss.
+        # A connected agent counts even if it accepts no work. It will not respond, so the result is not reused.
         return self._sessions.is_connected(source["agent_id"])
 
     async def _ask(

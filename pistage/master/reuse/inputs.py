@@ -69,6 +69,8 @@ class KeyedTask(Frozen):
 
 
 class _Files(Frozen):
+    """The files that a task's `reuse.paths` select: their digest, and which patterns have matched."""
+
     digest: str = ""
     empty: Patterns = ()  # the patterns that select no file
     selecting: Patterns = ()  # the patterns that do select files
@@ -85,6 +87,7 @@ class KeyMaker:
         self._replica = replica
         self._contents = contents
         self._run = run
+        # By the patterns, and by whether a local working tree's submodules are included (always False for a commit).
         self._files: dict[tuple[Patterns, bool], _Files] = {}
         self._problem: PistageError | None = None  # error from reading the commit, which is not retried in this round
         self._stale: StalePatterns | None = None
@@ -96,7 +99,8 @@ class KeyMaker:
         """Check whether a pattern in a task's `reuse.paths` used to match files but matches none in this run.
 
         Returns the patterns that do match files, and an error message with which the task must fail, or "" if all is
-        well. The check works even for a task that cannot reuse results.
+        well. The check works even for a task that cannot reuse results. `pass_name` is the name under which the task's
+        earlier successes ("passes") are recorded.
         """
         if task.reuse is None:
             return (), ""
@@ -105,14 +109,17 @@ class KeyMaker:
         try:
             files = await self._files_of(task)
         except PistageError as problem:
-            return (), self._stale.failure_if_unknown(key, patterns, problem) if self._stale else ""
+            if self._stale is None:
+                return (), ""
+            return (), self._stale.failure_if_unknown(key, patterns, problem)
         if self._stale is not None:
             return files.selecting, await self._stale.failure(key, pass_name, patterns, files.empty)
         # `--fresh` skips this check, because a working tree may have switched to a branch that never had the files.
         empty = () if task.reuse.is_fresh else files.empty
         for last, suspects in passes_to_compare(self._run.last_passes, pass_name, empty).items():
             matched_before = [one for one in suspects if one in last.patterns]
-            if failure := failure_for(key, pass_name, matched_before, last):
+            failure = failure_for(key, pass_name, matched_before, last)
+            if failure:
                 return files.selecting, f"{failure}; --fresh accepts the working tree as it is"
         return files.selecting, ""
 
@@ -122,7 +129,8 @@ class KeyMaker:
         Raises PistageError, with a message for users, if the task cannot reuse results.
         """
         run = self._run.row
-        if (obstacle := next(obstacles_of(task), None)) is not None:
+        obstacle = next(obstacles_of(task), None)
+        if obstacle is not None:
             raise PistageError(Code.CONFLICT, obstacle.reason)
         async with self._replica.reader.snapshot() as snapshot:
             secrets = await _secret_versions(snapshot, run, due["position"], task)
@@ -162,15 +170,17 @@ class KeyMaker:
             return _Files()
         patterns = task.reuse.paths
         is_of_tree = _is_of_local_tree(git)
-        wanted = (patterns, is_of_tree and task.checkout.has_submodules)
+        has_submodules = is_of_tree and task.checkout.has_submodules
+        wanted = (patterns, has_submodules)
         if wanted not in self._files and is_of_tree:
-            digests = await self._contents.of_tree(git.directory, patterns, has_submodules=wanted[1])
+            digests = await self._contents.of_tree(git.directory, patterns, has_submodules=has_submodules)
             self._files[wanted] = await asyncio.to_thread(_of_tree, digests, patterns)
         elif wanted not in self._files:
             await self._read_commit(git)
         return self._files[wanted]
 
     async def _read_commit(self, git: GitFacts) -> None:
+        """Fill `_files` for the patterns of all the run's tasks, from one listing of its commit or uploaded tree."""
         if self._run.repository is None:
             raise PistageError(Code.NOT_FOUND, "its repository was removed")
         if self._problem is None:
@@ -218,6 +228,7 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
     secrets it cannot access.
     """
     names = {one.name for one in task.secret_uses()}
+    # A registry login is a secret that a task uses without naming it. An untrusted run must be allowed these too.
     logins = {SECRET_OF_REGISTRY + one for one in registries_of(task)} if run["is_untrusted"] else set()
     if run["is_untrusted"] and task.checkout is not None and task.checkout.has_submodules:
         raise PistageError(Code.FORBIDDEN, "an untrusted run gets no credentials for submodules")

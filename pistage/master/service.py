@@ -2,6 +2,9 @@
 
 The master opens its data directory, bootstraps or joins its cluster and serves requests. While it is the leader, it
 also runs the leader's services. On shutdown, its components are closed in reverse order.
+
+A trial is a master that was started from a backup as a test restore. It only serves reads, so it starts no background
+work and few of the leader's services. The `_…Parts` dictionaries are groups of arguments for `ApiContext`.
 """
 
 from __future__ import annotations
@@ -258,8 +261,10 @@ class Master:
         settings = self._settings
         token = self._token
         stack.enter_context(locked(settings.data_dir))
-        port_tls = to_masters = None
-        if (certificates := self._certificates) is not None:
+        port_tls = None
+        to_masters = None  # the TLS context for connections to the other masters
+        certificates = self._certificates
+        if certificates is not None:
             certificates.last_keys.refuse_others()
             port_tls = PortTls(context=certificates.server, takes_plain=settings.tls == "migrate")
             to_masters = certificates.to_masters
@@ -293,7 +298,7 @@ class Master:
         await stack.enter_async_context(running(context.snapshots.serve(), context.disk_meter.serve()))
         is_trial = context.audit.is_trial = await _is_trial(replica)
         if not is_trial:
-            context = self.context = _with_provider(stack, context, self._identity_provider)
+            context = self.context = _with_sso(stack, context, self._identity_provider)
             await _start_background_work(stack, context)
         bound_port = await stack.enter_async_context(self._listening(context, host, port, port_tls, is_trial=is_trial))
         stack.push_async_callback(context.sessions.close)
@@ -322,7 +327,7 @@ class Master:
     async def _leader_work(self, context: ApiContext) -> list[_Work]:
         """Return background jobs that only the leader runs: result reuse, test splitting and, if enabled, trace export.
 
-        None is part of the `ApiContext`, because no HTTP route uses them.
+        They are not part of the `ApiContext`, because no HTTP route uses them.
         """
         contents = ContentDigests(context.files.reader, context.watcher.history_of, self._opened_trees)
         work: list[_Work] = [self._reuser(context, contents).serve, SplitResolver(context.replica, contents).serve]
@@ -381,7 +386,7 @@ class Master:
         )
 
     def _secret_store(self, replica: Replica, peers: Peers) -> SecretStore:
-        others_have = partial(_others_have, replica, peers)
+        others_have = partial(_all_others_have_key, replica, peers)
         return SecretStore(replica, self._cluster_keys, others_have, lost=self._settings.lost_cluster_keys)
 
     def _id_token_signer(self, replica: Replica, secrets: SecretStore) -> IdTokenSigner:
@@ -416,7 +421,7 @@ class Master:
         refuse_full_disk = partial(refuse_unless_space, settings)
         remotes = Remotes(replica, secrets)
         stack.push_async_callback(remotes.close)
-        looks = PollContext(
+        poll_context = PollContext(
             replica=replica,
             planner=planner,
             remotes=remotes,
@@ -425,9 +430,11 @@ class Master:
             free_bytes_min=2 * settings.disk_free_min,  # mirrors stop growing before logs and submissions are rejected
             refuse_unless_space=refuse_full_disk,
         )
-        planner.check_paths_with(partial(check_paths, looks))
-        planner.resolve_calls_with(partial(CallResolver, looks))
-        watcher = Watcher(looks, StatusPoster(replica, remotes, self._url_of_run, CommentSources(looks, excerpt)))
+        planner.check_paths_with(partial(check_paths, poll_context))
+        planner.resolve_calls_with(partial(CallResolver, poll_context))
+        watcher = Watcher(
+            poll_context, StatusPoster(replica, remotes, self._url_of_run, CommentSources(poll_context, excerpt))
+        )
         return {
             "cron_trigger": CronTrigger(
                 replica, planner, refuse_unless_space=refuse_full_disk, refresh=watcher.refresh
@@ -440,9 +447,11 @@ class Master:
             "watcher": watcher,
         }
 
-    def _notifier(self, replica: Replica, sender: OutboundHttp, credentials: Credentials, known: Directory) -> Notifier:
+    def _notifier(
+        self, replica: Replica, sender: OutboundHttp, credentials: Credentials, directory: Directory
+    ) -> Notifier:
         return Notifier(
-            replica, sender, reveal=credentials.revealed, url_of_page=self._url_of_page, is_lone=known.is_lone
+            replica, sender, reveal=credentials.revealed, url_of_page=self._url_of_page, is_lone=directory.is_lone
         )
 
     def _url_of_run(self, project: str, run_id: str) -> str:
@@ -515,7 +524,7 @@ class Master:
         transport = HttpReplicationTransport(peers, replica.identity.group_id)
         return _OutputParts(
             output_store=store,
-            sealer=_sealer(stack, replica, store, logs, OutputRepair(replica, transport, logs)),
+            sealer=_log_compactor(stack, replica, store, logs, OutputRepair(replica, transport, logs)),
             replication=_replication(self._settings, replica, store, transport),
         )
 
@@ -543,13 +552,13 @@ class Master:
         }
 
 
-def _others_have(replica: Replica, peers: Peers, fingerprint: str) -> bool:
+def _all_others_have_key(replica: Replica, peers: Peers, fingerprint: str) -> bool:
     """Return whether every other master has reported that it has the cluster key with this fingerprint."""
     others = [member for member in replica.membership.members if member != replica.node_id]
     return all(member in peers.hellos and fingerprint in peers.hellos[member].cluster_keys for member in others)
 
 
-def _sealer(
+def _log_compactor(
     stack: AsyncExitStack, replica: Replica, store: OutputStore, logs: Path, repair: OutputRepair
 ) -> LogCompactor:
     sealer = LogCompactor(lambda: replica.reader, store, logs, repair=repair)
@@ -651,10 +660,12 @@ def _identity_provider_of(settings: MasterConfig, *, has_token: bool) -> Identit
     return provider_of(settings, has_token=has_token, make=partial(GitHubLogin, api_url=api_url))
 
 
-def _with_provider(stack: AsyncExitStack, context: ApiContext, provider: IdentityProvider | None) -> ApiContext:
+def _with_sso(stack: AsyncExitStack, context: ApiContext, provider: IdentityProvider | None) -> ApiContext:
+    """Add single sign-on: the `provider` from the settings, or else the login that is stored with a Git provider."""
+    public_url = context.settings.public_url
     if provider is not None:
         stack.push_async_callback(provider.close)
-    elif context.has_token and (public_url := context.settings.public_url):
+    elif context.has_token and public_url:
         stored = StoredSso(context.replica, context.remotes, public_url)
         stack.push_async_callback(stored.close)
         return replace(context, stored_sso=stored)
@@ -689,6 +700,7 @@ async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_tr
 
 
 async def _lead(context: ApiContext, work: list[_Work]) -> None:
+    """Run the leader's services in each term as leader. They restart if the Raft log's time must be corrected."""
     replica = context.replica
     settings = context.settings
     history_of = context.watcher.history_of

@@ -2,6 +2,9 @@
 
 The shares are stored with the jobs, so neither new timings nor a retry can change them. These tasks do not pass through
 `RuntimeExpressionResolver`, because listing a commit may wait for a Git server.
+
+A leg is a matrix job. A unit is a file, or a directory that goes to one job as a whole. A partition lists the job
+number of each unit, counting from 1: with (1, 2, 1), job 1 gets the first and the third unit.
 """
 
 from __future__ import annotations
@@ -70,7 +73,10 @@ class SplitResolver:
             return await task_queries.runs_due_to_split(snapshot)
 
     async def _resolve_patiently(self, run_id: str) -> bool:
-        """Wait for an unavailable Git server, without holding a slot. The last try fails the task."""
+        """Resolve a run's next due task, and retry while its Git server is unavailable.
+
+        No slot is held between tries. If the server is still unavailable after the deadline, the task fails.
+        """
         now = asyncio.get_running_loop().time
         deadline = now() + _GIT_PATIENCE_S
         while now() < deadline:
@@ -82,6 +88,10 @@ class SplitResolver:
         return await self._resolve(run_id)
 
     async def _resolve(self, run_id: str, *, may_wait: bool = False) -> bool:
+        """Create the jobs of a run's next due task, or fail that task. Return False if no task is due.
+
+        With `may_wait`, an unavailable Git server raises `_GitUnavailableError` instead of failing the task.
+        """
         async with self._slots.hold(run_id):
             async with self._replica.reader.snapshot() as snapshot:
                 row = await task_queries.due_to_split(snapshot, run_id)
@@ -89,21 +99,25 @@ class SplitResolver:
                 if row is None or run is None:
                     return False
                 due = await load_due_task(snapshot, row, await asyncio.to_thread(groups_read, row["spec"]))
-                repository = await repository_queries.with_id(snapshot, run[1]) if run[1] else None
-            made = await asyncio.to_thread(resolution_of, due)
+                pipeline = tuple(run[1:])  # (repository id, project, pipeline name)
+                repository_id = pipeline[0]
+                repository = await repository_queries.with_id(snapshot, repository_id) if repository_id else None
+            resolution = await asyncio.to_thread(resolution_of, due)
             try:
-                if made.legs:
+                if resolution.legs:
                     git = codec.from_json(Plan, run["plan"]).git
-                    divider = _Divider(self._replica, _Source(self._contents, git, repository), tuple(run[1:]))
-                    made = await divider.with_shares(made, codec.from_json(Task, row["spec"]))
+                    divider = _Divider(self._replica, _Source(self._contents, git, repository), pipeline)
+                    resolution = await divider.with_shares(resolution, codec.from_json(Task, row["spec"]))
             except PistageError as problem:
                 if may_wait and isinstance(problem, _GitUnavailableError):
                     raise
-                made = replace(made, legs=(), failure=problem.message[: limits.REASON_CHARS_MAX])
+                resolution = replace(resolution, legs=(), failure=problem.message[: limits.REASON_CHARS_MAX])
             except Exception as bug:  # an exception would stop this leader, and then each of its successors
-                log.exception("run=%s cannot divide the files of task %d", run_id, made.position)
-                made = replace(made, legs=(), failure=f"its files could not be divided: {type(bug).__name__}")
-        await self._replica.propose(ResolveTasks(resolutions=(made,)))
+                log.exception("run=%s cannot divide the files of task %d", run_id, resolution.position)
+                resolution = replace(
+                    resolution, legs=(), failure=f"its files could not be divided: {type(bug).__name__}"
+                )
+        await self._replica.propose(ResolveTasks(resolutions=(resolution,)))
         return True
 
 
@@ -121,17 +135,17 @@ class _Source:
     async def files_of(self, task: Task) -> tuple[list[str], str]:
         """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
         assert task.split is not None and task.checkout is not None, "the planner has checked this"
-        given = task.reuse.paths if task.reuse else task.split.patterns
+        patterns = task.reuse.paths if task.reuse else task.split.patterns
         if self._git.remote is not None:
             paths, digest = await self._read_upload(self._git.remote.bundle, task)
         elif self._repository is None:
             has_submodules = task.checkout.has_submodules
-            digests = await self._contents.of_tree(self._git.directory, given, has_submodules=has_submodules)
+            digests = await self._contents.of_tree(self._git.directory, patterns, has_submodules=has_submodules)
             paths = list(digests)
             digest = digest_of_files(sorted(digests), digests)
         else:
             paths, digest = await self._read_commit(self._repository, task)
-        checked_out = filter(expression_of_list(given).fullmatch, paths)
+        checked_out = filter(expression_of_list(patterns).fullmatch, paths)
         return await asyncio.to_thread(matching_files, task.split, checked_out), digest
 
     async def _read_upload(self, bundle: str, task: Task) -> tuple[list[str], str]:
@@ -146,7 +160,9 @@ class _Source:
         commit = self._git.commit
         try:
             self._paths = self._paths or await contents.paths_in(repository, commit)
-            [digest] = await contents.of_commit(repository, commit, [task.reuse.paths]) if task.reuse else [""]
+            digest = ""
+            if task.reuse:
+                [digest] = await contents.of_commit(repository, commit, [task.reuse.paths])
         except PistageError as problem:
             error = _GitUnavailableError if problem.code is Code.UNAVAILABLE else PistageError
             raise error(problem.code, f"the files of the commit are unknown: {problem.message}") from None
@@ -163,8 +179,8 @@ class _Divider:
         self._partitions: dict[str, tuple[int, ...]] = {}
 
     async def with_shares(self, made: Resolution, task: Task) -> Resolution:
-        """Put its share into each job of `made`, and skip the jobs that have no file. Raises PistageError."""
-        shares: dict[str, Sequence[Share]] = {}
+        """Return the resolution `made` with a share in each job, skipping jobs without files. Raises PistageError."""
+        shares: dict[str, Sequence[Share]] = {}  # by the matrix values other than the job's number
         legs: list[Leg] = []
         size = 0
         for leg in made.legs:
@@ -173,6 +189,7 @@ class _Divider:
                 continue
             job = task_of_job(task, leg.variant)
             values = loads(leg.matrix)
+            # `leg.values` has one value for each runtime expression in `job.late`. The share replaces one of them.
             place = [one.kind for one in job.late].index(LateKind.SHARE)
             number = int(str(values.pop(SPLIT_NUMBER)))
             combination = repr(values)
@@ -181,7 +198,8 @@ class _Divider:
                 shares[combination] = await self._shares(with_runtime_values(job, leg.values), title)
             share = shares[combination][number - 1]
             filled = (*leg.values[:place], codec.to_json(Share, share), *leg.values[place + 1 :])
-            if (size := size + sum(len(one.encode()) for one in filled)) > limits.LATE_VALUES_BYTES_MAX:
+            size += sum(len(one.encode()) for one in filled)
+            if size > limits.LATE_VALUES_BYTES_MAX:
                 most = limits.LATE_VALUES_BYTES_MAX // limits.MIB
                 raise PistageError(Code.TOO_LARGE, f"the file names of its jobs exceed {most} MiB: use several tasks")
             reason = None if share.files else "there are fewer files than jobs"
@@ -196,9 +214,11 @@ class _Divider:
         key = hashlib.sha256(json.dumps([self._pipeline, title, inputs, jobs, units]).encode()).hexdigest()
         async with self._replica.reader.snapshot() as snapshot:
             times_ms = await split_queries.times_ms(snapshot, self._pipeline, title)
-            # A share is part of a reuse key. While no file changes, its hits are worth more than a better balance.
+            # A job's share is part of its reuse key, so a new partition would prevent reuse. While no file changes, the
+            # stored partition is therefore kept, even if newer timings would give a better balance.
             numbers = await split_queries.partition(snapshot, key) if task.reuse and not task.reuse.is_fresh else []
-        numbers = numbers or await asyncio.to_thread(divide, units, times_ms, jobs)
+        if not numbers:
+            numbers = await asyncio.to_thread(divide, units, times_ms, jobs)
         if task.reuse is not None:
             self._partitions[key] = tuple(numbers)
         divided: list[list[str]] = [[] for _ in range(jobs)]

@@ -29,8 +29,10 @@ class ProviderUser(Frozen):
 
 def lacks_claims(settings: SingleSignOn, claims: Mapping[str, Any]) -> bool:
     """Return whether the ID token lacks a claim that a login needs, which userinfo might provide."""
-    needed = {settings.name_claim, settings.groups_claim, *([_VERIFIED] if settings.name_claim == _EMAIL else [])}
-    return not needed <= claims.keys()
+    needed = {settings.name_claim, settings.groups_claim}
+    if settings.name_claim == _EMAIL:
+        needed.add(_VERIFIED)
+    return any(claim not in claims for claim in needed)
 
 
 def user_in(
@@ -43,10 +45,12 @@ def user_in(
     # `email_verified` applies only to the address in the same set of claims. Some providers send it as a string.
     verdicts = {str(one.get(_VERIFIED)).lower() for one in (token, userinfo) if _text(one, _EMAIL) == email}
     address = email if "true" in verdicts and "false" not in verdicts else ""
-    is_doubted = not address and ("false" in verdicts or settings.name_claim == _EMAIL)
+    # An unverified address must not serve as a name if the provider marks it as unverified, or if users are named by
+    # their addresses. If the provider says nothing, another claim with the same text is still accepted.
+    rejects_email_as_name = not address and ("false" in verdicts or settings.name_claim == _EMAIL)
     texts = (name, address, *(_text(claims, claim) for claim in _LOGIN_CLAIMS))
     candidates = [one for one in texts if one]
-    if is_doubted:
+    if rejects_email_as_name:
         candidates = [one for one in candidates if one.lower() != email.lower()]
     logins = tuple(dict.fromkeys(candidates))
     if name:
@@ -68,6 +72,7 @@ def user_in(
 
 
 def _why_no_groups(claim: str, claims: Mapping[str, Any], failure: str) -> str:
+    """Explain why no groups were found, or return "" if the user really has none."""
     if claim in claims:
         return f"the claim {claim!r} is not a list of strings" if claims[claim] else ""
     elsewhere = claims.get("_claim_names")  # distributed claims (section 5.6.2); Entra ID uses them above 200 groups

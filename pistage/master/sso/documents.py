@@ -67,9 +67,10 @@ class CachedDocument(Generic[Content]):
         async with self._lock:
             if (content := self._copy_since(oldest_s)) is not None:
                 return content
-            if self._failure is not None and self._failure[0] >= asked_s:
-                error = self._failure[1]
-                raise PistageError(error.code, error.message, hint=error.hint)
+            if self._failure is not None:
+                failed_s, failure = self._failure
+                if failed_s >= asked_s:  # that request failed while this caller waited for the lock
+                    raise PistageError(failure.code, failure.message, hint=failure.hint)
             await asyncio.sleep(max(0.0, self._tried_s + _PAUSE_S - time.monotonic()))
             self._tried_s = time.monotonic()
             try:
@@ -80,4 +81,7 @@ class CachedDocument(Generic[Content]):
             return self._copy[1]
 
     def _copy_since(self, oldest_s: float) -> Content | None:
-        return self._copy[1] if self._copy is not None and self._copy[0] >= oldest_s else None
+        if self._copy is None:
+            return None
+        requested_s, content = self._copy
+        return content if requested_s >= oldest_s else None

@@ -4,6 +4,9 @@ The browser carries all of it, so no master stores a flow and any master can com
 cookie. `state` contains the flow's expiry and target page, signed together with that secret. The nonce and the PKCE
 verifier are derived from both, so an attacker who sees only the flow's URLs cannot complete it. All tabs of a browser
 share one secret.
+
+`state` is `PAYLOAD.SIGNATURE`, both in unpadded base64url. The payload is `EXPIRY_MS RANDOM PAGE`, followed by ` link`
+if the flow links an account instead of logging in.
 """
 
 from __future__ import annotations
@@ -24,10 +27,13 @@ from pistage.value import Frozen, Hidden
 CALLBACK_PATH: Final = "/api/v1/sso/callback"
 FLOW_S: Final = 15 * 60  # enough time to find a password and a second factor
 _SECRET_BYTES: Final = 32
-_SECRET: Final = re.compile(r"[A-Za-z0-9_-]{43}")
+_SECRET: Final = re.compile(r"[A-Za-z0-9_-]{43}")  # 32 bytes in base64url
+# The group `said` is the payload.
 _STATE: Final = re.compile(r"(?P<said>[A-Za-z0-9_-]+)\.(?P<signature>[A-Za-z0-9_-]{43})")
+# A path that starts with exactly one slash and has no control character or backslash. Browsers read `//host` and
+# `/\host` as another site.
 _PAGE: Final = re.compile(r"/(?!/)[^\x00-\x1f\x7f\\]*")
-_AS_THEY_ARE: Final = "%/?#[]@!$&'*+,;=:()"  # characters that are not escaped in a URL
+_URL_SAFE_CHARS: Final = "%/?#[]@!$&'*+,;=:()"  # characters that are not escaped in a URL
 
 
 class SsoFlow(Frozen):
@@ -58,8 +64,8 @@ class SsoFlows:
         `secret` comes from the browser's cookie, and ties the login to that browser. `page` is the path to open after
         the login, and must have been validated by `checked_page`.
         """
-        said = f"{self._now_ms() + 1000 * FLOW_S} {secrets.token_urlsafe(16)} {page}{' link' if is_link else ''}"
-        return self._flow(secret, _encoded(said.encode()), page, is_link=is_link)
+        payload = f"{self._now_ms() + 1000 * FLOW_S} {secrets.token_urlsafe(16)} {page}{' link' if is_link else ''}"
+        return self._flow(secret, _encoded(payload.encode()), page, is_link=is_link)
 
     def resume(self, secret: str, state: str) -> SsoFlow:
         """Verify a callback's `state` and return its flow.
@@ -84,17 +90,17 @@ class SsoFlows:
             )
         return self._flow(secret, parts["said"], page, is_link=bool(marks))
 
-    def _flow(self, secret: str, said: str, page: str, *, is_link: bool) -> SsoFlow:
+    def _flow(self, secret: str, payload: str, page: str, *, is_link: bool) -> SsoFlow:
         return SsoFlow(
             page=page,
-            state=f"{said}.{self._derive('state', secret, said)}",
-            nonce=self._derive("nonce", secret, said),
-            verifier=self._derive("verifier", secret, said),
+            state=f"{payload}.{self._derive('state', secret, payload)}",
+            nonce=self._derive("nonce", secret, payload),
+            verifier=self._derive("verifier", secret, payload),
             is_link=is_link,
         )
 
-    def _derive(self, purpose: str, secret: str, said: str) -> str:
-        return _encoded(hmac.digest(self._key, f"{purpose} {secret} {said}".encode(), "sha256"))
+    def _derive(self, purpose: str, secret: str, payload: str) -> str:
+        return _encoded(hmac.digest(self._key, f"{purpose} {secret} {payload}".encode(), "sha256"))
 
 
 def secret_for(cookie: str) -> str:
@@ -110,8 +116,9 @@ def checked_page(path: str) -> str:
 
     Raises PistageError `usage` if it could lead anywhere else, which prevents open redirects.
     """
-    page = quote(path, safe=_AS_THEY_ARE, errors="replace")
-    parts = unquote(re.split("[?#]", page)[0]).split("/")
+    page = quote(path, safe=_URL_SAFE_CHARS, errors="replace")
+    without_query = re.split("[?#]", page)[0]
+    parts = unquote(without_query).split("/")
     if not _PAGE.fullmatch(path) or ".." in parts or len(page) > limits.LOGIN_TARGET_CHARS_MAX:
         raise PistageError(
             Code.USAGE,

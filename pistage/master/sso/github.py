@@ -57,7 +57,10 @@ class GitHubLogin(IdentityProvider):
         self._api_url = api_url
 
     async def login_url(self, flow: SsoFlow, *, is_forced: bool = False) -> str:
-        """Return the authorization URL. GitHub cannot be made to ask for credentials, but only for an account."""
+        """Return the authorization URL. With `is_forced`, GitHub shows its account picker.
+
+        GitHub has no option to make the user enter credentials again.
+        """
         asked = self._authorization_query(flow) | {"scope": "read:org"}
         if is_forced:
             asked["prompt"] = "select_account"
@@ -100,6 +103,6 @@ class GitHubLogin(IdentityProvider):
         found: list[Any] = []
         for page in range(1, _PAGES_MAX + 1):
             found += await self._ask(kind, what, f"{self._api_url}/{path}?per_page={_PAGE_ITEMS}&page={page}", headers)
-            if len(found) < page * _PAGE_ITEMS:
+            if len(found) < page * _PAGE_ITEMS:  # this page was not full, so it is the last
                 return found
         raise PistageError(Code.TOO_LARGE, f"you are in {len(found):,} or more {what}")

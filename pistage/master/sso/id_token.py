@@ -51,8 +51,10 @@ def verified_claims(
             _refuse_foreign(claims, client_id, nonce)
             return claims
     except (jwt.PyJWTError, ValueError, TypeError, OverflowError) as error:  # OverflowError: invalid timestamps
-        reasons = ((reason, hint) for kind, reason, hint in _REASONS if isinstance(error, kind))
-        raise refusal(*next(reasons, (truncate_end(str(error), 200), ""))) from None
+        for kind, reason, hint in _REASONS:
+            if isinstance(error, kind):
+                raise refusal(reason, hint) from None
+        raise refusal(truncate_end(str(error), 200)) from None
     return None
 
 
@@ -86,7 +88,8 @@ def _refuse_foreign(claims: Mapping[str, Any], client_id: str, nonce: str) -> No
     further audiences is accepted only if `azp` is this client's id.
     """
     is_ours_alone = claims["aud"] in (client_id, [client_id])
-    if claims.get("azp", client_id if is_ours_alone else None) != client_id:
+    is_issued_to_us = claims["azp"] == client_id if "azp" in claims else is_ours_alone
+    if not is_issued_to_us:
         raise refusal("it was issued to another client", "see sso.client_id of the masters")
     if claims.get("nonce") != nonce:
         raise refusal("its nonce does not belong to this login", "log in again")

@@ -14,7 +14,7 @@ from yarl import URL
 from pistage.core import limits
 
 _TOKEN_CHARS_MAX: Final = 2_000  # nginx allows 4 KiB of response headers by default, and Location may take 1 KiB
-_NO_TOKEN: Final = "-"
+_NO_TOKEN: Final = "-"  # stored in place of an ID token that is too large
 _LOGGED_OUT_S: Final = 400 * 24 * 3600  # the longest that browsers keep a cookie
 
 
@@ -47,6 +47,7 @@ class LogoutCookies:
         return bool(request.cookies.get(self._logged_out))
 
     def _set(self, response: web.Response, name: str, route: str, value: str, age_s: int) -> None:
+        """Set a cookie that the browser sends only to the API route `route`. An `age_s` of 0 deletes it."""
         path = self._api.raw_path + route
         is_secure = self._api.scheme == "https"
         response.set_cookie(name, value, max_age=age_s, path=path, httponly=True, samesite="Lax", secure=is_secure)

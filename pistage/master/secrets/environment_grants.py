@@ -1,6 +1,11 @@
 """Decides whether a task gets what an environment owns: its secrets and the subject of its identity tokens.
 
 The environment's current rule applies, so neither the pipeline file nor the age of a commit can weaken it.
+
+An environment *has a rule* if `rule.repositories` is not empty. Its `scope` is the name of the repository that it
+belongs to, or `SHARED`. Secrets are bound to its `identity`, not its name, so another environment of the same name does
+not get them. A deployment is *admitted* if it meets the rule, holds the environment's lock, and has any approval that
+the rule requires.
 """
 
 from __future__ import annotations
@@ -46,7 +51,8 @@ class DeploymentTarget(Frozen):
 
 async def load_target(snapshot: Snapshot, task: Row) -> DeploymentTarget | None:
     """Return the environment that a task or matrix job deploys to, or None."""
-    if (row := await snapshot.row(OF_TASK, (task["run_id"], task["position"]))) is None:
+    row = await snapshot.row(OF_TASK, (task["run_id"], task["position"]))
+    if row is None:
         return None
     return DeploymentTarget(
         name=row["name"],
@@ -92,10 +98,13 @@ def bound_to(rule: SecretRule, names: Sequence[str], known: Sequence[Row]) -> Se
 def refuse_to_overwrite(name: str, old: SecretRule, new: SecretRule, known: Sequence[Row]) -> None:
     """Raise PistageError `conflict` if setting a value for one environment would take the secret from another.
 
-    `known` is the argument of `bound_to`. An environment that was removed and created again is no other one.
+    `known` has the rows of `secret_queries.environments`. The identity of a removed environment is ignored, so that
+    the secret can be set for one that was created again under the same name.
     """
     existing = {row["identity"] for row in known}
-    if set(old.environments) - set(new.environments) or set(old.environment_ids) & existing - set(new.environment_ids):
+    dropped_names = set(old.environments) - set(new.environments)
+    dropped_ids = set(old.environment_ids) - set(new.environment_ids)
+    if dropped_names or dropped_ids.intersection(existing):
         message = f"this value of the secret {name!r} belongs to another environment, which would lose it"
         hint = f"name all its environments ({', '.join(old.environments)}), or {NARROW_FIRST}"
         raise PistageError(Code.CONFLICT, message, hint=hint)

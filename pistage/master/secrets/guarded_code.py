@@ -3,6 +3,10 @@
 A bound secret is one that only certain repositories or registered actions (reusable pipelines) may use. A task gets no
 such secret if it can be influenced by an action version that no admin has accepted. Nor does that task get an identity
 token that names a repository or an action.
+
+A *pin* identifies the version that a run uses: the SHA-256 of an action's text, or `AT_COMMIT` and a commit for a file
+that is called by a branch or tag of another repository. Such a file cannot be accepted. An action is *isolated* if it
+shares nothing with its caller, so that the run's other tasks cannot influence it.
 """
 
 from __future__ import annotations
@@ -32,11 +36,14 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
     only needs approval is denied to a ref of another repository, whose pusher might be the approver.
     """
     if not rule.needs_repository and not rule.actions:
-        for file, pin in (await _influences(snapshot, attempt) if rule.approved_by else {}).items():
+        if not rule.approved_by:
+            return
+        for file, pin in (await _influences(snapshot, attempt)).items():
             if pin.startswith(AT_COMMIT):
                 raise await _refusal(snapshot, attempt["project"], f"the secret {use.name!r}", file, pin)
         return
     askers = await actions_requesting(snapshot, attempt, use) if rule.actions else {}
+    # The actions that the secret is bound to, that request it, and whose newest version the run uses.
     current = [one for one in rule.actions if askers.get(one)]
     name = use.action if use.action in current else ""  # the step's own action is preferred
     if not name and current:
@@ -53,9 +60,8 @@ async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) ->
     also belongs to a repository, PistageError `forbidden` is raised instead, because the token would still claim a Git
     ref.
     """
-    name = next(
-        (name for name, is_present in (await actions_requesting(snapshot, attempt, use)).items() if is_present), ""
-    )
+    askers = await actions_requesting(snapshot, attempt, use)
+    name = next((name for name, is_newest in askers.items() if is_newest), "")
     is_of_ref = attempt["repository_id"] is not None
     action = await _unaccepted(snapshot, attempt, name, is_isolated=not is_of_ref and name == use.action)
     if action and is_of_ref:
@@ -89,7 +95,9 @@ def accept_command(project: str, action: str) -> str:
     It is shown in error hints.
     """
     flags = [] if project == DEFAULT_PROJECT else ["--project", project]
-    return shlex.join(["pistage", "action", "accept", *flags, *(["--"] if action.startswith("-") else []), action])
+    if action.startswith("-"):
+        flags.append("--")  # keeps the name from being read as an option
+    return shlex.join(["pistage", "action", "accept", *flags, action])
 
 
 async def _unaccepted(
@@ -110,18 +118,22 @@ async def _unaccepted(
 
 
 async def _influences(snapshot: Snapshot, attempt: Row, *, is_isolated: bool = False) -> dict[str, str]:
+    """Return the pin of each unaccepted action that can influence the attempt's task, by the action's name."""
     unaccepted = await action_queries.unaccepted_in(snapshot, attempt["run_id"])
-    task = unaccepted and json.loads(attempt["spec"])["name"]  # for a matrix job, the name of its matrix
+    task = json.loads(attempt["spec"])["name"] if unaccepted else ""  # for a matrix job, the name of its matrix
     return influencing_actions(unaccepted, task or "", is_isolated=is_isolated)
 
 
 async def _refusal(snapshot: Snapshot, project: str, what: str, action: str, sha256: str | None) -> PistageError:
+    """Build the error that denies `what` because of `action`. `sha256` is its pin, or None for its newest version."""
     if sha256 and sha256.startswith(AT_COMMIT):
         message = f"this task does not get {what}: it relies on {action}, which a push to that repository can change"
         return PistageError(Code.FORBIDDEN, message, hint=f"review {sha256}, and write its ID in the call's 'ref'")
     message = f"this task does not get {what}: it relies on a version of the action {action!r} that no admin accepted"
     newest = await action_queries.newest_mark(snapshot, project, action)
     hint = f"an admin must review and accept it: {accept_command(project, action)}; then pistage retry"
-    if newest is None or sha256 not in {None, newest[1]}:
+    newest_sha256 = None if newest is None else newest[1]
+    is_replaced = sha256 is not None and sha256 != newest_sha256
+    if newest is None or is_replaced:
         hint = "that version was replaced or removed since: start a new run"
     return PistageError(Code.FORBIDDEN, message, hint=hint)

@@ -57,7 +57,8 @@ def _claims_of_commit(row: Row, suffix: str) -> dict[str, str]:
     """Return the identity token claims that describe a run's repository and commit.
 
     These include the subject (`sub`). It names the repository and ref even for a step of an action, because any branch
-    may use that action. `suffix` is appended to each claim that names the branch.
+    may use that action. `suffix` is empty unless the branch is suspended. It is appended to each claim that names the
+    branch, so that a cloud's trust policy for that exact name no longer matches.
     """
     if not row["has_repository"]:
         reason = f"the repository {row['repository']} of this run was removed, so it gets no identity tokens"

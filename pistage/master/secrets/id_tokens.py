@@ -88,7 +88,7 @@ class IdTokenSigner:
         import jwt  # noqa: PLC0415 - slow to import
 
         name, key = self._signing_key()
-        times = {"iat": now_s, "nbf": now_s - 60, "exp": now_s + VALID_S}
+        times = {"iat": now_s, "nbf": now_s - 60, "exp": now_s + VALID_S}  # `nbf` allows for a verifier's slow clock
         body = {"iss": self._issuer, "aud": audience, **times, **claims}
         return jwt.encode(body, key, self._algorithm, headers={"kid": name})
 
@@ -138,6 +138,7 @@ class IdTokenSigner:
 
     @cached_property
     def _signers(self) -> Mapping[str, EllipticCurvePrivateKey]:
+        """Return the ES256 keys by key id. One is derived from each cluster key, and the first one signs."""
         from pistage.master.secrets.derived_keys import signing_key  # noqa: PLC0415 - slow to import
 
         return {key.derive("id token name", 8).hex(): signing_key(key, "id tokens") for key in self._keys}
@@ -150,9 +151,16 @@ def _public_rsa_key(key: RSAPrivateKey) -> dict[str, str]:
     same cluster key may get a different RSA key.
     """
     numbers = key.public_key().public_numbers()
-    n, e = (_base64(number.to_bytes(-(-number.bit_length() // 8), "big")) for number in (numbers.n, numbers.e))
+    n = _base64_of_integer(numbers.n)
+    e = _base64_of_integer(numbers.e)
     name = hashlib.sha256(n.encode()).hexdigest()[:16]
     return {"kty": "RSA", "use": "sig", "alg": "RS256", "kid": name, "n": n, "e": e}
+
+
+def _base64_of_integer(number: int) -> str:
+    """Encode an unsigned integer in as few big-endian bytes as it needs (RFC 7518, section 2)."""
+    length = (number.bit_length() + 7) // 8
+    return _base64(number.to_bytes(length, "big"))
 
 
 def _base64(data: bytes) -> str:

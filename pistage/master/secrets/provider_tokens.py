@@ -20,7 +20,8 @@ from pistage.master.state.queries.repositories import forge_queries, repository_
 async def tokens_to_create(snapshot: Snapshot, run: Row, uses: Sequence[StepSecret]) -> list[str]:
     """Authorize the provider tokens among `uses`, and return the names of those that the GitHub App must create.
 
-    The others are served by the stored secret, under its own rule. Raises PistageError `forbidden`.
+    If the repository has no App, the result is empty, and the stored secret is used under its own rule. Raises
+    PistageError `forbidden` if the run may not have one of the tokens.
     """
     asked = [use for use in uses if use.name.startswith(PROVIDER_TOKEN)]
     if asked and run["is_untrusted"]:
@@ -45,7 +46,12 @@ async def tokens_to_create(snapshot: Snapshot, run: Row, uses: Sequence[StepSecr
 
 
 async def _refuse_unless_of_ref(snapshot: Snapshot, run: Row, settings: Repository, *, moves_refs: bool) -> None:
-    """Check the refs of a grant. Without any, a token that `moves_refs` must not bypass the refs of other rules."""
+    """Raise PistageError `forbidden` unless the run's branch or tag may get a token that writes.
+
+    The repository's `token_branches` and `token_tags` name the allowed refs. Without them every ref is allowed, except
+    for a token that `moves_refs`, that is, one that can push. It could push to a ref to which secrets or environments
+    are bound. So if there are such refs, only they and the default branch get it.
+    """
     branches = [*settings.token_branches]
     tags = [*settings.token_tags]
     what = "write"
@@ -60,6 +66,7 @@ async def _refuse_unless_of_ref(snapshot: Snapshot, run: Row, settings: Reposito
     if not (branches or tags) or "**" in settings.token_branches:
         return
     if not is_among(run["ref"], branches, tags):
+        # The hint repeats the allowed refs and adds the run's own, or `**` if that is neither a branch nor a tag.
         option, name = ref_options(run["ref"]) or ("--branch", "**")
         reason = f"provider tokens of {run['repository']} may {what} only on {refs_text(branches, tags)}"
         options = [*_repeated("--token-branch", branches), *_repeated("--token-tag", tags)]

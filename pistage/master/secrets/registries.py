@@ -43,14 +43,14 @@ async def store_registry_login(
     Raises PistageError `conflict` if this master has no cluster key to encrypt with, or if a request with a
     `create_key` would replace credentials.
     """
-    sealed = codec.to_json(RegistryLogin, login).encode()
+    plaintext = codec.to_json(RegistryLogin, login).encode()
     rule = SecretRule(allows_untrusted=allows_untrusted, source=source)
 
     def checked(old: SecretRule) -> SecretRule:
         check(old, rule)
         return rule
 
-    await store.put(project, SECRET_OF_REGISTRY + registry, sealed, checked, owner, create_key=create_key)
+    await store.put(project, SECRET_OF_REGISTRY + registry, plaintext, checked, owner, create_key=create_key)
 
 
 async def load_registry_login(
@@ -77,7 +77,7 @@ async def login_for(
     if task is None:
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")
     registry = request.registry
-    # The images of an engine and of `publish` are known only when their steps run.
+    # A task with its own Docker engine or with `publish` may use any registry: its images are known only when it runs.
     if registry not in registries_of(task) and not (task.needs_engine or task.has_publish):
         raise PistageError(Code.FORBIDDEN, f"this attempt uses no image from the registry {registry[:100]!r}")
     found = await store.read(snapshot, row["project"], SECRET_OF_REGISTRY + registry)
@@ -101,7 +101,9 @@ async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, n
 
     Raises PistageError `not_found` if it is not stored, and `forbidden` if the attempt may not use it.
     """
-    if (found := (await store.read_all(snapshot, attempt["project"], [name], attempt)).get(name)) is None:
+    by_name = await store.read_all(snapshot, attempt["project"], [name], attempt)
+    found = by_name.get(name)
+    if found is None:
         raise PistageError(Code.NOT_FOUND, f"there is no secret {name[:300]!r}")
     task = await task_of_attempt(snapshot, attempt["attempt_id"])
     try:

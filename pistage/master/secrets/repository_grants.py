@@ -39,8 +39,8 @@ def reach_of(rule: SecretRule, *, is_strict: bool) -> SecretReach:
 
 def refuse_if_unbound(run: Row, name: str, rule: SecretRule) -> None:
     """Raise PistageError `forbidden` if a run of a repository requests a secret that reaches no repository."""
-    is_closed = reach_of(rule, is_strict=run["is_strict"]) is SecretReach.NO_REPOSITORY
-    if not (is_closed and run["repository_id"]):
+    reaches_repositories = reach_of(rule, is_strict=run["is_strict"]) is not SecretReach.NO_REPOSITORY
+    if reaches_repositories or not run["repository_id"]:
         return
     reason = f"project {run['project']} is strict, and the secret {name!r} is not bound to {run['repository']}"
     if run["is_untrusted"]:
@@ -53,7 +53,9 @@ async def refuse_unless_bound(snapshot: Snapshot, run: Row, name: str, rule: Sec
     """Raise PistageError unless a run is of a repository and a ref that `rule` names, and neither is suspended."""
     if not run["has_repository"] or run["repository_id"] not in rule.repository_ids:
         rules = await secret_queries.rules_of_values(snapshot, run["project"], name)
-        raise _of_other_repository(run, name, [rule] if rule.environments else list(rules.values()) or [rule])
+        # The secret may have a value for each of several repositories, and the error then names them all.
+        shown_rules = list(rules.values()) if rules and not rule.environments else [rule]
+        raise _of_other_repository(run, name, shown_rules)
     is_for_any_ref = not (rule.branches or rule.tags)
     if not (is_for_any_ref or is_among(run["ref"] or "", rule.branches, rule.tags)):
         reason = f"{repositories_text(name, rule)}, and this run is for {ref_text(run['ref'])}"
@@ -66,7 +68,8 @@ async def refuse_unless_bound(snapshot: Snapshot, run: Row, name: str, rule: Sec
 def repositories_text(name: str, rule: SecretRule) -> str:
     """Describe which repositories, branches and tags may use a secret, for an error message."""
     refs = refs_text(rule.branches, rule.tags)
-    return f"the secret {name!r} is only for runs of {' or '.join(rule.repositories)}{refs and ' on '}{refs}"
+    on_refs = f" on {refs}" if refs else ""
+    return f"the secret {name!r} is only for runs of {' or '.join(rule.repositories)}{on_refs}"
 
 
 def how_to_run_trusted(row: Row) -> str:
@@ -99,6 +102,7 @@ def _of_other_repository(run: Row, name: str, rules: list[SecretRule]) -> Pistag
     shown = rules[0]
     if len(rules) > 1:
         shown = SecretRule(repositories=tuple(repository for rule in rules for repository in rule.repositories))
+    # A rule that names the repository but has another ID was set for a removed repository of the same name.
     former = next((rule for rule in rules if run["repository"] in rule.repositories), None)
     why = f"this run is for {run['repository']}"
     hint = None
@@ -127,7 +131,8 @@ def _of_other_repository(run: Row, name: str, rules: list[SecretRule]) -> Pistag
 
 def _how_to_skip(rule: SecretRule) -> str:
     """Suggest a condition that skips the task. It names a branch only if the secret is for that branch."""
-    branch = next((one for one in rule.branches if not {"*", "'"} & {*one}), None)
+    # A wildcard cannot be compared with `==`, and a quote would end the condition's string.
+    branch = next((one for one in rule.branches if "*" not in one and "'" not in one), None)
     if branch is None:
         return "skip the task there, with a `when` that holds only for the secret's branches or tags"
     return f"skip the task there, e.g. when: .git.branch == '{branch}'"

@@ -20,7 +20,7 @@ async def actions_requesting(snapshot: Snapshot, row: Row, use: StepSecret) -> d
     file, unless `use.is_exposed` is set.
     """
     pins, source = await run_queries.pinned_actions(snapshot, row["run_id"])
-    texts = [pins.get(use.action)]
+    digests = [pins.get(use.action)]  # actions are looked up by the SHA-256 of their text
     if not use.is_exposed:
-        texts.append(hashlib.sha256(source.encode()).hexdigest())
-    return await action_queries.with_texts(snapshot, row["project"], [text for text in texts if text])
+        digests.append(hashlib.sha256(source.encode()).hexdigest())
+    return await action_queries.with_texts(snapshot, row["project"], [digest for digest in digests if digest])

@@ -27,8 +27,9 @@ from pistage.master.state.queries import agent_queries, secret_queries
 
 log = logging.getLogger(__name__)
 
+#: The name under which a value is stored: the prefix of its kind, and the 32 hex digits of `SecretInputStore.name`.
 _NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32}}")
-_LOOK_EVERY_S: Final = 3_600.0
+_LOOK_EVERY_S: Final = 3_600.0  # the pause before each search for references, and so the retry delay after a failure
 _SEARCH_EVERY_S: Final = 86_400.0
 _KEPT_MS: Final = 86_400_000  # minimum retention even if unreferenced: a run may be about to be created
 
@@ -60,6 +61,7 @@ class SecretInputStore:
         """
         if not values:
             return
+        # A value that was stored recently has at least half of its retention left. Others are stored to renew it.
         async with self._replica.reader.single() as snapshot:
             fresh = await secret_queries.set_after(snapshot, project, values, wire.now_ms() - _KEPT_MS // 2)
         new = {name: value for name, value in values.items() if name not in fresh}
@@ -106,9 +108,10 @@ class SecretInputStore:
         """
         check = FullCheck(checks / "secret-inputs", interval_s=_SEARCH_EVERY_S)
 
-        async def search(_: str) -> str:  # a single step, because references move between rows
+        # The search is a single step, because a reference could move between rows during a pause and be missed.
+        async def search(_: str) -> str:
             await self.forget(wire.now_ms() - _KEPT_MS)
-            return ""
+            return ""  # tells `FullCheck` that the pass is complete
 
         while True:
             await asyncio.sleep(_LOOK_EVERY_S)
@@ -125,16 +128,19 @@ class SecretInputStore:
         async with self._replica.reader.single() as snapshot:
             old = await secret_queries.given_until(snapshot, since)
         names = {name for _, name in old}
-        unnamed = await asyncio.to_thread(_unnamed_in, self._replica.reader.path, names) if old else set()
-        gone = [one for one in old if one[1] in unnamed]
+        unreferenced = await asyncio.to_thread(_unreferenced_in, self._replica.reader.path, names) if old else set()
+        gone = [(project, name) for project, name in old if name in unreferenced]
         for start in range(0, len(gone), limits.STORED_REMOVALS_MAX):
             await self._store.forget_given(tuple(gone[start : start + limits.STORED_REMOVALS_MAX]), since)
 
 
-def _unnamed_in(state: Path, names: set[str]) -> set[str]:
+def _unreferenced_in(state: Path, names: set[str]) -> set[str]:
     """Return those of the secret inputs and stored passwords that are not referenced anywhere in the state."""
-    unnamed = set(names)
+    unreferenced = set(names)
     with closing(secret_queries.sources_with_given_secrets(state)) as texts:
-        while unnamed and (text := next(texts, None)) is not None:
-            unnamed.difference_update(_NAME.findall(text))
-    return unnamed
+        while unreferenced:
+            text = next(texts, None)
+            if text is None:
+                break
+            unreferenced.difference_update(_NAME.findall(text))
+    return unreferenced

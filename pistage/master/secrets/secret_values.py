@@ -105,8 +105,8 @@ class SecretValues(Frozen, kw_only=False):
     def key_to_set(self, own: Sequence[str], *, may_add: bool) -> str:
         """Return the key that a request for some environments changes, given the keys of their `own` values.
 
-        If they have no value, they get a new one, or else the secret's only value moves to them. A value without
-        environments always moves, so that no broader copy remains.
+        If they have no value, they get a new one if `may_add` is set. Otherwise the secret's only value moves to them.
+        A value without environments moves even with `may_add`, so that no broader copy remains.
         """
         if own:
             return self.only(own)

@@ -31,7 +31,7 @@ from pistage.master.state.queries.access import shell_queries
 from pistage.value import replace
 
 _SHARES: Final = "shares a volume or a network with it"
-_ANEW: Final = (
+_RETRY_HINT: Final = (
     "pistage retry starts a new run that is not marked as debugged, unless the run has "
     "checkpoints or was started by another run"
 )
@@ -47,7 +47,8 @@ async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
         logins = push_logins_of(codec.from_json(Task, task["spec"]), stored)
         pushes = [StepSecret(variable="", name=name) for name in logins]
         for use in (*secret_uses_of(json.loads(task["spec"]), task["late"]), *pushes):
-            if what := await _closed_to(snapshot, attempt, use, person, given_since=task["began_at"]):
+            what = await _description_if_forbidden(snapshot, attempt, use, person, given_since=task["began_at"])
+            if what:
                 has = "it has" if task["name"] == attempt["task_name"] else f"{task['name']} {_SHARES}, and has"
                 raise PistageError(
                     Code.FORBIDDEN,
@@ -61,16 +62,18 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
 
     Raises PistageError `forbidden` if any user who opened a shell in the run may not use one of the secrets in `uses`.
     """
-    if (mark := mark_in(attempt["debugged"])) is None:
+    mark = mark_in(attempt["debugged"])
+    if mark is None:
         return
     for use in uses:
         for person in mark.by:
-            if what := await _closed_to(snapshot, attempt, use, person):
+            what = await _description_if_forbidden(snapshot, attempt, use, person)
+            if what:
                 message = f"{displayed(mark.text)}, so this run does not get {what}"
-                raise PistageError(Code.FORBIDDEN, message, hint=_ANEW)
+                raise PistageError(Code.FORBIDDEN, message, hint=_RETRY_HINT)
 
 
-async def _closed_to(
+async def _description_if_forbidden(
     snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, given_since: int | None = None
 ) -> str:
     """Describe a secret that the user `person` must not see in a debug shell, or return "" if they may.
@@ -100,7 +103,11 @@ async def _closed_to(
     if given_since is not None and known["at"] > given_since:
         return f"the secret {use.name!r} as it was before a change"
     rule: SecretRule = codec.from_json(SecretRule, known["rule"])
-    bonds = {"an action": rule.actions, "a repository": rule.repositories, "an approval": rule.approved_by}
-    bonds["an environment"] = rule.environments
-    bound_to = " and ".join(name for name, bond in bonds.items() if bond)
-    return bound_to and f"the secret {use.name!r}, which is bound to {bound_to}"
+    restrictions = {
+        "an action": rule.actions,
+        "a repository": rule.repositories,
+        "an approval": rule.approved_by,
+        "an environment": rule.environments,
+    }
+    bound_to = " and ".join(kind for kind, names in restrictions.items() if names)
+    return f"the secret {use.name!r}, which is bound to {bound_to}" if bound_to else ""

@@ -71,10 +71,12 @@ async def mentions(snapshot: Snapshot, project: str, action: str | None, word: s
     return await snapshot.rows(_MENTIONS, (project, action, word))
 
 
+# With MAX(), SQLite takes the other columns from the row that has the maximum.
 _NEWEST: Final = """
 SELECT name, MAX(version) AS version, sha256, owner, at, allows_untrusted, is_accepted FROM action WHERE project = ?
 GROUP BY name ORDER BY name
 """
+# Parameters: project, name and version. A NULL version matches every row, so the latest is used.
 _IS_ACCEPTED: Final = """
 SELECT COALESCE((SELECT is_accepted FROM action WHERE project = ? AND name = ? AND version = COALESCE(?, version)
                  ORDER BY version DESC LIMIT 1), 0)
@@ -88,6 +90,7 @@ SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE 
 UNION SELECT definition FROM schedule WHERE project = ? AND file IS NULL
 UNION SELECT definition FROM after_rule WHERE project = ?
 """
+# ?1 is the project, ?2 the action's name and ?3 the word. Only the latest version of each action is searched.
 _MENTIONS: Final = """
 SELECT 'schedule' AS kind, name, action, source FROM schedule
 WHERE project = ?1 AND (action = ?2 OR instr(source, ?3))
@@ -130,9 +133,12 @@ def newest(db: sqlite3.Connection, project: str, name: str) -> ActionText | None
         "ORDER BY version DESC LIMIT 1",
         (project, name),
     ).fetchone()
-    return row and ActionText(name=row[0], text=row[1], version=row[2], sha256=row[3], is_accepted=bool(row[4]))
+    if row is None:
+        return None
+    return ActionText(name=row[0], text=row[1], version=row[2], sha256=row[3], is_accepted=bool(row[4]))
 
 
+# `is_present` is true if the matching version is the action's latest.
 _WITH_TEXTS: Final = """
 SELECT name, version = (
   SELECT MAX(version) FROM action AS other WHERE other.project = action.project AND other.name = action.name

@@ -32,6 +32,7 @@ async def followed_runs(snapshot: Snapshot, rule_id: str, count: int) -> list[Ro
 
 
 _RULES: Final = "SELECT id, project, definition, owner, created_at, at, fence, spec FROM after_rule"
+# The finished runs that a rule has not yet acted on: rule id, run id, scheduled date as JSON, and `is_untrusted`.
 _DUE: Final = """
 SELECT after_id, run_id, (SELECT json_extract(plan, '$.scheduled') FROM run WHERE id = run_id AND json_valid(plan)),
   (SELECT is_untrusted FROM run WHERE id = run_id)
@@ -56,16 +57,12 @@ async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str,
     runs: dict[tuple[str, str | None, bool], list[str]] = {}
     for rule_id, run_id, scheduled, is_untrusted in await snapshot.rows(_DUE, (count,)):
         runs.setdefault((rule_id, scheduled, bool(is_untrusted)), []).append(run_id)
-    return [
-        (
-            (await snapshot.rows(f"SELECT *, ? AS is_untrusted FROM ({_RULES} WHERE id = ?)", (is_untrusted, rule_id)))[
-                0
-            ],
-            tuple(ended),
-            scheduled,
-        )
-        for (rule_id, scheduled, is_untrusted), ended in runs.items()
-    ]
+    sql = f"SELECT *, ? AS is_untrusted FROM ({_RULES} WHERE id = ?)"
+    due: list[tuple[Row, tuple[str, ...], str | None]] = []
+    for (rule_id, scheduled, is_untrusted), run_ids in runs.items():
+        rule_rows = await snapshot.rows(sql, (is_untrusted, rule_id))
+        due.append((rule_rows[0], tuple(run_ids), scheduled))
+    return due
 
 
 async def source_of(snapshot: Snapshot, rule_id: str) -> str:
@@ -90,6 +87,7 @@ _UPSTREAM: Final = """
 SELECT name, number, state, plan, (SELECT TOTAL(LENGTH(outputs)) FROM task_values WHERE run_id = ?1) AS size
 FROM run WHERE id = ?1
 """
+# `values_of_tasks` reads these columns by position.
 _UPSTREAM_TASKS: Final = """
 SELECT name, state, spec, outputs, position, legs_max IS NOT NULL, leg_of, matrix, NULL, call_of
 FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? ORDER BY position

@@ -44,6 +44,7 @@ async def resolve_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:
 
     Raise PistageError `not_found` if there is none, or `conflict` if the name is ambiguous.
     """
+    # `id != ?1` sorts a match by id first. Two rows are enough to detect an ambiguous name.
     rows = await snapshot.rows(
         "SELECT id, name FROM agent WHERE ?1 IN (id, name) ORDER BY id != ?1, id LIMIT 2", (reference,)
     )
@@ -99,6 +100,7 @@ async def lost_since(snapshot: Snapshot, ephemeral: int, other: int) -> dict[str
 
 async def all_have(snapshot: Snapshot, feature: Feature) -> bool:
     """Return whether every registered agent supports a feature."""
+    # Look for an agent whose JSON description does not contain the feature's quoted name.
     return await snapshot.row("SELECT 1 FROM agent WHERE instr(info, ?) = 0 LIMIT 1", (f'"{feature}"',)) is None
 
 

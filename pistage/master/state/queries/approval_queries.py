@@ -1,4 +1,11 @@
-"""Queries for pending approvals, the approvals of a run, and the rules on who may decide them."""
+"""Queries for pending approvals, the approvals of a run, and the rules on who may decide them.
+
+- The "starters" of a run are the users who caused it.
+- An approval's "terms" say who may give it and which secrets it covers.
+- A "demand" is a secret's or an environment's own list of approvers.
+- `takes_two` means that two users must approve, because the project is strict and some starter is unknown.
+- A "shortage" is a message that too few users can give the approval.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +87,8 @@ FROM task, json_each(IIF(json_valid(task.spec), task.spec, '{}'), '$.approval.by
 WHERE task.run_id = ? AND task.state = 'pending' AND task.late_state IS NOT NULL
 """
 _GUARDED: Final = "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
-# The runs that a run retries, directly or not, with the starters that their retries have copied. Rollbacks have others.
+# The chain of earlier runs that the run ?1 retries, latest first. Each row has an earlier run's id and title, and the
+# `earlier_owners` and creation time of its retry. A rollback gets no rows, because it does not inherit those starters.
 _RETRIED: Final = """
 WITH RECURSIVE chain (id, depth) AS (
   SELECT ?1, 0 UNION ALL SELECT retry_of, depth + 1 FROM chain JOIN run USING (id) WHERE depth < 10)
@@ -100,8 +108,11 @@ async def waiting(
     snapshot: Snapshot, project: str, after: tuple[str, int], count: int, *, run_id: str | None = None
 ) -> list[Row]:
     """Return a page of the pending approvals of a project or of one run, oldest run first."""
-    first = after if run_id is None else max(after, (run_id, -1))
-    return await snapshot.rows(_WAITING, (project, *first, run_id or "~", count))
+    # The query takes a range of (run id, position). For one run, it starts before that run's first task at the
+    # earliest, and ends with that run.
+    start_after = after if run_id is None else max(after, (run_id, -1))
+    last_run_id = run_id or "~"  # "~" sorts after every id
+    return await snapshot.rows(_WAITING, (project, *start_after, last_run_id, count))
 
 
 @reads_details
@@ -122,10 +133,13 @@ async def planned_task(snapshot: Snapshot, run_id: str, name: str) -> Task | Non
 
     Return None if the plan has no such task, as for a single job of a matrix.
     """
-    if (row := await snapshot.row(_PLANNED, (run_id, name))) is None:
+    row = await snapshot.row(_PLANNED, (run_id, name))
+    if row is None:
         return None
-    task: Task = codec.from_json(Task, row[0])
-    is_of_environment = row[1] or (row[2] is not None and task.approval is None)
+    spec, is_confirming, approval_state = row
+    task: Task = codec.from_json(Task, spec)
+    # If the environment asked for the approval, rather than the plan, the approval has the default settings.
+    is_of_environment = is_confirming or (approval_state is not None and task.approval is None)
     return replace(task, approval=approvals.Approval()) if is_of_environment else task
 
 
@@ -199,7 +213,7 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
     users = await pool(snapshot, rows[0]["project"], named)
     for at, one in asked.items():
         needs_two = bool(rows[at]["takes_two"])
-        cleared = frozenset[str]() if needs_two else await _cleared(snapshot, one, users)
+        cleared = frozenset[str]() if needs_two else await _cleared_users(snapshot, one, users)
         explanation = explain_approval(users, replace(one, cleared=cleared))
         views[at]["shortage"] = users.shortage_for(one.terms, one.demands, takes_two=needs_two)
         views[at]["explanation"] = {
@@ -247,8 +261,11 @@ async def users_by_login(snapshot: Snapshot, names: Iterable[str]) -> dict[str, 
     return {login: user for login, user in await snapshot.rows(_LINKED_LOGINS, (json.dumps(list(names)),)) if login}
 
 
-async def _cleared(snapshot: Snapshot, asked: OpenApproval, users: ApproverPool) -> frozenset[str]:
-    """Return the users whose links prove that none of an approval's unlinked accounts is theirs."""
+async def _cleared_users(snapshot: Snapshot, asked: OpenApproval, users: ApproverPool) -> frozenset[str]:
+    """Return the users who cannot own any of the unlinked Git provider accounts that caused an approval's run.
+
+    A user is cleared of an account by having a different account linked at the same provider.
+    """
     names = [one.name for one in users.users] if asked.unlinked else []
     for account in asked.unlinked:
         values = (place_of(asked.forge_url), account.id, account.login.lower(), json.dumps(names))

@@ -1,4 +1,10 @@
-"""Finds the tasks behind an entry of `files`: a task, the jobs of a matrix, or the tasks within a call."""
+"""Finds the tasks behind an entry of `files`: a task, the jobs of a matrix, or the tasks within a call.
+
+Tasks form a tree. A matrix has jobs (`leg_of`). A call has members (`call_of`), which are either the tasks of the
+called pipeline, or "items": one call for each combination of matrix values. Only the leaves have artifacts.
+
+In the queries, ?1 is the run id, ?2 a task's name and ?3 an artifact's name.
+"""
 
 from __future__ import annotations
 
@@ -12,18 +18,25 @@ from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.values.parameters import loads
 from pistage.master.state.database import Snapshot
 
+# The matrix values of `task` as JSON: those of a matrix job, or else those of an item, or else none.
 _VALUES: Final = """COALESCE(
   (SELECT matrix FROM task_values WHERE run_id = ?1 AND position = task.position),
   IIF(task.call_kind IS NULL, NULL, NULLIF(json_extract(task.spec, '$.call.values'), '')), '{}')"""
-_DOWN: Final = f"json_insert(source.jobs, '$[#]', json_array(parent.name, task.name, {_VALUES}))"
+# `source.jobs` with one entry appended, for the descent from `parent` to `task`. See `ArtifactSource.jobs`.
+_CHILD_JOBS: Final = f"json_insert(source.jobs, '$[#]', json_array(parent.name, task.name, {_VALUES}))"
 _PARENT: Final = "source CROSS JOIN task AS parent ON parent.run_id = ?1 AND parent.position = source.position"
-# The artifacts of a task that was carried over or reused belong to its original run.
+# Starts at the named task and descends. The three recursive branches lead:
+# 1. from a matrix to its jobs;
+# 2. from a call with items to those items;
+# 3. from a call to the member whose artifact it exports. `call.artifacts` maps a name to [task, artifact].
+# `legs_max IS NULL` keeps only the leaves. The artifacts of a task that was carried over or reused belong to its
+# original run.
 _SOURCES: Final = f"""
 WITH RECURSIVE source (position, artifact, jobs) AS (
   SELECT {POSITION_OF.format("?2")}, ?3, '[]'
-  UNION ALL SELECT task.position, source.artifact, {_DOWN} FROM {_PARENT} CROSS JOIN task INDEXED BY task_leg
+  UNION ALL SELECT task.position, source.artifact, {_CHILD_JOBS} FROM {_PARENT} CROSS JOIN task INDEXED BY task_leg
   WHERE task.run_id = ?1 AND task.leg_of = parent.position
-  UNION ALL SELECT task.position, source.artifact, {_DOWN} FROM {_PARENT} CROSS JOIN task INDEXED BY task_member
+  UNION ALL SELECT task.position, source.artifact, {_CHILD_JOBS} FROM {_PARENT} CROSS JOIN task INDEXED BY task_member
   WHERE parent.call_kind = 'items' AND task.run_id = ?1 AND task.call_of = parent.position
   UNION ALL SELECT {POSITION_OF.format("parent.name || '/' || json_extract(export.value, '$[0]')")},
     json_extract(export.value, '$[1]'), source.jobs
@@ -35,6 +48,7 @@ FROM source CROSS JOIN task ON task.run_id = ?1 AND task.position = source.posit
 LEFT JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK} AND artifact.name = source.artifact
 WHERE task.legs_max IS NULL ORDER BY task.position
 """
+# The matrix values of the named task and of each call that encloses it, outermost first.
 _VALUES_AROUND: Final = f"""
 WITH RECURSIVE around (position) AS (
   SELECT {POSITION_OF.format("?2")}
@@ -46,7 +60,8 @@ SELECT {_VALUES} FROM around CROSS JOIN task USING (position) WHERE run_id = ?1 
 class ArtifactSource(NamedTuple):
     """An artifact of one task. `bundle` is empty if it is not stored.
 
-    `jobs` has the matrix jobs and items on the way to the task: the name of the matrix, their own, and their values.
+    `jobs` has one entry for each matrix job or item on the way down to the task: the name of the matrix, the name of
+    the job or item, and its matrix values as JSON.
     """
 
     task: str

@@ -1,4 +1,8 @@
-"""Builds the message that assigns an attempt to an agent, with resolved runtime expressions and input files."""
+"""Builds the message that assigns an attempt to an agent, with resolved runtime expressions and input files.
+
+An agent rejects an assignment with a field that it does not know. A newer field is therefore set only if the agent
+supports its feature (`_supports`), and is otherwise omitted or emulated.
+"""
 
 from __future__ import annotations
 
@@ -67,30 +71,35 @@ async def assignments(
         if isinstance(made, Result):
             ends.append(Finished(at=wire.now_ms(), attempt_id=row["id"], fence=row["fence"], result=made))
         else:
-            messages.append(replace(made, is_traced=True) if is_traced and _has(row["info"], Feature.TRACES) else made)
+            messages.append(
+                replace(made, is_traced=True) if is_traced and _supports(row["info"], Feature.TRACES) else made
+            )
     return messages, ends
 
 
 async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun | None) -> wire.Assign | Result:
     try:
-        if (mismatch := _mismatch(row["demand"], row["info"], is_untrusted=bool(row["is_untrusted"]))) is not None:
+        mismatch = _mismatch(row["demand"], row["info"], is_untrusted=bool(row["is_untrusted"]))
+        if mismatch is not None:
             return Result(state=State.LOST, failure=FailureClass.LOST, reason=f"its agent has changed: {mismatch}")
         assign = _assignment(row)
         if row["retry_of"] and assign.git is not None and assign.task.reuse is None:
             actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
             assign = replace(assign, task=with_triggering_actor(assign.task, actor))
-        if assign.volumes and row["checks_volumes"] and _has(row["info"], Feature.VOLUME_CHECKS):
+        if assign.volumes and row["checks_volumes"] and _supports(row["info"], Feature.VOLUME_CHECKS):
             assign = replace(assign, used_volumes=await _used_volumes(snapshot, row, assign))
-        if row["has_deployment"] and _has(row["info"], Feature.STORED_CHECKOUTS):
+        if row["has_deployment"] and _supports(row["info"], Feature.STORED_CHECKOUTS):
             name = await checkout_queries.name_to_store(snapshot, row["id"], assign.task)
             bundle = await checkout_queries.stored_bundle(snapshot, row["id"], assign.task)
             assign = replace(assign, stores_checkout_as=name, stored_checkout=bundle)
         if assign.task.has_build:
             assign = await _with_build_storage(snapshot, assign, row)
-        run_url = url_of_run(row["project"], assign.run_id) if url_of_run and _has(row["info"], Feature.FACTS) else ""
+        run_url = (
+            url_of_run(row["project"], assign.run_id) if url_of_run and _supports(row["info"], Feature.FACTS) else ""
+        )
         files = await files_at_start(snapshot, assign.run_id, assign.task)
         needs_release_0_7 = any(one.alias or one.is_foreign for one in files)
-        if needs_release_0_7 and not _has(row["info"], Feature.RELEASE_0_7):
+        if needs_release_0_7 and not _supports(row["info"], Feature.RELEASE_0_7):
             files = tuple(_for_older_agent(files))
         return replace(assign, run_url=run_url, files=files)
     except (MissingArtifactError, ReservedNameError) as refusal:
@@ -110,6 +119,8 @@ def _for_older_agent(files: Sequence[wire.StoredFiles]) -> Iterator[wire.StoredF
             yield replace(one, directory=one.alias, alias="")
 
 
+# When a run's ref was created, and when its layers were last removed. There is no row if the run may not store caches:
+# it was debugged or started manually, or its ref was deleted.
 _CACHING_RUN = """
 SELECT head.created_at, head.layers_removed_at
 FROM run LEFT JOIN head ON head.repository_id = run.repository_id AND head.ref = run.git_ref
@@ -119,17 +130,21 @@ WHERE run.id = ? AND run.debugged IS NULL AND run.git_event IS NOT 'manual'
 
 
 async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row) -> wire.Assign:
-    """Tell the agent where the layers and the images of a task's builds are kept."""
+    """Tell the agent where the layers and the images of a task's builds are kept.
+
+    The layers are kept in a "data root", the build engine's storage on the agent, which `layer_cache` names.
+    """
     task = assign.task
-    is_current = bool(row["has_images"]) and _has(row["info"], Feature.STORED_IMAGES)
-    if task.renews_layers and not is_current:  # without a data root, an older agent builds every layer too
+    can_store = bool(row["has_images"]) and _supports(row["info"], Feature.STORED_IMAGES)
+    if task.renews_layers and not can_store:
+        # An older agent does not know this flag. Giving it no data root has the same effect: it rebuilds every layer.
         return replace(assign, task=replace(task, renews_layers=False))
     if any(step.build and step.build.cache.text != "false" for step in task.steps()):
         assign = replace(assign, layer_cache=await _fetch_layer_cache(snapshot, assign))
-    dependents = await image_queries.dependents(snapshot, assign.attempt_id) if is_current else []
+    dependents = await image_queries.dependents(snapshot, assign.attempt_id) if can_store else []
     return replace(
         assign,
-        stores_layers=is_current,
+        stores_layers=can_store,
         stores_images=any(image_queries.may_name_images(_task_from(spec), name) for name, spec in dependents),
         needs_runnable_image=any(image_queries.runs_image(_task_from(spec), name) for name, spec in dependents),
     )
@@ -148,6 +163,8 @@ async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
     return short_hash(assign.cluster_id, *run, owner, layers_prefix(assign.task))
 
 
+# The plan of each finished task with volumes in a gang (a group of co-located tasks), with the ids of the steps that
+# started. Matrix jobs that share their matrix's plan (`spec = ''`) are merged into one row.
 _STARTED_STEPS = f"""
 SELECT {SPEC}, json_group_array(DISTINCT step.id)
 FROM task CROSS JOIN step ON step.attempt_id = task.attempt_id
@@ -157,7 +174,10 @@ GROUP BY IIF(task.spec = '', task.leg_of, task.position)
 
 
 async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tuple[str, ...]:
-    """Return the volumes of an attempt that a finished task has mounted, unless it cleans up after their loss."""
+    """Return those of an attempt's volumes that a finished task has already mounted, and that should therefore exist.
+
+    The result is empty if the attempt runs despite a known loss of its volumes, in order to clean up.
+    """
     if row["runs_without_volumes"]:
         return ()
     wanted = mounted_volumes(_task_from(row["spec"]).containers)
@@ -170,6 +190,7 @@ async def _used_volumes(snapshot: Snapshot, row: Row, assign: wire.Assign) -> tu
         step_ids = json.loads(started)
         contexts = [task.context_of(step) for step in task.steps() if step.id in step_ids]
         if contexts:
+            # Tasks in different items of a call share only external volumes.
             shared = wanted if task.item == assign.task.item else wanted & external
             used |= shared & mounted_volumes([*contexts, *task.services])
     # The assignment has the project's own names for external volumes.
@@ -189,11 +210,16 @@ def _mismatch(demand: str, info: str, *, is_untrusted: bool) -> str | None:
 
 
 @memoized(4 * limits.MIB)
-def _has(info: str, feature: Feature) -> bool:
+def _supports(info: str, feature: Feature) -> bool:
     """Return whether an agent supports a feature. Older agents reject an assignment with an unknown field."""
     return feature in codec.from_json(AgentInfo, info).features
 
 
+# One row for each queued attempt in a JSON list of ids, in that order.
+# - `checks_volumes`, `has_service_logs`, `has_digests` and `has_images`: all masters support that feature.
+# - `has_walls`: projects are isolated from each other.
+# - `is_never_held`: a failed step must not be paused for debugging.
+# - `logins`: the project's secrets whose names start with "registry:". (";" is the character after ":".)
 _ASSIGNMENTS = f"""
 SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number AS run_number, run.name, run.nominal,
   run.plan, {SPEC} AS spec, task.name AS task_name, task_values.late, task_values.matrix,
@@ -233,16 +259,18 @@ def _assignment(row: Row) -> wire.Assign:
     if row["decided_by"] is not None:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
     is_probe = task.wait is not None and bool(task.wait.every_s)
-    if task.wait is not None:  # older agents reject the field, and a probe's "not yet" is no failure to pause on
+    if task.wait is not None:
+        # Older agents reject the field `wait`. A probe, which is repeated until it succeeds, is expected to fail, so it
+        # is not paused for debugging.
         task = replace(task, wait=None, hold_s=0 if is_probe else task.hold_s)
     if task.hold_s and row["is_never_held"]:
         task = replace(task, hold_s=0)
     if row["is_untrusted"]:
         task = with_shared_mounts_read_only(task, head.volumes)
-    if head.scheduled is not None and not _has(row["info"], Feature.DAYS if head.scheduled.day else Feature.DATES):
+    if head.scheduled is not None and not _supports(row["info"], Feature.DAYS if head.scheduled.day else Feature.DATES):
         task = with_date_exported(task, head.scheduled)
         head = replace(head, scheduled=None)
-    elif task.reuse is not None and not _has(row["info"], Feature.DATED_REUSE):
+    elif task.reuse is not None and not _supports(row["info"], Feature.DATED_REUSE):
         task = with_exports(task, date_variables(task, head.scheduled, head.git))
     return wire.Assign(
         attempt_id=row["id"],
@@ -261,14 +289,14 @@ def _assignment(row: Row) -> wire.Assign:
         registries=_registries_with_login(row["logins"], task),
         git=head.git,
         scheduled=head.scheduled,
-        keeps_service_logs=bool(task.services and row["has_service_logs"] and _has(row["info"], Feature.SERVICES)),
+        keeps_service_logs=bool(task.services and row["has_service_logs"] and _supports(row["info"], Feature.SERVICES)),
         # `has_service_logs` also applies here, because reporting image pulls needs the same Raft command version as
         # service logs.
-        shows_pulls=bool(row["has_service_logs"] and _has(row["info"], Feature.PULLS)),
-        records_images=bool(row["has_digests"] and _has(row["info"], Feature.TAGS)),
-        is_trusted=not row["is_untrusted"] and _has(row["info"], Feature.TRUST),
+        shows_pulls=bool(row["has_service_logs"] and _supports(row["info"], Feature.PULLS)),
+        records_images=bool(row["has_digests"] and _supports(row["info"], Feature.TAGS)),
+        is_trusted=not row["is_untrusted"] and _supports(row["info"], Feature.TRUST),
         image_owner=_image_owner(row, task),
-        is_probe=is_probe and _has(row["info"], Feature.RELEASE_0_7),
+        is_probe=is_probe and _supports(row["info"], Feature.RELEASE_0_7),
     )
 
 

@@ -81,6 +81,7 @@ async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
     return bool(await snapshot.value(_IS_ORPHANED, (owner.agent_id, owner.attempt_id, owner.run_id)))
 
 
+# ?1 is the agent, ?2 the attempt and ?3 the run. The attempt is '' for resources that belong to the whole run.
 _IS_ORPHANED: Final = """
 SELECT NOT EXISTS (SELECT 1 FROM agent WHERE id = ?1 AND state = 'up')
   AND NOT EXISTS (SELECT 1 FROM attempt WHERE id = ?2 AND state IN ('queued', 'running'))
@@ -172,7 +173,10 @@ async def runtime_values_of_jobs(snapshot: Snapshot, run_id: str, position: int)
 
 
 async def plans_of_jobs(snapshot: Snapshot, run_id: str, position: int) -> list[Row]:
-    """Return the plan and those values for each pending job of a matrix with variants."""
+    """Return the plan (`spec`) and the values of runtime expressions (`late`) of each pending job of a matrix.
+
+    This is for a matrix with variants, whose jobs have plans of their own.
+    """
     return await snapshot.rows(f"SELECT spec, late {_OF_JOBS}", (run_id, position))
 
 
@@ -198,6 +202,7 @@ run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name
   (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late
 """
 _UNPLACED: Final = f"SELECT {_OF_TASK} FROM task JOIN run ON run.id = task.run_id WHERE run.id = ? AND position = ?"
+# ?1 is the attempt's id, ?2 its fencing token, ?3 the agent's incarnation, and ?4 the agent's id or NULL for any agent.
 _ASKING: Final = f"""
 SELECT attempt.state, agent.info, agent.name AS agent_name, attempt.id AS attempt_id, ?4 AS asker,
   (SELECT labels FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS granted, {_OF_TASK}

@@ -12,6 +12,9 @@ from pistage.core.plans.secrets import secret_uses_of, stored_name_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import WARNINGS
 
+# In all queries of this module, ?1 is the project.
+
+# Among the runs of repositories that meet the condition `{}`, the latest run of the ref that sorts last.
 _LATEST_OF_NEXT_REF: Final = """
 SELECT id FROM run INDEXED BY run_by_name_and_ref WHERE project = ?1 AND repository_id IS NOT NULL AND {}
 ORDER BY git_ref DESC, id DESC LIMIT 1
@@ -25,10 +28,12 @@ WITH RECURSIVE latest (id) AS (
   FROM latest JOIN run AS previous USING (id))
 SELECT id FROM latest WHERE id IS NOT NULL ORDER BY id DESC LIMIT 200
 """
+# The repository and plan of each task that may use secrets, in a JSON list of runs.
 _RECENT_TASKS: Final = f"""
 SELECT DISTINCT run.repository, {SPEC} AS spec FROM run JOIN task ON task.run_id = run.id
 WHERE run.id IN (SELECT value FROM json_each(?)) AND instr({SPEC}, '"secrets"') LIMIT 2000
 """
+# The inner queries find each pipeline's latest run of a branch or tag that is not a retry, and keep the newest 200.
 _RECENT_WARNINGS: Final = f"""
 SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
   SELECT (
@@ -38,6 +43,7 @@ SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
   FROM pipeline WHERE project = ?1 ORDER BY 1 DESC LIMIT 200)
 ORDER BY repository, git_file
 """
+# An agent with a list of projects serves only those. Any other agent is shared, and serves the projects that allow it.
 _AGENTS: Final = """
 SELECT agent.name, agent.info,
   EXISTS (SELECT 1 FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS is_invited

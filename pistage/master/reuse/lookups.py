@@ -42,8 +42,9 @@ class TagLookups:
             agents = await placement_queries.agents_of_project(snapshot, run["project"])
         suitable = []
         for agent in agents:
-            resolves_tags = Feature.TAGS in agent.info.features and not WITH_IMAGES.isdisjoint(agent.info.runtimes)
-            takes_work = not agent.is_draining and agent.once != "spent"
+            has_image_runtime = any(runtime in WITH_IMAGES for runtime in agent.info.runtimes)
+            resolves_tags = Feature.TAGS in agent.info.features and has_image_runtime
+            takes_work = not agent.is_draining and agent.once != "spent"  # a one-task agent is spent after its task
             refuses_run = run["is_untrusted"] and agent.info.refuses_untrusted
             if not resolves_tags or not takes_work or refuses_run:
                 continue
@@ -54,23 +55,29 @@ class TagLookups:
     async def hand_out(self, run: Row, task: Task, names: Iterable[str], agent: AgentInfo) -> dict[str, RegistryLogin]:
         """Return the registry credentials that an agent needs to resolve the tags of the images `names`, by image name.
 
+        An image's own `auth` is used if it has one. Its password is either written there or names a stored secret.
+        Otherwise the project's login for the image's registry is used, if the run may have it.
+
         Each stored secret that is disclosed this way is first recorded in the audit log. May raise PistageError.
         """
         logins: dict[str, RegistryLogin] = {}
         secrets: set[str] = set()
-        own = {one.image: one.auth for one in task.containers if one.auth and one.auth.username}
+        auth_by_image = {one.image: one.auth for one in task.containers if one.auth and one.auth.username}
         async with self._replica.reader.single() as snapshot:
             for name in names:
-                if (auth := own.get(name)) is None:
+                auth = auth_by_image.get(name)
+                if auth is None:
                     found = await self._secrets.read(snapshot, run["project"], SECRET_OF_REGISTRY + registry_of(name))
                     if found is not None and (found.rule.allows_untrusted or not run["is_untrusted"]):
                         logins[name] = pull_login_in(found.value, found.rule)
                         secrets.add(SECRET_OF_REGISTRY + registry_of(name))
                 elif not auth.password.startswith(KEPT_PASSWORD):
                     logins[name] = RegistryLogin(username=auth.username, password=auth.password)
-                elif (found := await self._secrets.read(snapshot, run["project"], auth.password)) is not None:
-                    logins[name] = RegistryLogin(username=auth.username, password=found.value.decode())
-                    secrets.add(auth.password)
+                else:
+                    found = await self._secrets.read(snapshot, run["project"], auth.password)
+                    if found is not None:
+                        logins[name] = RegistryLogin(username=auth.username, password=found.value.decode())
+                        secrets.add(auth.password)
         for name, login in logins.items():
             if isinstance(login, StoredLogin):
                 logins[name] = await self._sources.read_login(login, registry_of(name))

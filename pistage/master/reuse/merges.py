@@ -49,20 +49,24 @@ class MergeProof:
         return self._known.get((ref, commit))
 
     async def _prove(self, ref: str, commit: str) -> int | None:
-        if (forge := await self._sources.at_forge(self._repository)) is None:
+        forge = await self._sources.at_forge(self._repository)
+        if forge is None:
             return None
         if self._pulls is None:
             self._pulls = await forge.fetch_merged_pulls()
         history = self._sources.history_of(self._repository)
-        queued = queued_in(ref, {})
+        queued = queued_in(ref, {})  # the pull request that `ref` tests, if it is a ref of a merge queue
         for pull in self._pulls:
             about = pull.about
-            is_its_ref = queued.number == about.number if queued else ref in {about.ref, BRANCHES + about.branch}
+            pull_refs = {about.ref, BRANCHES + about.branch}
+            is_its_ref = (queued.number == about.number) if queued else (ref in pull_refs)
             if not is_its_ref or about.is_fork or about.base != self._repository.default_branch:
                 continue
             if not await history.is_ancestor(pull.merge_commit, self._commit):
                 continue
-            # A merge queue tests the very commit that it then puts on the branch.
-            if await history.is_ancestor(commit, self._commit if queued else await forge.fetch_merged_head(pull)):
+            # A merge queue tests the very commit that it then puts on the branch, so that commit must be in the run's
+            # history. Any other commit must be in the history of the pull request's head.
+            descendant = self._commit if queued else await forge.fetch_merged_head(pull)
+            if await history.is_ancestor(commit, descendant):
                 return about.number
         return None

@@ -33,6 +33,7 @@ class MissExplainer:
         self._changed: dict[tuple[str, tuple[str, ...]], list[str]] = {}
         repository = run.repository
         git = run.git
+        # The refs whose results the run may reuse, in order of preference. A run without a repository has the ref "".
         self._refs = [""]
         if repository is not None and git is not None:
             default = BRANCHES + repository.default_branch
@@ -45,38 +46,46 @@ class MissExplainer:
         async with self._replica.reader.snapshot() as snapshot:
             same = await reuse_queries.last_with_key(snapshot, keyed.key.key, hides_remote=is_public)
             last = await reuse_queries.last_result(snapshot, self._run.row["id"], keyed.task.name, self._refs)
-        reasons = [] if same is None else [self._fate_of(same)]
-        reasons += [] if last is None else [await self._changes_since(last, keyed)]
-        vague = "it has no earlier result" if last is None else f"its inputs differ from those in {last['title']}"
-        return "; ".join(filter(None, reasons)) or vague
+        reasons = [] if same is None else [self._why_not_reusable(same)]
+        if last is not None:
+            reasons.append(await self._changes_since(last, keyed))
+        fallback = "it has no earlier result" if last is None else f"its inputs differ from those in {last['title']}"
+        return "; ".join(filter(None, reasons)) or fallback
 
-    def _fate_of(self, same: Row) -> str:
-        state = State(same["state"])
-        title = same["title"]
+    def _why_not_reusable(self, earlier: Row) -> str:
+        """Explain why the result of an earlier task with the same key cannot be reused."""
+        state = State(earlier["state"])
+        title = earlier["title"]
         if not state.is_terminal:
             return f"{title} has the same inputs, and has not finished yet"
         if state is not State.SUCCEEDED:
             return f"{title} had the same inputs, and ended as {state}"
-        if same["is_untrusted"] or same["is_debugged"]:
-            why = "it is untrusted" if same["is_untrusted"] else "it was debugged"
-        elif self._run.repository is not None and same["git_ref"] not in self._refs:
-            why = f"only {ref_text(same['git_ref'])} can reuse that result"
-            if self._run.repository.settings.reuses_merged and self._refs[:1] == self._refs[1:]:
+        if earlier["is_untrusted"] or earlier["is_debugged"]:
+            why = "it is untrusted" if earlier["is_untrusted"] else "it was debugged"
+        elif self._run.repository is not None and earlier["git_ref"] not in self._refs:
+            why = f"only {ref_text(earlier['git_ref'])} can reuse that result"
+            is_on_default_branch = len(self._refs) == 2 and self._refs[0] == self._refs[1]
+            if self._run.repository.settings.reuses_merged and is_on_default_branch:
                 why += ": it is not proven to be merged, or the task has artifacts, outputs or a cache of that ref"
-        elif same["has_failed_step"]:
+        elif earlier["has_failed_step"]:
             why = "one of its steps failed"
-        elif same["has_failed_attempt"]:
+        elif earlier["has_failed_attempt"]:
             why = "one of its attempts failed"
-        elif same["run_id"] > self._run.row["id"]:
+        elif earlier["run_id"] > self._run.row["id"]:
             why = "a run reuses only the results of older runs"
-        elif same["until"] is not None:
+        elif earlier["until"] is not None:
             why = "its result has expired (reuse.for)"
         else:
             why = "its result was removed, the task has failed on these files, or its inputs changed while it ran"
         return f"{title} passed with the same inputs, but {why}"
 
     async def _changes_since(self, last: Row, keyed: KeyedTask) -> str:
-        if not (old := json.loads(last["inputs"])):
+        """Name the inputs that differ from those of the task's last result. Return "" if none are known to differ.
+
+        If the checkout differs, the changed files are named in its place where they are known.
+        """
+        old = json.loads(last["inputs"])
+        if not old:
             return ""
         names = changed_inputs(old, keyed.key.inputs)
         if FILES in names:
@@ -85,7 +94,7 @@ class MissExplainer:
             names = [name for name in names if name != FILES]
         more = f" and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else ""
         listed = ", ".join(shortened(name, 200) for name in names[:_NAMED_MAX])
-        return listed and f"changed since {last['title']}: {listed}{more}"
+        return f"changed since {last['title']}: {listed}{more}" if listed else ""
 
     async def _files_since(self, commit: str, keyed: KeyedTask) -> list[str]:
         repository = self._run.repository

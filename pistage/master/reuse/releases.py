@@ -31,7 +31,8 @@ from pistage.master.state.queries.repositories import deployment_queries
 from pistage.master.state.queries.repositories.deployment_queries import DeploymentCase
 from pistage.value import replace
 
-_ALL: Final = ("**",)
+_ALL_FILES: Final = ("**",)
+# The kinds of runtime expression whose values are given to a task's steps.
 _GIVEN: Final = frozenset({LateKind.ENV, LateKind.PARAMETER, LateKind.IMAGE})
 
 
@@ -47,12 +48,19 @@ async def contents_of(replica: Replica, digests: ContentDigests, case: Deploymen
         if problem.code not in {Code.NOT_FOUND, Code.TOO_LARGE, Code.CONFLICT}:
             raise
         found = None
-    return (found or f"run {case.own.age}",) * 2
+    digest = found or f"run {case.own.age}"
+    return digest, digest
 
 
 async def _digest_of(replica: Replica, digests: ContentDigests, case: DeploymentCase) -> str | None:
+    """Return the digest of everything that the jobs of a deployment receive, or None if that cannot be known.
+
+    The digest has two parts, separated by a dot. The first covers the jobs' inputs with the commit id masked out. The
+    second covers the exact inputs, the checked-out files and, where it is needed, the commit id.
+    """
     async with replica.reader.snapshot() as snapshot:
-        if not (rows := await deployment_queries.jobs_of(snapshot, case)):
+        rows = await deployment_queries.jobs_of(snapshot, case)
+        if not rows:
             return None
         plan: Plan = codec.from_json(Plan, (await reuse_queries.run(snapshot, case.run_id))["plan"])
         jobs = await asyncio.to_thread(list, map(resolved_task, rows))
@@ -63,9 +71,10 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
     has_outputs = _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
     has_checkout = jobs[0].checkout is not None
     has_volumes = any(one.mounts for one in jobs[0].containers)
-    has_stored_checkout = has_checkout and case.stored is not None
-    has_inputs = any(received) or has_outputs or has_stored_checkout
-    needs_commit = not has_inputs or has_volumes or any(any(absent_variables(step)) for step in jobs[0].steps())
+    has_repository_checkout = has_checkout and case.stored is not None  # `case.stored` is the run's repository
+    has_inputs = any(received) or has_outputs or has_repository_checkout
+    # The commit id stands in for contents that the inputs do not show.
+    needs_commit = not has_inputs or has_volumes or _reads_run_variables(jobs[0])
     needs_repository = needs_commit or (has_checkout and commit)
     if needs_repository and case.stored is None:
         return None
@@ -79,18 +88,27 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
         )
         for row, job, stored in zip(rows, jobs, received, strict=True)
     ]
-    [whole] = await digests.of_commit(case.stored, commit, [_ALL]) if case.stored and has_checkout else [""]
+    files_digest = ""
+    if case.stored and has_checkout:
+        [files_digest] = await digests.of_commit(case.stored, commit, [_ALL_FILES])
     own_commit = commit if needs_commit else ""
     masked = await asyncio.to_thread(_hashed, (_without_commit(one, commit) for one in inputs))
     exact = await asyncio.to_thread(_hashed, inputs, own_commit)
-    return f"{masked}.{_hashed((), exact, whole)}"  # the form in which 0.5.0 has stored releases
+    return f"{masked}.{_hashed((), exact, files_digest)}"  # the form in which 0.5.0 has stored releases
+
+
+def _reads_run_variables(task: Task) -> bool:
+    """Return whether a step reads an environment variable that describes the run or its commit."""
+    return any(any(absent_variables(step)) for step in task.steps())
 
 
 def _without_commit(inputs: TaskInputs, commit: str) -> TaskInputs:
     """Remove the commit id from a task's definition, as `paths` does when it compares two runs."""
     if not commit:
         return inputs
-    return replace(inputs, task=codec.from_json(Task, mask_commit(codec.to_json(Task, inputs.task), commit, "1")))
+    # The default mark is a NUL character, which JSON text cannot contain.
+    masked = mask_commit(codec.to_json(Task, inputs.task), commit, mark="1")
+    return replace(inputs, task=codec.from_json(Task, masked))
 
 
 def _receives_outputs(task: Task) -> bool:

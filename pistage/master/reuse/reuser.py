@@ -36,7 +36,7 @@ from pistage.value import replace
 
 log = logging.getLogger(__name__)
 
-_Found = tuple[str, str, Row]  # see `reuse_queries.result`
+_Found = tuple[str, str, Row]  # an earlier result: the id and title of its run, and the row of its task
 _RUNS_AT_ONCE: Final = 16  # per repository; further runs wait while these query Git or an agent
 _TASKS_AT_ONCE: Final = 200
 _COMMAND_BYTES_MAX: Final = limits.MIB  # above this size, the remaining due tasks wait for the next round
@@ -92,7 +92,8 @@ class ReuseDecider:
     async def _decide(self, run_id: str) -> bool:
         async with self._slots.hold(run_id):
             async with self._replica.reader.snapshot() as snapshot:
-                if not (due := await reuse_queries.due_tasks(snapshot, run_id, _TASKS_AT_ONCE)):
+                due = await reuse_queries.due_tasks(snapshot, run_id, _TASKS_AT_ONCE)
+                if not due:
                     return False
                 run = await _load_run(snapshot, run_id, due)
             one_round = _Round(self._replica, self._contents, self._new_image_check(), run, self._merges)
@@ -100,7 +101,8 @@ class ReuseDecider:
             size = 0
             for task in due:
                 decisions.append(await one_round.decision(task))
-                if (size := size + len(codec.to_json(ReuseDecision, decisions[-1]))) > _COMMAND_BYTES_MAX:
+                size += len(codec.to_json(ReuseDecision, decisions[-1]))
+                if size > _COMMAND_BYTES_MAX:
                     break
         await self._replica.propose(DecideReuse(decisions=tuple(decisions)))
         return True
@@ -129,53 +131,57 @@ class _Round:
         On any error, the decision is that the task runs. No exception is raised, because that would crash this leader
         and then each new leader in turn.
         """
-        made = ReuseDecision(run_id=self._run["id"], position=due["position"])
+        decision = ReuseDecision(run_id=self._run["id"], position=due["position"])
         try:
             task = await asyncio.to_thread(resolved_task, due)
-            if checks_patterns := self._replica.command_version >= versions.FAILED_ATTEMPTS_SINCE:
-                patterns, failure = await self._keys.check_patterns(task, due["pass_name"])
-                made = replace(made, patterns=patterns, failure=failure)
-            keyed = await self._keys.keyed(due, task)
-            made = replace(made, key=keyed.key.key, files=keyed.files)
+            checks_patterns = self._replica.command_version >= versions.FAILED_ATTEMPTS_SINCE
             if checks_patterns:
-                made = replace(made, files_key=keyed.files_key)
-            if made.failure:
-                return replace(made, reason="a pattern of reuse.paths is stale")
+                patterns, failure = await self._keys.check_patterns(task, due["pass_name"])
+                decision = replace(decision, patterns=patterns, failure=failure)
+            keyed = await self._keys.keyed(due, task)
+            decision = replace(decision, key=keyed.key.key, files=keyed.files)
+            if checks_patterns:
+                decision = replace(decision, files_key=keyed.files_key)
+            if decision.failure:
+                return replace(decision, reason="a pattern of reuse.paths is stale")
             if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
-                return replace(made, reason=reason, inputs=keyed.key.inputs)
+                return replace(decision, reason=reason, inputs=keyed.key.inputs)
             found, pull_number = await self._look_up(keyed)
-            source_id, reason = await self._checked(keyed, found, self._owners[due["position"]])
+            source_id, reason = await self._check_result(keyed, found, self._owners[due["position"]])
             if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
-                made = replace(made, notes=tuple(self._images.notes))
+                decision = replace(decision, notes=tuple(self._images.notes))
                 if pull_number is not None:
                     note = f"{keyed.task.name}: passed in pull request {pull_number}, which is merged"
-                    made = replace(made, is_merged=True, notes=(note, *made.notes))
+                    decision = replace(decision, is_merged=True, notes=(note, *decision.notes))
         except PistageError as problem:
-            return replace(made, reason=problem.message)
+            return replace(decision, reason=problem.message)
         except Exception as bug:
-            log.exception("run=%s cannot compute the reuse key of task %d", made.run_id, made.position)
-            return replace(made, reason=f"its key could not be computed: {type(bug).__name__}")
-        return (
-            replace(made, source_id=source_id) if source_id else replace(made, reason=reason, inputs=keyed.key.inputs)
-        )
+            log.exception("run=%s cannot compute the reuse key of task %d", decision.run_id, decision.position)
+            return replace(decision, reason=f"its key could not be computed: {type(bug).__name__}")
+        if source_id:
+            return replace(decision, source_id=source_id)
+        return replace(decision, reason=reason, inputs=keyed.key.inputs)
 
     async def _look_up(self, keyed: KeyedTask) -> tuple[_Found | None, int | None]:
         """Find a result with the task's key. If the result belongs to a merged pull request, also return its number."""
         wanted = (self._run["id"], keyed.key.key, self._replica.now_ms())
         async with self._replica.reader.snapshot() as snapshot:
-            if (found := await reuse_queries.result(snapshot, *wanted)) is not None or self._proof is None:
+            found = await reuse_queries.result(snapshot, *wanted)
+            if found is not None or self._proof is None:
                 return found, None
             offered = await reuse_queries.results_if_merged(snapshot, *wanted)
         for one in offered:
-            if (number := await self._proof.number_of(one["git_ref"], one["git_commit"])) is not None:
+            number = await self._proof.number_of(one["git_ref"], one["git_commit"])
+            if number is not None:
                 async with self._replica.reader.snapshot() as snapshot:
                     found = await reuse_queries.with_source(snapshot, one)
                 return found, number
         if offered and self._proof.problem:
-            raise PistageError(Code.UNAVAILABLE, f"the merge of {offered[0][2]} is not proven: {self._proof.problem}")
+            _run_id, _position, title, _ref, _commit = offered[0]
+            raise PistageError(Code.UNAVAILABLE, f"the merge of {title} is not proven: {self._proof.problem}")
         return None, None
 
-    async def _checked(self, keyed: KeyedTask, found: _Found | None, owner: CacheOwner) -> tuple[str, str]:
+    async def _check_result(self, keyed: KeyedTask, found: _Found | None, owner: CacheOwner) -> tuple[str, str]:
         """Check that the task can reuse a result. Returns `(run id, "")` on a hit, and `("", reason)` on a miss."""
         if found is None:
             return "", await self._misses.reason(keyed)
@@ -195,11 +201,16 @@ class _Round:
         return ("", f"{change} since {title}") if change else (source_id, "")
 
     async def _has_same_tools(self, task: Task, source: Row, owner: CacheOwner) -> bool:
-        """Return whether the task would restore exactly the tools with which the result `source` was produced."""
+        """Return whether the task would restore exactly the tools with which the result `source` was produced.
+
+        Besides images, the result's `images` lists each cache of tools that it used, as `files_hash` and bundle.
+        """
         async with self._replica.reader.snapshot() as snapshot:
             for files_hash, bundle in json.loads(source["images"]).items():
                 if files_hash.startswith(TOOLS_KEY) and files_hash not in task.images:
-                    if not files_hash.startswith(TOOLS_LAYOUT):  # a dependency may have replaced the image's language
+                    # Pistage 0.6 installed a step's tools together, so a dependency of one of them may have replaced
+                    # the image's language. Such a result is not reused.
+                    if not files_hash.startswith(TOOLS_LAYOUT):
                         return False
                     cache = await file_queries.best_cache(snapshot, owner, TOOLS_KEY, files_hash)
                     if cache is None or cache["bundle"] != bundle:
@@ -209,14 +220,16 @@ class _Round:
 
 async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueRun:
     row = await reuse_queries.run(snapshot, run_id)
-    repository = row["repository_id"] and await repository_queries.with_id(snapshot, row["repository_id"])
+    repository = await repository_queries.with_id(snapshot, row["repository_id"]) if row["repository_id"] else None
     plan: Plan = codec.from_json(Plan, row["plan"])
     git = plan.git
     if git is not None and git.remote is not None:  # it is compared only with the default branch
         git = replace(git, branch=git.default_branch)
-    passes = git and await result_queries.last_passes(
-        snapshot, row["repository_id"] or "", git, "reuse.paths", tree=(row["project"], row["name"])
-    )
+    passes = None
+    if git is not None:
+        passes = await result_queries.last_passes(
+            snapshot, row["repository_id"] or "", git, "reuse.paths", tree=(row["project"], row["name"])
+        )
     return DueRun(
         row=row,
         git=plan.git,
@@ -237,6 +250,7 @@ def _takes_untrusted(source: Row) -> bool:
 
 
 def _reason_to_be_fresh(run: Row, task: Task, *, is_test: bool) -> str:
+    """Return why a task must run even if an earlier result matches, or "" if it may reuse one."""
     if run["retry_of"] is not None:
         return "a retry runs its tasks again"
     if run["is_scheduled"]:

@@ -318,12 +318,14 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     """Check that the attempt's agent has the labels that the secret requires."""
     labels = codec.from_json(AgentInfo, row["info"]).labels
     # The agent's join token must also have granted the label. A label such as `os` is only self-reported.
+    # `row["granted"]` is None if the agent has no credential from a join token.
     granted = labels if row["granted"] is None else json.loads(row["granted"])
     for constraint in rule.agents:
         if not (is_met(constraint, labels) and is_met(constraint, granted)):
             wanted = constraint_text(constraint)
             reason = f"the secret {name!r} is only for agents with {wanted}, which {row['agent_name']} does not have"
             raise PistageError(Code.FORBIDDEN, reason, hint=f"make the task require such an agent: agent: {wanted!r}")
+    # `row["asker"]` is the `agent_id` that was passed to `secrets_for`.
     uses_cluster_token = row["granted"] is None or row["asker"] is None
     if row["is_strict"] and uses_cluster_token:
         reason = (
@@ -344,7 +346,7 @@ def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Map
     if any(name in askers for name in actions):
         hint = "start a new run, which uses the current version"
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this run has a version that was replaced", hint=hint)
-    if use.shared:
+    if use.shared:  # the reason why the action's steps are not isolated from the rest of the pipeline
         raise PistageError(Code.FORBIDDEN, f"{reason}, and {use.shared}", hint=hint_for_code(use.shared) or ISOLATE)
     raise PistageError(Code.FORBIDDEN, reason, hint=f"let the action do this work, in a step with dep: {actions[0]}")
 

@@ -10,6 +10,7 @@ import base64
 import binascii
 import hashlib
 import hmac
+import math
 import os
 import secrets
 from collections.abc import Iterable
@@ -40,12 +41,15 @@ class ClusterKey:
 
     def derive(self, purpose: str, length: int = 32) -> bytes:
         """Derive a key for one purpose. It reveals neither the cluster key nor the keys for other purposes."""
-        made, block = b"", b""  # HKDF-Expand (RFC 5869, section 2.3)
-        for number in range(1, -(-length // hashlib.sha256().digest_size) + 1):
+        # HKDF-Expand (RFC 5869, section 2.3).
+        block_count = math.ceil(length / hashlib.sha256().digest_size)
+        derived = b""
+        block = b""
+        for number in range(1, block_count + 1):
             message = block + f"pistage {purpose}".encode() + bytes([number])
             block = hmac.new(self._root, message, hashlib.sha256).digest()
-            made += block
-        return made[:length]
+            derived += block
+        return derived[:length]
 
 
 def read_cluster_keys(path: Path) -> tuple[ClusterKey, ...]:
@@ -134,11 +138,11 @@ def _write(path: Path, lines: list[str]) -> None:
                 file.write("".join(f"{line}\n" for line in lines))
                 file.flush()
                 platforms.sync_file(file.fileno())
-            if path.exists():
-                owner = path.stat()
-                own = scratch.stat()
-                if (owner.st_uid, owner.st_gid) != (own.st_uid, own.st_gid):
-                    os.chown(scratch, owner.st_uid, owner.st_gid)
+            if path.exists():  # keep the file's owner
+                old = path.stat()
+                new = scratch.stat()
+                if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
+                    os.chown(scratch, old.st_uid, old.st_gid)
             scratch.replace(path)
         finally:
             scratch.unlink(missing_ok=True)

@@ -20,7 +20,7 @@ from pistage.wire.secrets import RegistryLogin
 log = logging.getLogger(__name__)
 
 _ANSWER_S: Final = 15.0  # less than an agent waits for a master
-_KNOWN_S: Final = 10.0  # the jobs of a matrix share one process
+_KNOWN_S: Final = 10.0  # how long a login is cached, so that the jobs of a matrix need only one call of the helper
 
 
 class CredentialHelpers:
@@ -28,6 +28,7 @@ class CredentialHelpers:
 
     def __init__(self) -> None:
         self._locks: defaultdict[tuple[str, str], asyncio.Lock] = defaultdict(asyncio.Lock)
+        # By helper name and registry: the cached login, and the monotonic time at which it expires.
         self._known: dict[tuple[str, str], tuple[RegistryLogin, float]] = {}
 
     async def fetch(self, name: str, registry: str) -> RegistryLogin:
@@ -36,9 +37,13 @@ class CredentialHelpers:
         key = (name, registry)
         try:
             async with asyncio.timeout(_ANSWER_S), self._locks[key]:
-                if key not in self._known or time.monotonic() >= self._known[key][1]:
-                    self._known[key] = await _ask(program, registry), time.monotonic() + _KNOWN_S
-                return self._known[key][0]
+                if key in self._known:
+                    login, expires_at_s = self._known[key]
+                    if time.monotonic() < expires_at_s:
+                        return login
+                login = await _ask(program, registry)
+                self._known[key] = (login, time.monotonic() + _KNOWN_S)
+                return login
         except TimeoutError:
             raise PistageError(Code.UNAVAILABLE, f"{program} did not answer within {_ANSWER_S:g} s") from None
         except OSError as error:
@@ -61,7 +66,8 @@ async def _ask(program: str, registry: str) -> RegistryLogin:
         match process.returncode, json.loads(out):
             case 0, {"Username": str(username), "Secret": str(password)}:
                 return RegistryLogin(username=username, password=password)
-    # A helper's words are about the master's own identity, so only its operator reads them. Errors go to stdout too.
-    output = err + out if process.returncode else err  # the stdout of a success may contain a password
+    # The helper's output may describe the master's own identity, so it goes to the master's log and not to the user.
+    # Helpers print errors to stdout too, but after a success stdout may contain a password and must not be logged.
+    output = err + out if process.returncode else err
     log.warning("program=%s exit=%s said %r", program, process.returncode, output[-500:])
     raise PistageError(Code.CONFLICT, f"{program} gave no login for {registry}", hint="see the master's log")

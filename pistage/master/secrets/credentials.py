@@ -150,12 +150,12 @@ class Credentials:
             webhook = await webhook_queries.first_in_clear(snapshot)
             receiver = await notice_queries.first_in_clear(snapshot)
         if webhook is not None:
-            given = {key: webhook[key] for key in ("id", "project", "owner", "name", "secret", "source", "action")}
+            columns = {key: webhook[key] for key in ("id", "project", "owner", "name", "secret", "source", "action")}
             spec = codec.from_json(Webhook, webhook["spec"])
             known_by = tuple(json.loads(webhook["known_by"] or "[]"))
-            return PutWebhook(**given, webhook=spec, secret_if_new="", known_by=known_by)
+            return PutWebhook(**columns, webhook=spec, secret_if_new="", known_by=known_by)
         if receiver is not None:
-            given = {key: receiver[key] for key in ("project", "owner", "name")}
+            columns = {key: receiver[key] for key in ("project", "owner", "name")}
             known_by = tuple(json.loads(receiver["known_by"] or "[]"))
-            return PutReceiver(**given, receiver=codec.from_json(Receiver, receiver["spec"]), known_by=known_by)
+            return PutReceiver(**columns, receiver=codec.from_json(Receiver, receiver["spec"]), known_by=known_by)
         return None

@@ -18,7 +18,7 @@ def seal(key: bytes, content: bytes, *about: str | int) -> str:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - masters without secrets need none
 
     nonce = os.urandom(_NONCE_BYTES)
-    return base64.b64encode(nonce + AESGCM(key).encrypt(nonce, content, _bound(about))).decode()
+    return base64.b64encode(nonce + AESGCM(key).encrypt(nonce, content, _associated_data(about))).decode()
 
 
 def unseal(key: bytes, sealed: str, *about: str | int) -> bytes:
@@ -32,12 +32,12 @@ def unseal(key: bytes, sealed: str, *about: str | int) -> bytes:
 
     try:
         packed = base64.b64decode(sealed, validate=True)
-        return AESGCM(key).decrypt(packed[:_NONCE_BYTES], packed[_NONCE_BYTES:], _bound(about))
+        return AESGCM(key).decrypt(packed[:_NONCE_BYTES], packed[_NONCE_BYTES:], _associated_data(about))
     except (InvalidTag, ValueError):
         raise PistageError(
             Code.STORAGE, "a value cannot be decrypted: it is damaged, or was encrypted with another key"
         ) from None
 
 
-def _bound(about: tuple[str | int, ...]) -> bytes:
+def _associated_data(about: tuple[str | int, ...]) -> bytes:
     return canonical_json(about).encode()

@@ -48,8 +48,8 @@ _STEPS_PER_REPORT = 100_000
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
 _UNWRITTEN_PAGES = 4_000  # dirty pages in a transaction before SQLite spills some ahead of the commit
 #: The fields of a command's result that contain messages.
-_WORDED_RESULTS = frozenset({"audited", "change", "refused", "verdicts"})
-_DIGESTED = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
+_MESSAGE_FIELDS = frozenset({"audited", "change", "refused", "verdicts"})
+_CANONICAL_JSON = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
 _READERS = 4  # read connections, each with a thread for long queries; further reads wait
 
 
@@ -93,15 +93,17 @@ class StateDatabase:
         self.path = path
         self._is_stopping = threading.Event()
         self._sums = PageChecksums(path)
-        if (refusal := _damage_path(path)).exists():
-            raise damaged(path, refusal.read_text(encoding="utf-8").strip())
+        damage_marker = _damage_path(path)
+        if damage_marker.exists():
+            raise damaged(path, damage_marker.read_text(encoding="utf-8").strip())
         try:
-            if mark := self._sums.verify():
+            checkpointed_index = self._sums.verify()
+            if checkpointed_index:
                 with closing(open_read_only(path)) as db:
-                    if (known := machine.position(db).index) < mark:
-                        raise damaged(
-                            path.with_name(f"{path.name}-wal"), f"the entries after index {known} are missing"
-                        )
+                    applied_index = machine.position(db).index
+                    if applied_index < checkpointed_index:
+                        wal = path.with_name(f"{path.name}-wal")
+                        raise damaged(wal, f"the entries after index {applied_index} are missing")
             # No timeout: there is no other writer, and a checkpoint must not wait for a reader.
             self._db = self._sums.opened(timeout_s=0, cached_statements=512)
             if not size_of(path):  # SQLite can enable this only in an empty file
@@ -123,7 +125,9 @@ class StateDatabase:
             self.position = replace(self.position, membership=membership)
         self.command_version = machine.command_version(self._db)
         self.log_forgotten_to = machine.log_forgotten_to(self._db)  # older Raft log entries must be deleted
-        self._checkpoint_at = self._checkpoint_after = 0
+        # The next checkpoint is due at this size of the WAL, or at this Raft log index.
+        self._checkpoint_at_bytes = 0
+        self._checkpoint_at_index = 0
         self._is_vacuuming = False
         self.checkpoint()
 
@@ -162,7 +166,9 @@ class StateDatabase:
             return False
         until_s = time.monotonic() + slice_s
         try:
-            batch = self._prepared = self._prepared or self._begin(undo_in="MEMORY")
+            if self._prepared is None:
+                self._prepared = self._begin(undo_in="MEMORY")
+            batch = self._prepared
             for entry in entries[len(batch.outcomes) :]:
                 with self._budget.enforced():
                     self._add(batch, entry)
@@ -261,8 +267,10 @@ class StateDatabase:
                 machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
             case raft.EntryKind.NOOP:
                 pass
-        worded = (one for key, one in outcome.value.items() if key in _WORDED_RESULTS)
-        has_text = outcome.error is not None or any(_shape(one) != one for one in worded)
+        # Before `REASON_CODES_SINCE`, the digest covers the wording of messages, as older masters compute it. The check
+        # for text only spares most entries the query for the version.
+        message_fields = (one for key, one in outcome.value.items() if key in _MESSAGE_FIELDS)
+        has_text = outcome.error is not None or any(_without_wording(one) != one for one in message_fields)
         has_message = has_text and machine.command_version(self._db) < REASON_CODES_SINCE
         digest = _digest(position.digest, entry, outcome, has_message=has_message)
         position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)
@@ -285,11 +293,12 @@ class StateDatabase:
     def _checkpoint_if_due(self) -> None:
         # Checkpoint early if Raft log entries are waiting to be deleted, which requires that the state is durable.
         forgets_log = self.log_forgotten_to > self.durable_index
-        if forgets_log or self._sums.log_bytes >= self._checkpoint_at or self.position.index >= self._checkpoint_after:
+        is_wal_large = self._sums.log_bytes >= self._checkpoint_at_bytes
+        if forgets_log or is_wal_large or self.position.index >= self._checkpoint_at_index:
             self.checkpoint()
             # Wait the full interval even if a reader blocked the checkpoint, instead of retrying with every batch.
-            self._checkpoint_at = self._sums.log_bytes + _CHECKPOINT_BYTES
-            self._checkpoint_after = self.position.index + _CHECKPOINT_ENTRIES
+            self._checkpoint_at_bytes = self._sums.log_bytes + _CHECKPOINT_BYTES
+            self._checkpoint_at_index = self.position.index + _CHECKPOINT_ENTRIES
 
     def vacuum(self) -> VacuumResult:
         """Return some free pages to the file system, in one short step, if the file has enough of them.
@@ -331,7 +340,8 @@ class StateDatabase:
         """Raise DamagedError if a page of the file does not match its checksum. Thread-safe."""
         with closing(open_read_only(self.path)) as db:
             db.execute("BEGIN")
-            PageChecksums(self.path).verify_in_read(self._db.file, read_layout(db)[1], is_cancelled)
+            _, pages, _, _ = read_layout(db)
+            PageChecksums(self.path).verify_in_read(self._db.file, pages, is_cancelled)
 
     def mark_damaged(self, reason: str) -> None:
         """Mark this state as diverged from the other masters, so that no master opens it again."""
@@ -371,24 +381,26 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome, *, has_message: 
     outcome.
 
     All masters must compute the same digest at a given log index, so a difference reveals that their states have
-    diverged.
+    diverged. The wording of messages is hashed only if `has_message` is set.
     """
-    value = {
-        key: one if has_message or key not in _WORDED_RESULTS else _shape(one) for key, one in outcome.value.items()
-    }
+    value = {}
+    for key, one in outcome.value.items():
+        drops_wording = key in _MESSAGE_FIELDS and not has_message
+        value[key] = _without_wording(one) if drops_wording else one
     error = outcome.error
-    result = [value, error and [error.code, error.message if has_message else ""]]
+    hashed_error = None if error is None else [error.code, error.message if has_message else ""]
+    result = [value, hashed_error]
     head = b"%d.%d." % (entry.index, entry.term)
-    encoded = _DIGESTED.encode(result).encode()
+    encoded = _CANONICAL_JSON.encode(result).encode()
     return blake2b(b"".join((before, head, entry.payload, encoded)), digest_size=16).digest()
 
 
-def _shape(value: object) -> object:
+def _without_wording(value: object) -> object:
     """Replace each string in a JSON value, except the keys, with whether it has any text."""
     if isinstance(value, dict):
-        return {key: _shape(one) for key, one in value.items()}
+        return {key: _without_wording(one) for key, one in value.items()}
     if isinstance(value, list | tuple):
-        return [_shape(one) for one in value]
+        return [_without_wording(one) for one in value]
     return bool(value) if isinstance(value, str) else value
 
 
@@ -420,6 +432,9 @@ class Snapshot:
     """A consistent read-only view of the state, valid inside its `async with` block.
 
     A short query may complete without yielding to the event loop.
+
+    The details of a compacted run are missing from the ordinary tables. A view from `of_runs` has a scope: it unpacks
+    the details of those runs, and redirects its queries to them. With an empty scope, queries run unchanged.
     """
 
     def __init__(self, db: ReadConnection) -> None:
@@ -433,7 +448,8 @@ class Snapshot:
 
         The view also has the runs whose tasks they carried over or reused. It may lack the details of any other run.
         """
-        if (asked := tuple(run_ids)) not in self._scopes:
+        asked = tuple(run_ids)
+        if asked not in self._scopes:
             self._db.begin()  # or a run could be compacted between two queries
             runs = await self.rows(unpacked_runs.SCOPE, (json.dumps(asked),))
             is_any_compacted = any(is_compacted for _, is_compacted in runs)
@@ -446,7 +462,9 @@ class Snapshot:
         """Return a view like `of_runs`, without the cost of unpacking the runs whose tasks this run reused."""
         self._db.begin()
         view = copy.copy(self)
-        view._scope = (run_id,) if await self.value("SELECT task_counts FROM run WHERE id = ?", (run_id,)) else ()
+        # Only a compacted run has `task_counts`.
+        is_compacted = await self.value("SELECT task_counts FROM run WHERE id = ?", (run_id,))
+        view._scope = (run_id,) if is_compacted else ()
         return view
 
     def note_unfinished(self, run_id: str) -> None:

@@ -67,7 +67,9 @@ class FullCheck:
         await asyncio.to_thread(
             save_progress, self._file, {"position": self.position, "completed_s": self._completed_s}
         )
-        return min(_PAUSE_MAX_S, (time.monotonic() - began_s) * (1 / self._share - 1))
+        worked_s = time.monotonic() - began_s
+        pause_s = worked_s * (1 / self._share - 1)  # with a share of 0.01, 99 times as long as the work
+        return min(_PAUSE_MAX_S, pause_s)
 
 
 def save_progress(file: Path, progress: object) -> None:

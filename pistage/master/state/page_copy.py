@@ -24,10 +24,14 @@ INCREMENTAL: Final = 2  # a value of SQLite's `auto_vacuum`
 _PAGE_BYTES = 4096
 # Pointer map pages give the type of the pages that follow them: https://www.sqlite.org/fileformat2.html#ptrmap
 _MAP_ENTRY_BYTES = 5
-_BTREE_TYPES = (1, 5)
-_MAP_EVERY = _PAGE_BYTES // _MAP_ENTRY_BYTES + 1
+_BTREE_TYPES = (1, 5)  # the root page of a b-tree, and its other pages
+_MAP_EVERY = _PAGE_BYTES // _MAP_ENTRY_BYTES + 1  # a pointer map page and the pages that it describes
+_FIRST_MAP_PAGE = 2  # pages are numbered from 1
 _BTREE_HEAD = struct.Struct(">BxxHH")  # flags, number of cells, start of their content
 _LEAF_FLAG = 8
+_LEAF_HEADER_BYTES = 8
+_INTERIOR_HEADER_BYTES = 12
+_CELL_POINTER_BYTES = 2
 _ZEROS = bytes(_PAGE_BYTES)
 _STEPS_PER_REPORT = 1_000_000
 
@@ -45,10 +49,11 @@ def copy_verified(state_path: Path, to: Path, report: Report) -> tuple[int, tupl
         db.execute("BEGIN")
         index = machine.position(db).index
         mode, _, _, page_bytes = read_layout(db)
-        sums = PageChecksums(state_path).of_open_read() if (mode, page_bytes) == (INCREMENTAL, _PAGE_BYTES) else None
+        can_copy_pages = mode == INCREMENTAL and page_bytes == _PAGE_BYTES
+        sums = PageChecksums(state_path).of_open_read() if can_copy_pages else None
         if sums is not None:
             _copy_pages(db, to, report)
-    if sums is None:
+    if sums is None:  # without page checksums, SQLite's own check verifies a rebuilt copy
         rebuild(state_path, to, lambda done: report(done // 2))
         with closing(open_read_only(to)) as db:
             db.set_progress_handler(lambda: report(to.stat().st_size // 2), _STEPS_PER_REPORT)
@@ -102,16 +107,18 @@ def _copy_pages(db: sqlite3.Connection, to: Path, report: Report) -> None:
 
 
 def _hash_parts(path: Path, check: _PageCheck | None, report: Report) -> tuple[str, ...]:
+    """Return the SHA-256 of each part of a copy. With `check`, first verify the part and erase its unused space."""
     hashes = []
     size = size_of(path)
     with path.open("r+b", buffering=0) as file:
         for offset in range(0, size, PART_BYTES):
             part = bytearray(min(PART_BYTES, size - offset))
             file.readinto(part)
-            for erased in () if check is None else check.verify_and_erase(part, offset):
-                os.pwrite(file.fileno(), part[erased], offset + erased.start)
+            if check is not None:
+                for erased in check.verify_and_erase(part, offset):
+                    os.pwrite(file.fileno(), part[erased], offset + erased.start)
             hashes.append(hashlib.sha256(part).hexdigest())
-            if report((size + offset) // 2):
+            if report((size + offset) // 2):  # the second half of the progress
                 raise InterruptedError
     return tuple(hashes)
 
@@ -120,13 +127,16 @@ class _PageCheck:
     """Verifies copied pages in order, and erases their unallocated space.
 
     SQLite may leave a stale copy of a row there when it rebalances a b-tree, even with `secure_delete`.
+
+    `sums` has the CRC-32 of each page of the database file. They do not apply to the pages `in_log`, which are in the
+    WAL.
     """
 
     def __init__(self, state_path: Path, sums: Sequence[int], in_log: set[int]) -> None:
         self._state_path = state_path
         self._sums = sums
         self._in_log = in_log
-        self._types = b""
+        self._types = b""  # one byte for each page after the latest pointer map page
 
     def verify_and_erase(self, part: bytearray, offset: int) -> list[slice]:
         """Process the part at `offset`, and return the ranges of it that were erased."""
@@ -136,14 +146,18 @@ class _PageCheck:
         for at in range(0 if offset else _PAGE_BYTES, len(part), _PAGE_BYTES):
             number = (offset + at) // _PAGE_BYTES + 1
             page = view[at : at + _PAGE_BYTES]
-            if number <= len(self._sums) and zlib.crc32(page) != self._sums[number - 1] and number not in self._in_log:
+            has_checksum = number <= len(self._sums) and number not in self._in_log
+            if has_checksum and zlib.crc32(page) != self._sums[number - 1]:
                 raise damaged(self._state_path, f"page {number} does not match its checksum")
-            if not (place := (number - 2) % _MAP_EVERY):
-                self._types = bytes(page[::_MAP_ENTRY_BYTES])
-            elif self._types[place - 1] in _BTREE_TYPES:
+            pages_after_map = (number - _FIRST_MAP_PAGE) % _MAP_EVERY
+            if pages_after_map == 0:
+                self._types = bytes(page[::_MAP_ENTRY_BYTES])  # the type is the first byte of each entry
+            elif self._types[pages_after_map - 1] in _BTREE_TYPES:
+                # A b-tree page holds a header, one pointer per cell, unallocated space, and then the cells.
                 flags, cells, end = _BTREE_HEAD.unpack_from(page)
-                start = (8 if flags & _LEAF_FLAG else 12) + 2 * cells
-                if start < end and not _ZEROS.startswith(page[start:end]):
+                header_bytes = _LEAF_HEADER_BYTES if flags & _LEAF_FLAG else _INTERIOR_HEADER_BYTES
+                start = header_bytes + _CELL_POINTER_BYTES * cells
+                if start < end and not _ZEROS.startswith(page[start:end]):  # the space has a byte that is not zero
                     page[start:end] = _ZEROS[start:end]
                     erased.append(slice(at + start, at + end))
         return erased

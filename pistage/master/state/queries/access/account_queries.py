@@ -21,6 +21,8 @@ SELECT name, kind, is_operator, is_operator_by_group, password IS NOT NULL AS ha
     WHERE user = user.name) AS links
 FROM user
 """
+#: A member has up to two rows, one granted directly and one by a group. Callers group by user, and `MAX` only picks
+#: the value that is not NULL.
 _MEMBERS: Final = """
 SELECT member.user AS name, kind, project, is_operator OR is_operator_by_group AS is_operator,
   MAX(CASE WHEN NOT is_by_group THEN role END) AS role_by_hand,
@@ -28,6 +30,10 @@ SELECT member.user AS name, kind, project, is_operator OR is_operator_by_group A
 FROM member JOIN user ON user.name = member.user
 """
 #: Selects the tokens that a caller could have created, as defined by `token_rules`. `_seen_by` supplies ?1 to ?5.
+#: These are:
+#: - all tokens, if the caller is a cluster administrator (?1);
+#: - the tokens of the caller (?2) within the project (?3) and the roles (?4) of the token in use, where NULL is any;
+#: - the tokens of service accounts that are no cluster administrators, in projects that the caller administers (?5).
 _TOKENS: Final = """
 SELECT id, name, user, project, role, owner, made_at, ends_at, used_at, scope FROM token
 WHERE (?1
@@ -68,8 +74,8 @@ async def tokens(
     snapshot: Snapshot, caller: Caller, of_user: str | None, after: tuple[str, str], count: int
 ) -> list[Row]:
     """Return a page of the tokens that the caller may view and revoke, ordered by user and id."""
-    only = "?6 IS NULL" if of_user is None else "user = ?6"
-    sql = f"{_TOKENS} AND {only} AND (user, id) > (?7, ?8) ORDER BY user, id LIMIT ?9"
+    user_filter = "?6 IS NULL" if of_user is None else "user = ?6"  # ?6 is `of_user`, so the first is always true
+    sql = f"{_TOKENS} AND {user_filter} AND (user, id) > (?7, ?8) ORDER BY user, id LIMIT ?9"
     return await snapshot.rows(sql, (*_seen_by(caller), of_user, *after, count))
 
 

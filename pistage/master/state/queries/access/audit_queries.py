@@ -31,27 +31,41 @@ class AuditFilter(Frozen):
 async def newest_rows(snapshot: Snapshot, wanted: AuditFilter, count: int) -> list[Row]:
     """Return the audit log entries that match a filter, newest first."""
     named = {"user": wanted.user, "action": wanted.action, "project": wanted.project, "outcome": wanted.outcome}
-    given = {column: str(value) for column, value in named.items() if value is not None}
-    indexed = {column: value for column, value in given.items() if (column, value) != ("outcome", "done")}
-    # Without statistics, SQLite cannot know which index is the most selective, so measure that here.
-    sizes = dict.fromkeys(indexed or ["time"], 0)
-    for column in indexed if len(indexed) > 1 else ():
-        sql, parameters = _query("1", wanted, {column: given[column]}, column, _PROBED_MAX)
+    values = {column: str(value) for column, value in named.items() if value is not None}
+    index = await _most_selective_index(snapshot, wanted, values)
+    return await snapshot.rows(*_query(_COLUMNS, wanted, values, index, count))
+
+
+async def _most_selective_index(snapshot: Snapshot, wanted: AuditFilter, values: Mapping[str, str]) -> str:
+    """Return the column of `values` whose index has the fewest matching entries, or "time" if no index applies.
+
+    Without statistics, SQLite cannot know which index that is, so the entries are counted here.
+    """
+    # The index on `outcome` is partial: it omits the entries that are `done`.
+    indexed = [column for column, value in values.items() if (column, value) != ("outcome", "done")]
+    if not indexed:
+        return "time"
+    if len(indexed) == 1:
+        return indexed[0]
+    sizes: dict[str, int] = {}
+    for column in indexed:
+        sql, parameters = _query("1", wanted, {column: values[column]}, column, _PROBED_MAX)
         sizes[column] = await snapshot.value(f"SELECT COUNT(*) FROM ({sql})", parameters) or 0
-    return await snapshot.rows(*_query(_COLUMNS, wanted, given, min(sizes, key=sizes.__getitem__), count))
+    return min(sizes, key=lambda name: sizes[name])
 
 
 def _query(
-    columns: str, wanted: AuditFilter, given: Mapping[str, str], index: str, count: int
+    columns: str, wanted: AuditFilter, values: Mapping[str, str], index: str, count: int
 ) -> tuple[str, Sequence[object]]:
-    terms = "".join(f" AND {column} = ?" for column in given)
-    if index == "outcome":
+    """Build the SQL and parameters that select the entries in the period of `wanted` whose columns have `values`."""
+    terms = "".join(f" AND {column} = ?" for column in values)
+    if index == "outcome":  # SQLite uses a partial index only if the query repeats its condition
         terms += " AND outcome != 'done'"
     sql = f"""
     SELECT {columns} FROM audit INDEXED BY audit_by_{index}
     WHERE at >= ? AND (at, id) < (?, ?){terms} ORDER BY at DESC, id DESC LIMIT ?
     """
-    return sql, (wanted.since, *wanted.before, *given.values(), count)
+    return sql, (wanted.since, *wanted.before, *values.values(), count)
 
 
 async def last_done(snapshot: Snapshot, action: str, target: str) -> int | None:

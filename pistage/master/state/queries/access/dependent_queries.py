@@ -11,7 +11,8 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
-# Whether ?1 is a former user name, and whether that user may edit project ?2, which is NULL if there is no such user.
+# `was_user`: whether ?1 is a former user name. `is_editor`: 1 or 0 for whether the user ?1 may edit the project ?2, or
+# NULL if there is no such user.
 _STANDING: Final = """
 SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
   (SELECT is_operator OR is_operator_by_group OR EXISTS (
@@ -39,9 +40,12 @@ async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, nam
     known_by = await snapshot.value(owners.KNOWN_BY[kind], (project, name)) if kind in owners.KNOWN_BY else None
     for maker in (*makers, *json.loads(known_by or "[]")):
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
-        if is_editor == 0 and await _is_kept(snapshot, kind, maker, project, name):
+        lacks_role = is_editor == 0
+        if lacks_role and await _is_kept(snapshot, kind, maker, project, name):
             continue
-        if is_editor == 0 or (is_editor is None and was_user):
+        # A name that never belonged to a user, as that of the cluster token, stops nothing.
+        is_removed = is_editor is None and was_user
+        if lacks_role or is_removed:
             return displayed(owners.stop_message(kind, name, maker, is_removed=is_editor is None))
     return ""
 
@@ -66,6 +70,7 @@ async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
 
 
 async def _is_kept(snapshot: Snapshot, kind: DependentKind, maker: str, project: str, name: str) -> bool:
+    """Return whether `name` is an organization's repository that keeps running without the role of `maker`."""
     if kind is not DependentKind.REPOSITORY:
         return False
     return await snapshot.row(organizations.IS_KEPT, (maker, project, name)) is not None

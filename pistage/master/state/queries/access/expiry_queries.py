@@ -14,7 +14,8 @@ FROM token JOIN user ON user.name = token.user
 WHERE ends_at > ?1 AND ends_at <= ?2 AND used_at IS NOT NULL AND (kind = 'service' OR user = ?3)
 ORDER BY ends_at, id
 """
-# A join token ends with the API token that created it. The state does not record when a join token was created.
+# `maker` is the digest of the credential that created a join token. If that is an API token, the join token expires
+# with it at the latest. The state does not record when a join token was created, so `used_at` gives its first use.
 _USED_JOIN_TOKENS: Final = f"""
 SELECT digest,
   MIN(ends_at, COALESCE((SELECT token.ends_at FROM token WHERE token.digest = maker), ends_at)) AS ends_at,

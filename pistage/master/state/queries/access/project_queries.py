@@ -14,12 +14,14 @@ from pistage.core.quotas import Quota
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, field
 
+# Matches the project names that are passed as one JSON list.
 _NAMED: Final = "IN (SELECT value FROM json_each(?))"
 _SETTINGS: Final = f"""
 SELECT name, is_public, is_strict, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes
 FROM project WHERE name {_NAMED}
 """
 _QUOTA_KEYS: Final = ("runs", "cpus_milli", "memory_bytes", "gpus", "stored_bytes")
+# Each query returns `project` and some of the `_QUOTA_KEYS`. Together they cover all keys.
 _USES: Final = (
     f"SELECT project, COUNT(*) AS runs FROM run WHERE state = 'running' AND project {_NAMED} GROUP BY project",
     f"""SELECT run.project AS project, TOTAL(task.cpus_milli) AS cpus_milli, TOTAL(task.memory_bytes) AS memory_bytes,
@@ -56,5 +58,6 @@ async def use_of(snapshot: Snapshot, names: Sequence[str]) -> dict[str, ProjectU
     for sql in _USES:
         for row in await snapshot.rows(sql, (json.dumps(names),)):
             amounts = dict(row)
-            found[amounts.pop("project")].update((key, int(amount)) for key, amount in amounts.items())
+            project = amounts.pop("project")
+            found[project].update((key, int(amount)) for key, amount in amounts.items())
     return {name: convert(amounts, ProjectUse) for name, amounts in found.items()}

@@ -28,6 +28,8 @@ _OPEN_STEPS: Final = """
 SELECT id, EXISTS (SELECT 1 FROM hold WHERE attempt_id = ?1 AND hold.step = step.id AND outcome IS NULL) AS is_held
 FROM step WHERE attempt_id = ?1 AND state = 'running' ORDER BY CAST(id AS INTEGER)
 """
+# The task at position ?2 of the run ?1 first, then the other tasks of its gang: those that share volumes or networks
+# with it. `late` holds the values of a task's runtime expressions.
 _WITHIN_REACH: Final = f"""
 SELECT task.name, {SPEC} AS spec,
   (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late,

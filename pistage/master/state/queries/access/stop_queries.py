@@ -1,4 +1,10 @@
-"""Finds what has stopped because its owner lost their role, and what will stop when a role from a group lapses."""
+"""Finds what has stopped because its owner lost their role, and what will stop when a role from a group lapses.
+
+A repository, trigger or notification channel works only while each of its holders is an editor of the project. Its
+holders are its `owner` and the users in `known_by`, who have seen the API token that set it up. A role from a single
+sign-on group lapses in a strict project if the user does not log in for a while. A stop says when an object stops
+working, and because of which holder.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +29,8 @@ SELECT 0 AS is_removed, {GROUPS_UNTIL} AS lapses_at,
 FROM user WHERE name = ?1
 UNION ALL SELECT 1, NULL, 0, 0 FROM former_user WHERE name = ?1 AND NOT EXISTS (SELECT 1 FROM user WHERE name = ?1)
 """
+#: The values of ?3 and ?4 for each role that may be needed. "" matches no role, so ("", "") leaves only cluster
+#: administrators.
 _SUFFICIENT: Final = {"editor": ("editor", "admin"), "admin": ("admin", ""), owners.OPERATOR: ("", "")}
 _OWNED: Final = """
 SELECT 'repository' AS kind, name, owner, known_by FROM repository WHERE project = ?1
@@ -97,7 +105,9 @@ class StopFinder:
     async def has_outlasted_lapse(self, repository: str) -> bool:
         """Return whether a repository runs only because it is an organization's, since an owner's role has lapsed."""
         row = await self._snapshot.row(_ONE_OWNED, (self._project, DependentKind.REPOSITORY.value, repository))
-        for user in () if row is None else credential_holders(row["owner"], row["known_by"]):
+        if row is None:
+            return False
+        for user in credential_holders(row["owner"], row["known_by"]):
             standing = await self._standing(user, "editor")
             has_lapsed = standing is not None and not standing["has_role"]
             if has_lapsed and await self._is_kept(DependentKind.REPOSITORY, repository, user):
@@ -113,6 +123,7 @@ class StopFinder:
         return replace(stop, is_outside=organization is None)
 
     async def _earliest(self, kind: DependentKind, name: str, holders: list[str], needs: str) -> OwnerStop | None:
+        """Return the first stop that a holder causes by lacking or losing the role `needs`. A past stop sorts first."""
         stops = []
         for user in holders:
             standing = await self._standing(user, needs)
@@ -129,6 +140,7 @@ class StopFinder:
         return self._standings[key]
 
     async def _is_kept(self, kind: DependentKind, name: str, user: str) -> bool:
+        """Return whether `name` is an organization's repository that keeps running without the role of `user`."""
         if kind is not DependentKind.REPOSITORY:
             return False
         return await self._snapshot.row(organizations.IS_KEPT, (user, self._project, name)) is not None

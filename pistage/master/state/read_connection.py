@@ -93,7 +93,7 @@ class ReadConnection:
                 with self._budget.enforced():
                     return self._db.execute(sql, parameters).fetchall()
             except OverBudgetError:
-                pass
+                pass  # too slow for the event loop, so run it again in the thread
             finally:
                 self._turn.spend(time.monotonic() - began_s)
         return await self._fetch_on_thread(sql, parameters)

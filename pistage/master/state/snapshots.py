@@ -130,7 +130,8 @@ class Snapshots:
         """
         source = self.path_of(index)
         with closing(open_read_only(source)) as db:
-            if not (runs := db.execute(_RUNS_TO_EXPAND).fetchall()):
+            runs = db.execute(_RUNS_TO_EXPAND).fetchall()
+            if not runs:
                 return
         refuse_unless_copy_fits(source)
         try:
@@ -138,8 +139,10 @@ class Snapshots:
             with closing(sqlite3.connect(to, check_same_thread=False)) as db:
                 db.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
                 for start in range(0, len(runs), _EXPANDED_AT_ONCE):
+                    # Cap the file's size, so that SQLite fails with SQLITE_FULL before it uses the reserve.
                     room = to.stat().st_size + shutil.disk_usage(self._directory).free - RESERVE_BYTES
-                    db.execute(f"PRAGMA max_page_count = {max(1, room // page_copy.read_layout(db)[-1])}")
+                    page_bytes = page_copy.read_layout(db)[-1]
+                    db.execute(f"PRAGMA max_page_count = {max(1, room // page_bytes)}")
                     batch = runs[start : start + _EXPANDED_AT_ONCE]
                     for (run_id,) in batch:
                         details.unpack(db, run_id)
@@ -176,7 +179,8 @@ class Snapshots:
                     while True:
                         self._changed.clear()
                         await self._delete_unused()
-                        if self._copies and not (newest := self._copies[-1]).is_started:
+                        if self._copies and not self._copies[-1].is_started:
+                            newest = self._copies[-1]
                             newest.is_started = True
                             group.create_task(self._make(newest))
                         await wait_at_most(self._changed, UNUSED_S / 10 if self._copies else None)
@@ -232,6 +236,7 @@ class Snapshots:
         size = page_copy.size_of(copy.source)
 
         def report(done_bytes: int) -> bool:
+            """Record the progress, and return whether to abort the copy."""
             copy.done_bytes = done_bytes
             progress.report(done_bytes, size)
             return self._is_stopping or time.monotonic() - copy.used_s >= UNUSED_S

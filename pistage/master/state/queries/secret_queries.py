@@ -1,4 +1,8 @@
-"""Queries for secrets, container registry logins, and the keys that encrypt them."""
+"""Queries for secrets, container registry logins, and the keys that encrypt them.
+
+A secret can have several values, one for each environment or repository. Each value is a row with its own rule. The
+row's `name` is a "storage key": NAME or NAME#NUMBER.
+"""
 
 from __future__ import annotations
 
@@ -58,8 +62,7 @@ async def rules(
 ) -> dict[str, str]:
     """Return the `SecretRule` of each secret in a project as JSON, keyed by name.
 
-    Of several values, one for an environment with the name `environment` is preferred, and then one for the
-    `repository`.
+    If a secret has several values, use the rule of the value for `environment`, or else of the value for `repository`.
     """
     rows = await snapshot.rows(_RULES, (project, environment, repository))
     return {name_of_value(row["name"]): row["rule"] for row in rows}
@@ -87,12 +90,14 @@ async def registry(snapshot: Snapshot, project: str, name: str) -> Row | None:
 
 
 #: Internal secrets, such as those of webhooks, have a colon in their name and are listed with the objects that they
-#: belong to.
+#: belong to. The exception is a login for pushing images, which is listed like an ordinary secret.
 _SECRETS: Final = f"""
 SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
                WHERE name NOT LIKE '%:%' OR name LIKE '{PUSH_LOGIN}%')
 """
+# Selects all values of the secret ?2 in the project ?1.
 _VALUES: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
+# Parameters: project, environment and repository. Matching values sort last, so they win when `rules` builds its dict.
 _RULES: Final = f"""
 {_SECRETS} WHERE project = ?
 ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')),
@@ -205,14 +210,14 @@ def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int, first_r
     """
     table, column, keys = SOURCE_COLUMNS[of]
     project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"
-    sign = '"password":"' if of is TextOf.TASK else "auth"
+    marker = '"password":"' if of is TextOf.TASK else "auth"  # every text with a password contains this
     is_limited = first_run and of in {TextOf.RUN, TextOf.TASK}
     recent = f"rowid IN (SELECT rowid FROM {table} WHERE {keys[0]} >= :first_run) AND" if is_limited else ""
     sql = (
         f"SELECT rowid, {column}, {project}, {', '.join(keys)} FROM {table}"
         f" WHERE {recent} rowid > :after AND instr(lower({column}), :sign) ORDER BY rowid"
     )
-    return db.execute(sql, {"first_run": first_run, "after": after, "sign": sign})
+    return db.execute(sql, {"first_run": first_run, "after": after, "sign": marker})
 
 
 _ENVIRONMENTS: Final = f"""

@@ -18,7 +18,10 @@ async def run(snapshot: Snapshot, run_id: str) -> Row | None:
 
 
 async def times_ms(snapshot: Snapshot, pipeline: tuple[str, ...], title: str) -> dict[str, int]:
-    """Return the latest durations of a task's files, keyed by `timing_key`."""
+    """Return the latest durations of a task's files, keyed by `timing_key`, a short hash of a file's name.
+
+    `pipeline` is the (repository id, project, pipeline) from `run`, and `title` identifies the task.
+    """
     return dict(json.loads(await snapshot.value(TIMES, (*pipeline, title)) or "{}"))
 
 

@@ -53,10 +53,11 @@ async def pipelines_of_repository(snapshot: Snapshot, repository_id: str) -> tup
 
 async def default_branch(snapshot: Snapshot, project: str, name: str) -> str | None:
     """Return the default branch of the pipeline's repository if the pipeline has run on that branch, otherwise None."""
-    beginnings = [name[:at] for at, char in enumerate(name) if char == "/"]
+    # The name starts with its repository's, which may contain slashes too: "a/b/ci" belongs to "a" or to "a/b".
+    prefixes = [name[:at] for at, char in enumerate(name) if char == "/"]
     branch: str | None = None
-    if beginnings:
-        branch = await snapshot.value(_DEFAULT_BRANCH, (project, json.dumps(beginnings), name, BRANCHES))
+    if prefixes:
+        branch = await snapshot.value(_DEFAULT_BRANCH, (project, json.dumps(prefixes), name, BRANCHES))
     return branch
 
 
@@ -69,7 +70,7 @@ async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | N
     either, untrusted runs.
     """
     sql, ref = (_LAST_RUNS, ()) if branch is None else (_LAST_RUNS_OF_REF, (BRANCHES + branch,))
-    for is_untrusted, is_backfill in ((None, 0), (None, 1), (1, 0)):
+    for is_untrusted, is_backfill in ((None, 0), (None, 1), (1, 0)):  # `is_untrusted` is NULL for a trusted run
         if runs := await snapshot.rows(sql, (project, name, count, is_untrusted, is_backfill, *ref)):
             return runs
     return []
@@ -121,11 +122,17 @@ async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], coun
     for start in range(0, len(run_ids), _RUNS_AT_ONCE):
         if len(rows) < count:
             some = run_ids[start : start + _RUNS_AT_ONCE]
-            rows += await (await snapshot.of_runs(some)).rows(sql, (json.dumps(some), count - len(rows)))
+            details = await snapshot.of_runs(some)
+            rows += await details.rows(sql, (json.dumps(some), count - len(rows)))
     return rows
 
 
-# A run for the branch's current commit also proves that a pipeline exists. It may report that no file could be read.
+# Parameters of the queries for `pipelines`: ?1 project, ?2 `after`, ?3 `name_part`, ?4 `count`, ?5 `among` as JSON or
+# NULL, ?6 `only_existing`, ?7 `with_unrun`.
+
+# A repository's pipeline is "absent" if the repository is gone, or if its default branch is known not to have the
+# pipeline. A run for that branch's current commit also proves that the pipeline exists, even if the run only reports
+# that no file could be read.
 _IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
   SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = latest.repository AND (
     repository.pipelines IS NULL OR pipeline.name IN (SELECT value FROM json_each(repository.pipelines))
@@ -134,6 +141,7 @@ _IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
       WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
         AND run.repository_id IS NOT NULL
       ORDER BY run.id DESC LIMIT 1))))"""
+# The columns and conditions for pipelines that have runs.
 _PIPELINES: Final = f"""
 pipeline.name, latest.created_at AS active_at, {_IS_ABSENT} AS is_absent, (
   SELECT repository FROM run INDEXED BY run_by_name_and_ref
@@ -144,6 +152,7 @@ WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
 AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5))) AND NOT (?6 AND is_absent)
 AND NOT {is_remote_sql("latest")}
 """
+# The same for the pipelines of default branches that have no runs.
 _UNRUN: Final = """
 listed.value, NULL, 0, repository.name FROM repository, json_each(repository.pipelines) AS listed
 WHERE ?7 AND repository.project = ?1 AND instr(lower(listed.value), lower(?3)) > 0
@@ -161,6 +170,7 @@ SELECT latest.id AS cursor, {_PIPELINES} AND (?2 = '' OR latest.id < ?2)
 UNION ALL SELECT '!' || listed.value, {_UNRUN} AND (?2 = '' OR '!' || listed.value < ?2)
 ORDER BY 1 DESC LIMIT ?4
 """
+# ?1 is the project, ?2 the possible repository names as JSON, ?3 the pipeline, and ?4 the ref prefix of branches.
 _DEFAULT_BRANCH: Final = """
 SELECT default_branch FROM repository WHERE project = ?1 AND name IN (SELECT value FROM json_each(?2))
 AND EXISTS (
@@ -176,6 +186,7 @@ _RUN: Final = f"""
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held,
 EXISTS (SELECT 1 FROM task_key WHERE task_key.run_id = run.id AND task_key.reason = '') AS has_hits
 """
+# In these two queries: ?1 project, ?2 pipeline, ?3 limit, ?4 `is_untrusted`, ?5 `is_backfill`, ?6 ref.
 _LAST_RUNS: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
   AND is_backfill = ?5 AND NOT {IS_PARTIAL} AND NOT {IS_REMOTE}

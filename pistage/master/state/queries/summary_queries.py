@@ -12,11 +12,15 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.call_queries import WITH_MEMBERS
 from pistage.master.state.queries.history_queries import reads_details
 
+# Parameters: ?1 run id, ?2 `after`, ?3 `needed_by` or NULL, ?4 limit.
+
+# The positions of the tasks that the task ?3 needs directly.
 _NEEDED: Final = """
 SELECT needed.position FROM task AS asking CROSS JOIN json_each(asking.needs) AS need
 CROSS JOIN task AS needed ON (needed.run_id, needed.name) = (?1, need.value)
 WHERE (asking.run_id, asking.name) = (?1, ?3)
 """
+# The summary of each task's last attempt. A task that was carried over or reused has that of its `original`.
 _SUMMARIES: Final = f"""
 FROM task CROSS JOIN task_summary AS summary ON (summary.run_id, summary.position) = {ORIGINAL_TASK}
 CROSS JOIN task AS original ON (original.run_id, original.position) = (summary.run_id, summary.position)
@@ -43,9 +47,10 @@ async def summary_page(
     """
     sizes = await snapshot.rows(_SIZES, (run_id, after, needed_by, limits.PAGE_DEFAULT + 1))
     totals = accumulate(row["size"] for row in sizes[: limits.PAGE_DEFAULT])
-    count = sum(total <= limits.SUMMARY_PAGE_BYTES_MAX for total in totals)
+    count = sum(total <= limits.SUMMARY_PAGE_BYTES_MAX for total in totals)  # how many summaries fit into the page
     items = [
         StepSummary(task=name, markdown=markdown, is_truncated=bool(is_truncated), is_reused=kept_from is not None)
         for name, kept_from, markdown, is_truncated in await snapshot.rows(_TEXTS, (run_id, after, needed_by, count))
     ]
-    return items, sizes[count - 1]["position"] if count < len(sizes) else None
+    next_after = sizes[count - 1]["position"] if count < len(sizes) else None
+    return items, next_after

@@ -33,6 +33,7 @@ async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) 
 
 _ANY_LENGTH = 1 << 62
 _OUTPUTS = "SELECT COUNT(*) AS count, COALESCE(SUM(LENGTH(outputs)), 0) AS size FROM task_values WHERE run_id = ?"
+# ?1 is the run, ?2 a task's name or NULL for all tasks, and ?3 the length above which a task's outputs are omitted.
 _TO_SHOW = f"""
 SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms, cancel_reason, cleanup_until,
   kept_from, reuse_state, unplaced_at, started_at, finished_at, {SPEC} AS spec, task_values.late,
@@ -85,7 +86,8 @@ task JOIN attempt ON (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
 """
 #: SQL expression: the name of the agent of `attempt`. For a retired agent, it comes from the remaining credential.
 AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id))"
-#: Selects the attempts of a run's tasks, in order.
+#: Selects the attempts of a run's tasks, in order. `is_not_yet` is true for an attempt of a probe (a `wait` with an
+#: interval) whose exit code says that its condition is not met yet.
 ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
   {AGENT_NAME} AS agent_name, attempt.is_returned,
@@ -155,9 +157,13 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
         return 0, []
     about = (due["run_id"], due["needs"], json.dumps(read))
     size = int(await snapshot.value(_READ_CHARS, about) or 0)
-    return size, await snapshot.rows(_NEEDED, about) if size <= limits.READ_OUTPUTS_CHARS_MAX else []
+    if size > limits.READ_OUTPUTS_CHARS_MAX:
+        return size, []
+    return size, await snapshot.rows(_NEEDED, about)
 
 
+# The tasks that the leader must resolve form three disjoint groups: those that `changed` skips (`_SINCE` is not empty),
+# the others with `split`, and the rest.
 _SINCE: Final = "COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '')"
 _HAS_SPLIT: Final = "IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0)"
 _IS_DUE: Final = "late_state = 'due' AND state = 'pending'"
@@ -170,7 +176,8 @@ _DUE_UNCHANGED: Final = f"""
 SELECT run_id, position, name, {_SINCE} AS since, json_extract(spec, '$.refusal') AS refusal
 FROM task INDEXED BY task_unchanged_due WHERE {_IS_DUE} AND {_SINCE} != '' ORDER BY run_id, position
 """
-# The dependencies in ?2. Those in ?3 are read, and come with their matrix jobs or the tasks that they call.
+# Defines the table `needed`, with the tasks of the run ?1 that are named in the JSON list ?2. `is_read` marks those
+# whose outputs are read, which the JSON list ?3 names. The recursion adds their matrix jobs and the tasks they call.
 _WITH_NAMED: Final = f"""
 WITH RECURSIVE needed (position, is_read, call_of) AS (
   SELECT {POSITION_OF.format("need.value")}, need.value IN (SELECT value FROM json_each(?3)), NULL

@@ -17,6 +17,7 @@ SELECT id, project, name, number, state, queue, retry_of, created_at, finished_a
   pull_request, source
 FROM run WHERE id = ?
 """
+# ?1 is the run. A matrix or call without a start time gets the earliest one of its jobs or of the tasks within it.
 _TASKS: Final = f"""
 SELECT task.position, name, task.state, leg_of, COALESCE(leg_of, call_of) AS parent, kept_from, task.finished_at,
   attempt.failure, IIF(call_kind IS NULL, task_values.matrix, json_extract(spec, '$.call.values')) AS matrix,

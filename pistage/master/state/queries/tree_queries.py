@@ -8,6 +8,7 @@ from pistage.core.plans.git import UPLOADED_TREE
 from pistage.master.state.database import Snapshot
 
 _RUNS_MAX: Final = 200
+# ?1 is the project, ?2 the user, ?3 the earliest creation time of a run, and ?4 the limit.
 # CROSS JOIN keeps the order of the runs, so SQLite stops at the last tree that is wanted.
 _RECENT_TREES: Final = f"""
 SELECT DISTINCT artifact.bundle FROM (

@@ -1,4 +1,9 @@
-"""Queries for the tasks with `wait`, and for the scheduled runs that they wait for."""
+"""Queries for the tasks with `wait`, and for the scheduled runs that they wait for.
+
+`time_result` has the latest run of each occurrence of a schedule, whose scheduled time is `nominal`. That run can start
+further runs through `after` rules, and `time_follower` has those. A "path" identifies one of these runs by the ids of
+the rules that lead to it, such as "/RULE1/RULE2". The path "" means the scheduled run itself.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +31,13 @@ SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted, re
   {_SCHEDULED} AS scheduled
 FROM task CROSS JOIN run ON run.id = run_id WHERE {_WAITING} AND wait_due_at <= ? ORDER BY wait_due_at LIMIT ?
 """
+# The repository of the pipeline ?2 in the project ?1: the one with the longest name that is a prefix of the pipeline's.
 _REPOSITORY: Final = """
 SELECT id, default_branch FROM repository WHERE project = ?1 AND instr(?2, name || '/') = 1
 ORDER BY length(name) DESC LIMIT 1
 """
+# The schedules of the pipeline ?2 in the repository ?3, whose default branch is ?4. They match by name, or by the
+# pipeline file of the latest run on that branch.
 _OF_FILE: Final = f"""
 SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE repository_id = ?3 AND (name = ?2 OR file = (
   SELECT git_file FROM run WHERE project = ?1 AND name = ?2 AND git_ref = 'refs/heads/' || ?4 AND repository_id = ?3
@@ -39,12 +47,15 @@ _UPSTREAMS: Final = """
 SELECT after_rule.id, pipeline FROM after_rule JOIN after_pipeline ON after_id = after_rule.id
 WHERE after_rule.project = ? AND definition = ? ORDER BY pipeline
 """
+# The schedules that the pipeline ?2 declares or, if it declares none, the schedule with that name.
 _OF_PIPELINE: Final = f"""
 SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND definition = ?2
 UNION SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND name = ?2
   AND NOT EXISTS (SELECT 1 FROM schedule WHERE project = ?1 AND definition = ?2)
 """
-# The state in `time_result` includes the downstream runs, which may be the ones that wait.
+# In the next two queries, ?1 is the schedule, ?2 the path, and ?3 and ?4 the first and last scheduled time.
+# The state in `time_result` includes the downstream runs, which may be the very ones that wait. The run's `own` state
+# from `time_follower` is therefore preferred.
 _RESULTS: Final = """
 SELECT result.nominal, COALESCE(own.state, result.state), COALESCE(own.run_id, result.run_id) FROM time_result AS result
 LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1, result.nominal, ?2)
@@ -93,12 +104,15 @@ async def schedules_of(snapshot: Snapshot, project: str, pipeline: str) -> list[
     chain = [(pipeline, "")]
     is_certain = True
     for name, path in chain:  # the list grows during the loop
-        if repository := await snapshot.row(_REPOSITORY, (project, name)):
+        repository = await snapshot.row(_REPOSITORY, (project, name))
+        if repository:
             rows = await snapshot.rows(_OF_FILE, (project, name, *repository))
             is_certain = False
-        elif not (rows := await snapshot.rows(_OF_PIPELINE, (project, name))):
-            upstreams = await snapshot.rows(_UPSTREAMS, (project, name))
-            chain += [(one, f"/{after_id}{path}") for after_id, one in upstreams if after_id not in path.split("/")]
+        else:
+            rows = await snapshot.rows(_OF_PIPELINE, (project, name))
+            if not rows:  # follow the pipeline's `after` rule upstream, unless that would be a cycle
+                upstreams = await snapshot.rows(_UPSTREAMS, (project, name))
+                chain += [(one, f"/{after_id}{path}") for after_id, one in upstreams if after_id not in path.split("/")]
         if len(chain) > _PATHS_MAX:
             raise PistageError(Code.INVALID, f"too many chains of 'after' start {pipeline!r}; wait for their schedules")
         found += [(row, path) for row in rows]
@@ -124,7 +138,10 @@ async def place_of(snapshot: Snapshot, run_id: str) -> Row | None:
 
 @reads_details
 async def ended_waits(snapshot: Snapshot, run_id: str) -> list[Row]:
-    """Return the tasks of a run that have accepted other runs. `awaited` lacks the tasks of those runs."""
+    """Return the tasks of a run whose wait for other runs has been satisfied.
+
+    The column `awaited` describes those runs as JSON, without their `tasks`.
+    """
     return await snapshot.rows(_ENDED, (run_id,))
 
 

@@ -27,7 +27,8 @@ _ARTIFACTS: Final = "SELECT run_id, position, name, bundle FROM artifact ORDER B
 class RunWithOutput(Frozen):
     """A run that still has its logs, as listed for a backup.
 
-    `streams` holds the recorded size and SHA-256 of each log stream of the run's finished steps.
+    `streams` holds the recorded size and SHA-256 of each log stream of the run's finished steps. Its keys are (attempt
+    id, step id, stream), where the stream is 1 for stdout and 2 for stderr.
     """
 
     id: str
@@ -76,7 +77,8 @@ def artifacts(db: sqlite3.Connection, bundles: Collection[str] | None = None) ->
     )
     for run_id, of_run in groupby(rows, itemgetter(0)):
         run, project, _ = db.execute(_RUN, (run_id,)).fetchone()
-        tasks = {task["position"]: task["name"] for task in details.load_rows(db, run_id, "task")[0]}
+        task_rows = details.load_rows(db, run_id, "task")[0]
+        tasks = {task["position"]: task["name"] for task in task_rows}
         found += [(f"{run} {tasks[position]}/{name}{project}", bundle) for _, position, name, bundle in of_run]
     return found
 
@@ -186,6 +188,7 @@ SELECT name || {_IN_PROJECT.format("repository")} FROM repository WHERE is_resto
 _UNFINISHED: Final = f"""
 SELECT name || '#' || number || {_RUN_PROJECT} FROM run WHERE finished_at IS NULL AND cancel_reason IS NULL ORDER BY id
 """
+#: The runs that the restore at the time :at has cancelled.
 _CANCELLED: Final = f"""
 SELECT run.name || '#' || run.number || {_RUN_PROJECT} FROM run CROSS JOIN event ON event.run_id = run.id
 WHERE (run.finished_at IS NULL OR run.finished_at >= :at) AND event.kind = 'run_cancelling' AND event.at = :at

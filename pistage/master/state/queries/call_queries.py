@@ -1,4 +1,7 @@
-"""Queries and SQL fragments for views that show the members of a call in place of the call."""
+"""Queries and SQL fragments for views that show the members of a call in place of the call.
+
+A call is a task that runs another pipeline file. Its members are the tasks whose `call_of` is the call's position.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ from pistage.core.machine.runs.calls import CALLERS
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
-#: SQL condition on `task`: false for a call that only repeats the state of one of its members.
+#: SQL condition on `task`: false for a call that only repeats the state of one of its members, or has a lost member.
 HAS_OWN_STATE: Final = """(task.call_kind IS NULL OR NOT EXISTS (
   SELECT 1 FROM task AS member INDEXED BY task_member
   WHERE member.run_id = task.run_id AND member.call_of = task.position AND member.state IN (task.state, 'lost')))"""

@@ -36,6 +36,7 @@ async def counts_by_state(snapshot: Snapshot, table: Literal["run", "task", "age
 
 _COUNTS: Final = {
     "run": "SELECT state, count FROM run_total",
+    # A task whose attempt waits for capacity on its agent ("unplaced") is stored as running, but counted as queued.
     "task": """
         WITH unplaced AS (SELECT COUNT(*) AS count FROM task WHERE unplaced_at IS NOT NULL)
         SELECT state, SUM(count) FROM (
@@ -64,9 +65,11 @@ async def backup_at(snapshot: Snapshot) -> int:
 async def failing_repositories(snapshot: Snapshot) -> list[tuple[str, str, str]]:
     """Return the project, name and kind of fault of each repository whose pushes cannot start runs."""
     found = []
+    # Look up the stop reason only once for the repositories that depend on the same users.
     stops: dict[tuple[str, str, str | None, str], str] = {}
-    for project, name, owner, known_by, organization, has_problem in await snapshot.rows(_REPOSITORIES):
-        if (key := (project, owner, known_by, organization)) not in stops:
+    for project, name, owner, known_by, own_id, has_problem in await snapshot.rows(_REPOSITORIES):
+        key = (project, owner, known_by, own_id)
+        if key not in stops:
             stops[key] = await stop_reason(snapshot, DependentKind.REPOSITORY, project, name, owner)
         if stops[key] or has_problem:
             found.append((project, name, "stopped" if stops[key] else "unreadable"))
@@ -86,6 +89,7 @@ async def reservations(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(_RESERVATIONS)
 
 
+#: The fifth column is the repository's id if it belongs to an organization, so that it is checked on its own, or "".
 _REPOSITORIES: Final = """
 SELECT project, name, owner, known_by, IIF(organization_id = '', '', id), problem != '' FROM repository
 ORDER BY project, name

@@ -30,6 +30,7 @@ from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
 # Finds a checkpoint stored by an earlier attempt, or by an earlier run in the chain of retries.
+# ?1 is the run, ?2 the task's name, ?3 the artifact's name, and ?4 how many retries to go back at most.
 _RESUMED: Final = """
 WITH RECURSIVE tried (run_id, age) AS (
   SELECT ?1, 0 UNION ALL SELECT run.retry_of, age + 1 FROM tried JOIN run ON run.id = tried.run_id
@@ -42,6 +43,7 @@ ORDER BY tried.age LIMIT 1
 _TRIES_MAX: Final = 100
 
 
+# Each task's "home" is the run that executed it: an earlier run if the task was carried over or reused.
 _HOMES: Final = """
 SELECT name, COALESCE(kept_position, position) AS position, COALESCE(kept_from, run_id) AS home
 FROM task WHERE run_id = ?
@@ -71,9 +73,9 @@ async def removed_artifacts(snapshot: Snapshot, run_id: str) -> set[tuple[str, s
         positions.setdefault(row["home"], {})[row["name"]] = row["position"]
     removed = set()
     for home, tasks in positions.items():
-        there = {tuple(row) for row in await snapshot.rows(_STILL_STORED, (home,))}
+        remaining = {tuple(row) for row in await snapshot.rows(_STILL_STORED, (home,))}
         stored = await snapshot.rows(_EVER_STORED, (home,))
-        removed |= {(task, name) for task, name in stored if task in tasks and (tasks[task], name) not in there}
+        removed |= {(task, name) for task, name in stored if task in tasks and (tasks[task], name) not in remaining}
     return removed
 
 
@@ -95,12 +97,15 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
             found += await merged_files(snapshot, run_id, task.name, sources, f"{one.task}.{one.artifact}")
         else:
             found += (_in_directory(one.directory, source, aliases) for source in sources if source.bundle)
-    if absent and (gone := absent & await removed_artifacts(snapshot, run_id)):
-        raise MissingArtifactError(*min(gone))
+    if absent:
+        deleted = absent & await removed_artifacts(snapshot, run_id)
+        if deleted:
+            raise MissingArtifactError(*min(deleted))
     for artifact in task.artifacts:
         if artifact.is_resumed:
             bundle = await snapshot.value(_RESUMED, (run_id, task.name, artifact.name, _TRIES_MAX))
-            found += [] if bundle is None else [StoredFiles(directory="", bundle=str(bundle))]
+            if bundle is not None:
+                found.append(StoredFiles(directory="", bundle=str(bundle)))
     return tuple(found)
 
 
@@ -210,6 +215,9 @@ async def best_cache(
     )
 
 
+# ?1 project, ?2 pipeline, ?3 is_untrusted, ?4 stranger, ?5 action, ?6 key, ?7 files_hash, ?8 repository id, ?9 Git ref,
+# ?10 `older_than`. A `files_hash` is "PATHS:FILES", two hashes. The line with `substr` requires the same PATHS, unless
+# the stored hash has no such part.
 _BEST_CACHE: Final = f"""
 SELECT {CACHE_KEY}, bundle, used_at, run_id, files_hash = ?7 AS is_exact
 FROM cache
@@ -240,12 +248,14 @@ async def caches(
     The leading columns of each row are its sort key. Pass those of the last row as `after` to get the next page, or an
     empty sequence for the first page.
     """
-    return await snapshot.rows(
-        _CACHES, (*(after or (project, *_BEFORE_ALL)), project, pipeline, key, limit, repository, ref)
-    )
+    start = after or (project, *_BEFORE_ALL)
+    return await snapshot.rows(_CACHES, (*start, project, pipeline, key, limit, repository, ref))
 
 
+# The columns of `CACHE_KEY` after the project, with values that sort before every cache.
 _BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
+# In the following queries, ?1 to ?9 are the `CACHE_KEY` after which the page starts. Then come ?10 project, ?11
+# pipeline, ?12 key, ?13 limit, ?14 repository name and ?15 Git ref. A filter that is NULL matches everything.
 _IS_ASKED: Final = f"""
 ({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) AND project = ?10
 AND (pipeline = COALESCE(?11, pipeline)
@@ -269,6 +279,8 @@ SELECT * FROM (
 WHERE {_IS_ASKED} AND (key = COALESCE(?12, key) OR instr(key, ?12 || ':') = 1)
 ORDER BY pipeline, repository_id, git_ref, key, files_hash LIMIT ?13
 """
+# Merges both lists. A result's file count and size are those of its task's artifacts. It was last used when the newest
+# run that reused it did so, or else when it was stored.
 _CACHES: Final = f"""
 SELECT *, (SELECT name FROM repository WHERE id = repository_id) AS repository FROM (
   SELECT * FROM ({_OF_STEPS}) UNION ALL
@@ -374,6 +386,8 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
 
 
 _IS_UNUSED: Final = "SELECT 1 FROM cache WHERE used_at <= ? LIMIT 1"
+# The parameters are `unused_since`, whether to measure bytes instead of counting caches, and the limit. The window sum
+# is what a project uses for this cache and all that it used more recently, so the largest project's oldest goes first.
 _LEAST_USED: Final = f"""
 SELECT {CACHE_KEY}, size, used_at FROM cache
 ORDER BY used_at > ?, is_untrusted DESC,
@@ -427,6 +441,7 @@ async def storing_since(snapshot: Snapshot) -> int | None:
 _IS_RECORDED: Final = """
 SELECT 1 FROM artifact WHERE run_id = ? AND attempt_id = ? AND name = ? AND (bundle = ? OR at >= ?)
 """
+# `demand` is JSON with the agent features that a task needs. The parameters are two feature names in quotes.
 _FIRST_STORING: Final = """
 SELECT MIN(attempt.assigned_at) FROM task JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state = 'running' AND (instr(task.demand, ?) OR instr(task.demand, ?))

@@ -19,10 +19,13 @@ _RUNS: Final = 5
 _ORIGINALS_MAX: Final = 10  # further runs, whose results the latest run reused
 _LOADS_AT_ONCE: Final = 15  # after reading this many runs, the dispatcher continues with other work
 _NEEDS_BYTES_MAX: Final = 512 * limits.KIB  # the needs of a denser graph are ignored, since they would delay dispatch
-_HINT_BYTES: Final = 300
+_HINT_BYTES: Final = 300  # the estimated memory of one task's hint
+# The latest runs in the state `{}` of the pipeline of the run `own`.
 _LATEST_IN: Final = f"""SELECT * FROM (SELECT id, is_untrusted FROM run INDEXED BY run_by_name_and_state
   WHERE project = own.project AND name = own.name AND state = '{{}}' ORDER BY id DESC LIMIT {_RUNS})"""
-# An untrusted run must not draw trusted tasks to an agent on which its code ran.
+# Takes a JSON list of waiting runs, and returns one row for each of their pipelines, with two JSON lists of ids: the
+# pipeline's latest finished runs, and its waiting runs. Untrusted runs are left out of the former, so that they cannot
+# draw trusted tasks to an agent on which their code ran.
 _LATEST: Final = f"""
 SELECT (SELECT json_group_array(id) FROM ({_LATEST_IN.format("succeeded")} UNION ALL {_LATEST_IN.format("failed")})
   WHERE is_untrusted IS NULL), json_group_array(own.id)
@@ -49,16 +52,23 @@ class HintLoader:
         found: dict[str, Sequence[RunHints]] = {}
         self._loads = 0
         for earlier, waiting in await snapshot.rows(_LATEST, (json.dumps(run_ids),)):
-            if latest := sorted(json.loads(earlier), reverse=True)[:_RUNS]:
-                latest += (await self._of_run(snapshot, latest[0]))[1]
-            history = [(await self._of_run(snapshot, run_id))[0] for run_id in dict.fromkeys(latest)]
+            latest = sorted(json.loads(earlier), reverse=True)[:_RUNS]
+            if latest:
+                _, originals = await self._of_run(snapshot, latest[0])
+                latest += originals
+            history: list[RunHints] = []
+            for run_id in dict.fromkeys(latest):
+                hints, _ = await self._of_run(snapshot, run_id)
+                history.append(hints)
             found |= dict.fromkeys(json.loads(waiting), history)
             if self._loads >= _LOADS_AT_ONCE:
                 break
         return found
 
     async def _of_run(self, snapshot: Snapshot, run_id: str) -> tuple[RunHints, list[str]]:
-        if (known := self._known.get(run_id)) is None:
+        """Return the result of `_load_run`, from the cache if possible."""
+        known = self._known.get(run_id)
+        if known is None:
             self._loads += 1
             try:
                 known = await _load_run(snapshot, run_id)
@@ -84,4 +94,5 @@ async def _load_run(snapshot: Snapshot, run_id: str) -> tuple[RunHints, list[str
         )
         for row in rows
     ]
-    return hints_of(tasks), sorted({row["kept_from"] for row in rows} - {None}, reverse=True)[:_ORIGINALS_MAX]
+    originals = {row["kept_from"] for row in rows if row["kept_from"] is not None}
+    return hints_of(tasks), sorted(originals, reverse=True)[:_ORIGINALS_MAX]

@@ -13,6 +13,7 @@ from pistage.master.state.database import Snapshot
 P = ParamSpec("P")
 T = TypeVar("T")
 
+# Only a compacted run has `task_counts`. If `postponed_to` is set, the run's age counts from then instead of its end.
 _DUE: Final = f"""
 SELECT id, {DETAILS_BYTES} AS size FROM run INDEXED BY run_to_compact
 WHERE finished_at IS NOT NULL AND task_counts IS NULL AND COALESCE(postponed_to, finished_at) < ?

@@ -21,6 +21,8 @@ _OF_RUN: Final = f"""
 SELECT artifact.name, bundle FROM task JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 WHERE task.run_id = ? AND {IS_IMAGE}
 """
+# ?1 is the image's artifact name, ?2 the project, ?3 whether the asking run is untrusted, and ?4 its external
+# contributor. A trusted run gets only images of trusted runs, and an untrusted run only those of the same contributor.
 _OF_PROJECT: Final = f"""
 SELECT bundle FROM artifact INDEXED BY artifact_by_image CROSS JOIN run ON run.id = artifact.run_id
 WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
@@ -28,6 +30,9 @@ WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
 ORDER BY artifact.run_id DESC LIMIT 1
 """
 # Unlike other caches, the layers of trusted runs are never offered to untrusted ones.
+# ?1 to ?6 are the owner's columns named below, ?7 is the Git ref, and ?8 the required prefix of `files_hash`. Layers of
+# the default branch are offered too, unless they are marked with `OWN_REF`. The order prefers caches that have files,
+# then those whose hash starts with ?9, then those of the same ref, and then the newest.
 _LAYERS: Final = f"""
 SELECT {CACHE_KEY}, bundle, used_at, run_id FROM cache
 WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = (?1, ?2, ?3, ?4, ?5, ?6, '{LAYERS_KEY}')
@@ -35,7 +40,8 @@ WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = 
   AND instr(files_hash, ?8) = 1 AND (git_ref = ?7 OR NOT instr(files_hash, '{OWN_REF}'))
 ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, files_hash
 """
-# Only planned tasks and those of its own item can need a task. Matrix jobs and items follow all planned tasks.
+# An item is one job of a call that has a matrix. Matrix jobs and items are created during the run, so their positions
+# follow those of all planned tasks. A task can be needed only by planned tasks, or by tasks within the same item.
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
 # `own` is the attempt's task with the matrix and calls around it. `planned` walks the planned tasks by position, and
 # `item` has the tasks of the items that `own` is in. Of these two, the tasks that need one of `own` are selected.
@@ -75,7 +81,10 @@ async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -
     if bundle := own.get(image_artifact(digest, is_private=True)):
         return FoundImage(bundle=bundle, is_private=True)
     owner = (attempt.project, attempt.is_untrusted, attempt.stranger)
-    if bundle := own.get(name) or await snapshot.value(_OF_PROJECT, (name, *owner)):
+    bundle = own.get(name)
+    if not bundle:
+        bundle = await snapshot.value(_OF_PROJECT, (name, *owner))
+    if bundle:
         return FoundImage(bundle=bundle, is_private=False)
     why = "it was removed, or another run built it with secrets"
     raise PistageError(Code.NOT_FOUND, f"{why}; build it again, or set `push: true` to keep it in a registry")
@@ -98,6 +107,7 @@ def may_name_images(task: Task, builder: str) -> bool:
         return builder in task.needs
     if any(one.task == builder for one in task.files):
         return True
+    # Look for a runtime expression that reads anything under `needs.BUILDER` other than its state.
     paths = (path for late in task.late for path in paths_read_by(late.text))
     return any(path[:2] == ("needs", builder) and path[2:] != ("state",) for path in paths)
 

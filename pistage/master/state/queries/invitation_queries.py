@@ -74,6 +74,7 @@ _IS_KNOWN: Final = """
 SELECT 1 FROM agent_invitation WHERE digest = ?1 AND COALESCE(token, ?3) = ?3
 UNION ALL SELECT 1 FROM agent_credential WHERE digest = ?2
 """
+#: ?1 is the current time, and ?2 the cluster token's digest. `token` is NULL in a join token from older masters.
 _INVITATIONS: Final = f"""
 SELECT digest, owner, ends_at, maker, (SELECT id FROM token WHERE token.digest = maker) AS maker_token,
   agents_max, {AGENTS_LEFT} AS agents_left, name, labels, projects, once,
@@ -88,6 +89,7 @@ _WITH_ID: Final = f"""
 SELECT digest FROM (SELECT digest FROM agent_invitation UNION SELECT invitation FROM agent_credential)
 WHERE substr(digest, 1, {ID_CHARS}) = ?
 """
+#: The MIN is true only if the agent has credentials and all of them are revoked.
 _HAS_WORK_LEFT: Final = """
 SELECT 1 FROM attempt WHERE agent_id = ?1 AND state IN ('queued', 'running')
 AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?1)
@@ -166,6 +168,8 @@ async def is_name_reserved(snapshot: Snapshot, name: str, now: int) -> bool:
     return bool(await snapshot.value(_IS_PROMISED, (now, name)))
 
 
+#: A registered agent's credential is selected if it is valid and was last marked by the first time. Any other is
+#: selected if it was last marked by the second time, and its join token is gone or has expired by the third.
 _TO_REFRESH = """
 SELECT digest, agent_id IN (SELECT id FROM agent) AS is_known FROM agent_credential
 WHERE CASE WHEN agent_id IN (SELECT id FROM agent) THEN revoked_at IS NULL AND at <= ?

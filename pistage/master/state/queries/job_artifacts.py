@@ -1,4 +1,13 @@
-"""Chooses the matrix jobs from which a task gets an artifact that keeps its paths."""
+"""Chooses the matrix jobs from which a task gets an artifact that keeps its paths.
+
+The jobs that stored the artifact are its producers (`sources`). `own` holds the matrix values of the receiving job.
+Suppose that the producers are `os=linux` and `os=macos`:
+
+- The job `os=linux, python=3.13` gets only the files of `os=linux`. That producer is its counterpart: they agree in
+  every variable that both have.
+- A task without a matrix gets the files of both.
+- The job `os=windows` matches neither, and gets only the files that both have stored.
+"""
 
 from __future__ import annotations
 
@@ -56,9 +65,12 @@ async def _identifying_variables(
             names.add(name)
             if len({one.get(name) for one in values}) == 1:
                 constant.add(name)
-    if not any(values[0][name] != own[name] for name in constant):
-        return names - constant
-    return (names - constant) | (constant & await _computed_variables(snapshot, run_id, sources[0]))
+    varying = names - constant
+    if all(values[0][name] == own[name] for name in constant):
+        return varying
+    # The receiver differs in a constant variable. That counts only if the producers' one value was chosen for this run.
+    computed = await _computed_variables(snapshot, run_id, sources[0])
+    return varying | (constant & computed)
 
 
 async def _computed_variables(snapshot: Snapshot, run_id: str, source: ArtifactSource) -> set[str]:

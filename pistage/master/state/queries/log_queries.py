@@ -34,6 +34,8 @@ async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = Non
     return [*retried, run_id, *reused] if has_ended else [*retried, run_id]
 
 
+# The earlier runs that supplied tasks. `decided` is the Raft log index of the first reuse, or NULL for a run whose
+# tasks were only carried over by a retry.
 _SOURCES: Final = """
 SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key USING (run_id, position)
 WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
@@ -153,12 +155,12 @@ async def runs_to_search(
     A filter that is None matches everything.
     """
     equal = {"project": project, "state": state, "name": name}
-    given = {column: value for column, value in equal.items() if value is not None}
-    conditions = [f"{column} = ?" for column in given]
+    filters = {column: value for column, value in equal.items() if value is not None}
+    conditions = [f"{column} = ?" for column in filters]
     if hides_remote:
         conditions.append(f"NOT {IS_REMOTE}")
     sql = _TO_SEARCH.format(" AND ".join(conditions))
-    return await snapshot.rows(sql, (*given.values(), before, until, since, count))
+    return await snapshot.rows(sql, (*filters.values(), before, until, since, count))
 
 
 _TO_SEARCH: Final = """

@@ -15,8 +15,10 @@ from pistage.master.state.timestamps import FOREVER
 
 async def retained_runs(snapshot: Snapshot, before: str, limit: int) -> tuple[list[str], str]:
     """Return a page of the runs that may have logs, with ids below `before` unless that is empty."""
-    run_ids = [row[0] for row in await snapshot.rows(_RETAINED, (before or "~", limit))]
-    return run_ids, run_ids[-1] if len(run_ids) == limit else ""
+    upper_bound = before or "~"  # "~" sorts after every id
+    run_ids = [row[0] for row in await snapshot.rows(_RETAINED, (upper_bound, limit))]
+    next_page = run_ids[-1] if len(run_ids) == limit else ""
+    return run_ids, next_page
 
 
 async def after_oldest(snapshot: Snapshot, count: int) -> str:
@@ -25,10 +27,14 @@ async def after_oldest(snapshot: Snapshot, count: int) -> str:
 
 
 async def dropped_runs(snapshot: Snapshot, before: str, limit: int) -> tuple[list[str], str]:
-    """Return a page of the runs that were removed or whose logs were dropped, by the time of the deletion."""
+    """Return a page of the runs that were removed or whose logs were dropped, by the time of the deletion.
+
+    The position `before` is "TIME RUN_ID" of the previous page's last run, or "" for the first page.
+    """
     at, _, run_id = before.partition(" ")
     rows = await snapshot.rows(_DROPPED, (int(at) if at.isdecimal() else FOREVER - 1, run_id, limit))
-    return [row["id"] for row in rows], f"{rows[-1]['at']} {rows[-1]['id']}" if len(rows) == limit else ""
+    next_page = f"{rows[-1]['at']} {rows[-1]['id']}" if len(rows) == limit else ""
+    return [row["id"] for row in rows], next_page
 
 
 async def dropped_in_archive(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, str]:

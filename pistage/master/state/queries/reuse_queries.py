@@ -1,6 +1,11 @@
 """Queries for result reuse, which skips a task if an earlier run already has its result.
 
 They find the tasks to check, the earlier results, and how often reuse succeeded.
+
+A task's *reuse key* is a digest of its inputs. Its `reuse_state` is `due` when the leader must compute that key, and
+then `hit` if an earlier result has the same key, or `miss` if the task must run. The *source* is the run that produced
+a result, and the *reader* is the run that wants to reuse it. A *remote* run was submitted from a working tree that is a
+clone of a connected repository. `CROSS JOIN` and `INDEXED BY` only fix SQLite's query plan.
 """
 
 from __future__ import annotations
@@ -39,6 +44,7 @@ IS_HELD: Final = """
 _DUE_RUNS: Final = f"""
 SELECT id, {IS_HELD} FROM run WHERE id IN (SELECT run_id FROM task INDEXED BY task_key_due WHERE {_IS_DUE}) ORDER BY id
 """
+# For a matrix job, `pass_name` comes from its matrix task, whose position is `leg_of`.
 _DUE_TASKS: Final = f"""
 SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix,
   (SELECT {REUSE_NAME} FROM task AS planned WHERE planned.run_id = task.run_id
@@ -48,6 +54,7 @@ SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, 
 FROM task INDEXED BY task_key_due LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
 """
+# Follows `retry_of` back from a run. Ids sort by time, so the smallest one is the original run's.
 _FIRST_RUN: Final = """
 WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain USING (id)) SELECT MIN(id) FROM chain
 """
@@ -61,15 +68,18 @@ _PATTERNS: Final = """
 SELECT DISTINCT json_extract(spec, '$.reuse.paths') FROM task
 WHERE run_id = ? AND leg_of IS NULL AND reuse_state IS NOT NULL AND finished_at IS NULL
 """
+# ?1 is the project, ?2 a JSON list of secret names, and ?3 and ?4 are the task's run id and position.
 _SECRETS: Final = f"""
 SELECT asked.value, version || ' ' || value_index, rule FROM {values_for_task("?1", "?2", "?3", "?4")}
 """
+# The images, runtime, agent and artifacts of the task that produced a result. ?1 is its run id and ?2 its position.
 _SOURCE: Final = """
 SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.info,
   (SELECT json_group_array(bundle) FROM artifact WHERE run_id = ?1 AND position = ?2) AS bundles
 FROM task_key JOIN task USING (run_id, position) JOIN attempt ON attempt.id = task.attempt_id
 LEFT JOIN agent ON agent.id = attempt.agent_id WHERE task_key.run_id = ?1 AND task_key.position = ?2
 """
+# ?1 is the reader's run id, ?2 the reuse key and ?3 the current time.
 _IF_MERGED: Final = f"""
 SELECT result.run_id, result.position, source.name || '#' || source.number, source.git_ref, source.git_commit
 {IF_MERGED_RESULTS} ORDER BY result.until DESC, result.ref LIMIT 20
@@ -83,13 +93,15 @@ SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
   (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until
 FROM task CROSS JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
-# The inner limit bounds the work after many remote runs of the same files.
+# The latest miss with the key ?1; only a miss has a `reason`. If ?2 is true, remote runs are skipped. The inner limit
+# bounds the work after many remote runs of the same files.
 _LAST_MISS: Final = f"""
 SELECT miss.run_id, miss.position FROM (
   SELECT run_id, position, decided FROM task_key INDEXED BY task_key_missed
   WHERE key = ?1 AND reason != '' ORDER BY decided DESC LIMIT 20
 ) AS miss CROSS JOIN run ON run.id = miss.run_id WHERE NOT (?2 AND {IS_REMOTE}) ORDER BY miss.decided DESC LIMIT 1
 """
+# The newest result of the task named ?2 on the ref ?3 that the run ?1 may read.
 _LAST_RESULT: Final = f"""
 SELECT source.name || '#' || source.number AS title, source.git_commit, task_key.inputs
 FROM run AS reader CROSS JOIN task_result AS result INDEXED BY task_result_by_age
@@ -159,7 +171,7 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
     """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
     # Query only the first task, and substitute each task's spec. The other columns are the same for all these tasks,
-    # because a task with `reuse` has no approval.
+    # because a task with `reuse` has no approval. The spec is the column with index 5.
     by_spec = {spec: cache_owner((*row[:5], spec, *row[6:])) for spec in {one["spec"] for one in due}}
     return {one["position"]: by_spec[one["spec"]] for one in due}
 
@@ -193,8 +205,11 @@ async def results_if_merged(snapshot: Snapshot, run_id: str, key: str, now_ms: i
 
 async def with_source(snapshot: Snapshot, found: Row) -> tuple[str, str, Row] | None:
     """Complete a row of `results_if_merged` to the form that `result` returns, unless its run was removed."""
-    source = await (await snapshot.of_runs([found[0]])).row(_SOURCE, (found[0], found[1]))
-    return None if source is None else (found[0], found[2], source)
+    run_id = found[0]
+    position = found[1]
+    title = found[2]
+    source = await (await snapshot.of_runs([run_id])).row(_SOURCE, (run_id, position))
+    return None if source is None else (run_id, title, source)
 
 
 async def last_with_key(snapshot: Snapshot, key: str, *, hides_remote: bool) -> Row | None:
@@ -202,7 +217,8 @@ async def last_with_key(snapshot: Snapshot, key: str, *, hides_remote: bool) -> 
 
     Tasks with the same reuse key can share a result. Return None if there is no such task.
     """
-    if (miss := await snapshot.row(_LAST_MISS, (key, hides_remote))) is None:
+    miss = await snapshot.row(_LAST_MISS, (key, hides_remote))
+    if miss is None:
         return None
     return await (await snapshot.of_runs([miss["run_id"]])).row(_LAST_WITH_KEY, tuple(miss))
 
@@ -214,7 +230,8 @@ async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable
     Return None if no ref has a result.
     """
     for ref in refs:
-        if (row := await snapshot.row(_LAST_RESULT, (run_id, task, ref))) is not None:
+        row = await snapshot.row(_LAST_RESULT, (run_id, task, ref))
+        if row is not None:
             return row
     return None
 
@@ -223,7 +240,8 @@ async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable
 async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, TaskReuse]:
     """Report which tasks of a run reused an earlier result instead of running, keyed by task position.
 
-    Only tasks with the `reuse` setting are included. Each entry also has the reason and the time saved.
+    Only tasks with the `reuse` setting are included. Each entry also has the reason for a miss, and the time that a hit
+    saved, which is None for a miss.
     """
     return {
         position: {"is_hit": state == "hit", "reason": reason, "saved_s": saved_ms and max(0, saved_ms) / 1000}

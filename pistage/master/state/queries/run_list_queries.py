@@ -1,4 +1,11 @@
-"""Queries for filtered run lists and for the latest runs of pipelines."""
+"""Queries for filtered run lists and for the latest runs of pipelines.
+
+A list must be fast however many runs there are, so it reads an index in the order of run ids and stops at the limit.
+An index has that order only for fixed values of its leading columns, which this module calls a *key*. A filter that
+allows several keys, such as the states `failed` and `cancelled`, becomes one subquery per key, and the results are
+merged. The filter's other conditions are tested row by row. A unary `+` before a column, as in `+queue = ?`, keeps
+SQLite from choosing another index for such a condition.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +28,13 @@ from pistage.value import Frozen
 _CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS
 _NAMES_EACH: Final = 20  # up to this many names, runs are looked up through the name index
 _NAMES_MAX: Final = 2_000  # above this many names, each run's name is tested instead
-_STARTER: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '')"  # as in run_by_starter
-# As in run_by_actor. The owner of a run that a trigger started has only set up the trigger.
+# The kind of trigger that started a run. SQLite uses the index `run_by_starter` only for exactly this expression.
+_STARTER: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '')"
+# The person who started a run: its owner if it was submitted or retried, or `@LOGIN` at the Git provider for an event
+# of a repository. It is NULL for other triggers, which the owner has only set up. It must match `run_by_actor`.
 _ACTOR: Final = f"""CASE WHEN {_STARTER} IN ('api', 'retry') THEN owner
 WHEN {_STARTER} = 'repository' AND json_valid(plan) THEN '@' || lower(json_extract(plan, '$.git.sender')) END"""
+# The parameters are a user's name, and a JSON object that maps each repository to that user's `@LOGIN` there.
 _IS_OF_ACTOR: Final = f"(+{_ACTOR} = ? OR (+repository, +{_ACTOR}) IN (SELECT key, value FROM json_each(?)))"
 # Uses the indexes of pending approvals and holds, so that the cost does not grow with the number of other runs.
 _IS_WAITING: Final = """id IN (
@@ -58,7 +68,7 @@ class RunFilter(Frozen):
     queue: str | None = None
     owner: str | None = None
     actor: str | None = None  # the user who started or retried the run, or whose push started it
-    starters: tuple[str, ...] = ()
+    starters: tuple[str, ...] = ()  # kinds of trigger, such as `api` or `repository`
     since: int = 0
     until: int = FOREVER
     git: GitFilter | None = None
@@ -74,18 +84,18 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     The query uses the SQL index on pipeline name or on run state if either narrows the search enough. Otherwise it
     uses the index on actor, owner, queue or trigger, or else that on project.
     """
-    also = _conditions_of(wanted, cursor)
+    conditions = _conditions_of(wanted, cursor)
     actors = []
     if wanted.actor is not None:
         logins = await logins_of(snapshot, wanted.project, wanted.actor)
         pushers = {repository: f"@{login.lower()}" for repository, login in logins.items()}
-        also.add(_IS_OF_ACTOR, wanted.actor, json.dumps(pushers))
+        conditions.add(_IS_OF_ACTOR, wanted.actor, json.dumps(pushers))
         actors = [wanted.actor, *set(pushers.values())]
     if wanted.git is not None:
-        return await _newest_of_commits(snapshot, wanted, wanted.git, also, count)
+        return await _newest_of_commits(snapshot, wanted, wanted.git, conditions, count)
     names = await _names_of(snapshot, wanted)
     if names is None and wanted.name_part is not None:
-        also.add(_HAS_PART, wanted.name_part)
+        conditions.add(_HAS_PART, wanted.name_part)
     is_by_name = names is not None and len(names) <= _NAMES_EACH
     # Avoid the state index if the filter has `succeeded` and other conditions. Most runs succeed, so checking all of
     # them would be the slowest option.
@@ -95,19 +105,19 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
         and (State.SUCCEEDED not in wanted.states or wanted == _by_states(wanted))
     )
     if names is not None and not is_by_name:
-        also.add_one_of("name", names)
+        conditions.add_one_of("name", names)
     if is_by_name:
         keys = [{"name": name} for name in names or ()]
         if not wanted.states:
-            return await _newest_of(snapshot, keys, also, count)
+            return await _newest_of(snapshot, keys, conditions, count)
         keys = [key | {"state": state} for key in keys for state in wanted.states]
-        return await _newest_of(snapshot, keys, also, count, source="run INDEXED BY run_by_name_and_state")
+        return await _newest_of(snapshot, keys, conditions, count, source="run INDEXED BY run_by_name_and_state")
     if is_by_state:
-        return await _newest_of(snapshot, [{"state": state} for state in wanted.states], also, count)
+        return await _newest_of(snapshot, [{"state": state} for state in wanted.states], conditions, count)
     if wanted.states:
-        also.add_one_of("state", wanted.states)
+        conditions.add_one_of("state", wanted.states)
     keys, source = _keys_of_origin(wanted, actors)
-    return await _newest_of(snapshot, keys, also, count, source=source)
+    return await _newest_of(snapshot, keys, conditions, count, source=source)
 
 
 def _keys_of_origin(wanted: RunFilter, actors: Sequence[str]) -> tuple[list[dict[str, str]], str]:
@@ -125,7 +135,7 @@ def _keys_of_origin(wanted: RunFilter, actors: Sequence[str]) -> tuple[list[dict
 
 
 async def _newest_of_commits(
-    snapshot: Snapshot, wanted: RunFilter, git: GitFilter, also: _Conditions, count: int
+    snapshot: Snapshot, wanted: RunFilter, git: GitFilter, conditions: _Conditions, count: int
 ) -> Sequence[Row]:
     """Return the newest `count` runs for a run list that is filtered by Git fields, such as the branch.
 
@@ -133,25 +143,25 @@ async def _newest_of_commits(
     field.
     """
     if wanted.name is not None:
-        also.add_one_of("name", await matching_pipeline_names(snapshot, wanted.project, wanted.name))
+        conditions.add_one_of("name", await matching_pipeline_names(snapshot, wanted.project, wanted.name))
     equal = {"repository": git.repository, "git_ref": git.ref, "pull_request": git.pull_request}
     for column, value in equal.items():
         if value is not None:
-            also.add(f"{column} = ?", value)
+            conditions.add(f"{column} = ?", value)
     if git.commit is not None:
-        also.add("git_commit >= ? AND git_commit < ?", git.commit, git.commit + "~")
+        conditions.add("git_commit >= ? AND git_commit < ?", git.commit, git.commit + "~")  # matches the prefix
     if wanted.name_part is not None:
-        also.add(_HAS_PART, wanted.name_part)
+        conditions.add(_HAS_PART, wanted.name_part)
     events = git.events or list(GitEvent)
     states = wanted.states or list(State)
     if git.commit is None and git.pull_request is None:
         keys = [{"git_event": event, "state": state} for event in events for state in states]
-        return await _newest_of(snapshot, keys, also, count, source=f"run INDEXED BY {_index_for(git)}")
-    also.add_one_of("git_event", events)
-    also.add_one_of("state", states)
+        return await _newest_of(snapshot, keys, conditions, count, source=f"run INDEXED BY {_index_for(git)}")
+    conditions.add_one_of("git_event", events)
+    conditions.add_one_of("state", states)
     # A commit or pull request has few runs, so sorting them is cheap.
     index = "run_by_pull_request" if git.commit is None else "run_by_commit"
-    return await _newest_of(snapshot, [{}], also, count, source=f"run INDEXED BY {index}")
+    return await _newest_of(snapshot, [{}], conditions, count, source=f"run INDEXED BY {index}")
 
 
 def _index_for(git: GitFilter) -> str:
@@ -179,12 +189,13 @@ async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | No
     """
     if wanted.name_part is None:
         return None if wanted.name is None else await matching_pipeline_names(snapshot, wanted.project, wanted.name)
-    given = (wanted.name_part, wanted.project, wanted.name, _NAMES_MAX + 1)
-    found = [name for (name,) in await snapshot.rows(_NAMES, given)]
+    parameters = (wanted.name_part, wanted.project, wanted.name, _NAMES_MAX + 1)
+    found = [name for (name,) in await snapshot.rows(_NAMES, parameters)]
     return None if len(found) > _NAMES_MAX else found
 
 
 _HAS_PART: Final = "instr(lower(name), lower(?)) > 0"
+# The `?` of `_HAS_PART` is the first parameter. ?2 is the project, ?3 an exact name or NULL, and ?4 the limit.
 _NAMES: Final = f"SELECT name FROM pipeline WHERE {_HAS_PART} AND project = ?2 AND name = COALESCE(?3, name) LIMIT ?4"
 
 
@@ -243,24 +254,24 @@ def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
 def _id_at(ms: int) -> str:
     """Return the smallest id that a run created at the time `ms` can have.
 
-    Ids start with a timestamp, so this turns a time range into an id range.
+    Ids start with a 48-bit timestamp, so this turns a time range into an id range.
     """
     return ids.make_id(min(max(ms, 0), (1 << 48) - 1), bytes(10))
 
 
 async def _newest_of(
-    snapshot: Snapshot, one_of: Sequence[Mapping[str, str]], also: _Conditions, count: int, *, source: str = "run"
+    snapshot: Snapshot, one_of: Sequence[Mapping[str, str]], conditions: _Conditions, count: int, *, source: str = "run"
 ) -> Sequence[Row]:
-    """Return the newest `count` runs that meet all SQL conditions in `also` and match at least one item of `one_of`.
+    """Return the newest `count` runs that meet all `conditions` and match at least one item of `one_of`.
 
     Each item maps columns to required values, for example `[{"state": "failed"}, {"state": "cancelled"}]`.
     """
     parts = []
     values = []
     for one in one_of:
-        conditions = " AND ".join([*also.sql, *(f"{column} = ?" for column in one)])
-        parts.append(f"FROM {source} WHERE {conditions} ORDER BY id DESC LIMIT ?")
-        values += [*also.values, *one.values(), count]
+        where = " AND ".join([*conditions.sql, *(f"{column} = ?" for column in one)])
+        parts.append(f"FROM {source} WHERE {where} ORDER BY id DESC LIMIT ?")
+        values += [*conditions.values, *one.values(), count]
     if len(parts) <= 1:
         return await snapshot.rows(f"SELECT {RUN_COLUMNS} {parts[0]}", values) if parts else []
     union = " UNION ALL ".join(f"SELECT id FROM (SELECT id {part})" for part in parts)
@@ -287,6 +298,7 @@ async def last_runs(
     return {name: json.loads(runs) for name, runs in rows}
 
 
+# For each pipeline in the JSON list ?3, its latest ?2 runs in project ?1. If ?4 is true, remote runs are skipped.
 _LAST_RUNS: Final = f"""
 SELECT asked.value AS name, (
   SELECT json_group_array(json_array(

@@ -1,4 +1,9 @@
-"""Queries for a single run: resolving a reference to it, and loading its summary, plan and events."""
+"""Queries for a single run: resolving a reference to it, and loading its summary, plan and events.
+
+A *remote* run was submitted from a working tree that is a clone of a connected repository. In the `task` table,
+`leg_of` is set for a matrix job and `call_of` for a task of a call. In the SQL, `json_valid` keeps one damaged row from
+failing a query, and a unary `+` before a column keeps SQLite from choosing an index on it.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,7 @@ def debugged_view(column: str | None) -> Debugged | None:
 
 
 #: The `run` columns that `caption_view` reads. Runs of earlier releases have no time zone, so that of their schedule is
-#: used if it still exists.
+#: used if it still exists. `nominal` is the scheduled time. `old_day` replaces it for a backfill run that has none.
 CAPTION_COLUMNS: Final = """
 run.caption, run.nominal, COALESCE(run.timezone, (
   SELECT IIF(json_valid(spec), json_extract(spec, '$.timezone'), NULL) FROM schedule WHERE schedule.id = run.schedule_id
@@ -88,6 +93,7 @@ async def earlier_request(
 async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
     """Return a run's complete plan, assembled from the `run` and `task` tables."""
     head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
+    # Leave out the tasks that the run has generated: matrix jobs, and the copies for each item of a call.
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL"
         " AND (call_of IS NULL OR COALESCE(json_extract(spec, '$.item'), 0) = 0) ORDER BY position",
@@ -133,12 +139,14 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
         (run_id,),
     )
     parents = {row["name"]: row["leg_of"] or row["called_by"] for row in rows}
-    # The tasks that produced each deleted artifact, keyed as `files` refers to it.
+    # The tasks that produced each deleted artifact, keyed by (task, artifact) as `files` refers to it. That task may
+    # also be a matrix or call around the producer. A built image has "" as its artifact name.
     makers: dict[tuple[str, str], list[str]] = {}
     for task, artifact in await removed_artifacts(snapshot, run_id):
         for source in (task, *calls_around(task, parents)):
             makers.setdefault((source, "" if artifact.startswith(IMAGE_ARTIFACT) else artifact), []).append(task)
-    images = await _image_inputs(snapshot, run_id) if any(not artifact for _, artifact in makers) else {}
+    has_deleted_images = any(artifact == "" for _, artifact in makers)
+    images = await _image_inputs(snapshot, run_id) if has_deleted_images else {}
     tasks = tuple(
         RetryCandidate(
             name=row["name"],
@@ -157,7 +165,8 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
         )
         for row in rows
     )
-    (task,) = await snapshot.row("SELECT task FROM deployment WHERE run_id = ? AND is_rollback", (run_id,)) or ("",)
+    rollback = await snapshot.row("SELECT task FROM deployment WHERE run_id = ? AND is_rollback", (run_id,))
+    task = "" if rollback is None else rollback["task"]
     return RunToRetry(title=f"{head['name']}#{head['number']}", state=head["state"], tasks=tasks, rollback_task=task)
 
 
@@ -178,12 +187,15 @@ def _files_in(text: str | None) -> list[tuple[str, str]]:
 
 
 _NUMBERED = re.compile(r"(?P<name>.+)#(?P<number>\d{1,15})")
-_NAMED_MAX = 20
+_NAMED_MAX = 20  # the most runs or tasks that an error message lists
 _ID = re.compile(r"\b[0-9a-z]{26}\b")
+# These two look up an id prefix. Two rows are enough to tell that it is ambiguous.
 _BY_ID: Final = "SELECT id, project FROM run WHERE id >= ? AND id < ? ORDER BY id LIMIT 2"
 _IN_PROJECT: Final = f"""
 SELECT id, project FROM run WHERE project = ? AND id >= ? AND id < ? AND NOT (? AND {IS_REMOTE}) ORDER BY id LIMIT 2
 """
+# In the next four queries, ?1 is the project, ?2 the pipeline name that the user typed, and ?3 a run number. `_MEANT`
+# selects the pipelines that this name can mean; see `matching_pipeline_names`.
 _OF_TREES: Final = "SELECT name FROM pipeline WHERE project = ?1 AND short_name = ?2"
 _MEANT: Final = f"SELECT ?2 AS name UNION ALL {_OF_TREES}"
 _BY_NUMBER: Final = f"""
@@ -244,7 +256,7 @@ async def find_run(
         if hides_remote:
             rows = [row for row in rows if not row["is_remote"]]
     elif reference and reference.isascii() and reference.isalnum():
-        between = (reference.lower(), reference.lower() + "~")
+        between = (reference.lower(), reference.lower() + "~")  # `~` sorts after every character of an id
         if is_anywhere:
             rows = await snapshot.rows(_BY_ID, between)
         else:
@@ -437,7 +449,9 @@ async def last_notify(snapshot: Snapshot, project: str, name: str) -> tuple[Noti
     unreadable.
     """
     stored = await snapshot.value(_LAST_NOTIFY, (project, name))
-    return (codec.from_json_or_none(tuple[Notify, ...], str(stored)) or ()) if stored else ()
+    if not stored:
+        return ()
+    return codec.from_json_or_none(tuple[Notify, ...], str(stored)) or ()
 
 
 async def pinned_actions(snapshot: Snapshot, run_id: str) -> tuple[dict[str, str], str]:

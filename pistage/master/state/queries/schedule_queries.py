@@ -1,4 +1,8 @@
-"""Queries for cron schedules, their past occurrences and their backfills."""
+"""Queries for cron schedules, their past occurrences and their backfills.
+
+`nominal` is a scheduled time. The table `fire` records what happened when a schedule was due, and `time_result` has the
+latest run of each scheduled time with its result. Results up to a schedule's `forgotten_until` may have been deleted.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,8 @@ async def source_of(snapshot: Snapshot, schedule_id: str) -> str:
 
 async def commit_of(snapshot: Snapshot, schedule_id: str) -> Commit | None:
     """Return the commit that a repository's schedule runs, or None if the schedule is deleted or has no repository."""
-    if (row := await snapshot.row(_COMMIT, (schedule_id,))) is None:
+    row = await snapshot.row(_COMMIT, (schedule_id,))
+    if row is None:
         return None
     stored: StoredCommit = codec.from_json(StoredCommit, row["spec"])
     return stored.for_file(row["file"])
@@ -107,6 +112,7 @@ async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
     return waiting, named > 0
 
 
+# COUNT skips NULL, so this counts the runs that are not running yet, and those whose plan has `concurrency`.
 _QUEUE: Final = """
 SELECT COUNT(NULLIF(state, 'running')), COUNT(json_extract(plan, '$.concurrency')) FROM run
 WHERE concurrency = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill
@@ -144,7 +150,8 @@ async def schedules(snapshot: Snapshot, project: str, after: str, count: int) ->
 async def schedule(snapshot: Snapshot, project: str, name: str, *, with_source: bool = False) -> Row:
     """Return the named schedule, or raise PistageError `not_found`."""
     sql = f"SELECT {_COLUMNS}{', source' if with_source else ''} FROM schedule WHERE project = ? AND name = ?"
-    if (row := await snapshot.row(sql, (project, name))) is None:
+    row = await snapshot.row(sql, (project, name))
+    if row is None:
         raise PistageError(Code.NOT_FOUND, f"no schedule {name[:100]!r}", hint="pistage schedule ls lists them")
     return row
 
@@ -220,7 +227,8 @@ async def load_timeline(
     """Load the history of a schedule's results for the time range (`after`, `until`].
 
     The history is stored as a list of time periods, each with the result of the scheduled runs in that period. At most
-    `count` periods are loaded. They include the nearest period before the range and the nearest period after the range.
+    `count` periods are loaded, or all if it is -1. They include the nearest period before the range and the nearest
+    period after the range.
     """
     rows = await snapshot.rows(_AROUND, (schedule_id, after, until, count))
     if len(rows) > _ROWS_INLINE_MAX:  # inferring thousands of intervals would block the event loop for a second
@@ -247,6 +255,7 @@ async def load_dates(snapshot: Snapshot, schedule_id: str, schedule: Schedule, f
 
 
 def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Period:
+    """Convert a row of `time_result`. Rows of earlier releases may lack the cron settings or the period's start."""
     recurrence = Recurrence(row["cron"] or schedule.cron, row["timezone"] or schedule.timezone)
     state = TimeState(row["state"])
     run_id = row["run_id"]
@@ -256,7 +265,8 @@ def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Perio
 
 
 _ROWS_INLINE_MAX: Final = 100
-# A single statement, so that it is consistent without a transaction. A schedule without results yields one row with
+# Up to ?4 results of the schedule ?1 in the range (?2, ?3], which is widened to the nearest result on each side. It is
+# a single statement, so that it is consistent without a transaction. A schedule without results yields one row with
 # NULL results.
 _AROUND: Final = """
 SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id, state FROM schedule LEFT JOIN (
@@ -266,7 +276,9 @@ SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id,
   ORDER BY nominal LIMIT ?4)
 WHERE id = ?1
 """
-# There is no row if some results of the range have expired.
+# Counts the times of a backfill that still have not succeeded: those of the schedule ?1 in the range (?2, ?3] and from
+# the date ?4 on, except for the runs in the JSON list ?5, which are still running. There is no row if some results of
+# the range have expired.
 _UNFIXED: Final = """
 SELECT (SELECT COUNT(*) FROM time_result WHERE schedule_id = ?1 AND nominal > ?2 AND nominal <= ?3
         AND COALESCE(day, ?4) >= ?4 AND state != 'succeeded' AND run_id NOT IN (SELECT value FROM json_each(?5)))

@@ -59,6 +59,7 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     running = await snapshot.rows(f"{STARTED_RUNS} WHERE state = 'running' ORDER BY id")
     yield [RunActivated(*row) for row in running]
     yield [RunParked(*row) for row in await snapshot.rows("SELECT id FROM run WHERE state = 'running' AND is_parked")]
+    # Replay these attempts as begun and ended, so that the scheduler learns which agent their tasks are tied to.
     yield [
         change
         for row in await snapshot.rows(_GANG_ATTEMPTS)
@@ -70,7 +71,7 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     while rows := await snapshot.rows(_QUEUED_TASKS, (run_id, position, _READ_AT_ONCE)):
         run_id = rows[-1]["run_id"]
         position = rows[-1]["position"]
-        tried = {
+        tried = {  # for each task that has had attempts, the agents on which it was tried
             (row["run_id"], row["position"]): await snapshot.rows(TRIED_ON, (row["run_id"], row["position"]))
             for row in rows
             if row["attempts"]
@@ -169,7 +170,9 @@ async def queues(
     counts: dict[str, list[int]] = {name: [0, 0] for name in settings}
     for row in await snapshot.rows(_LIVE_IN_QUEUES):
         if projects is None or row["project"] in projects:
-            counts.setdefault(row["queue"], [0, 0])[row["state"] != State.RUNNING] += row["count"]
+            running_and_waiting = counts.setdefault(row["queue"], [0, 0])
+            column = 0 if row["state"] == State.RUNNING else 1
+            running_and_waiting[column] += row["count"]
     return [
         (settings.get(name) or QueueSettings(name=name), name in settings, running, waiting)
         for name, (running, waiting) in sorted(counts.items())

@@ -21,7 +21,9 @@ SELECT value, EXISTS (SELECT 1 FROM compacted_run WHERE run_id = value) FROM (
   SELECT value FROM json_each(?1)
   UNION SELECT kept_from FROM json_each(?1) CROSS JOIN kept_task ON kept_task.run_id = value)
 """
+# A place where a query reads one of the compacted tables, such as "FROM task" or "JOIN attempt".
 _TABLE: Final = re.compile(rf"\b(FROM|JOIN)\s+({'|'.join(TABLES)})\b")
+# The CREATE statements of the tables in the JSON list, and of their indexes. The order puts tables before indexes.
 _SCHEMA: Final = """
 SELECT sql FROM main.sqlite_master WHERE type IN ('table', 'index') AND sql IS NOT NULL
 AND tbl_name IN (SELECT value FROM json_each(?)) ORDER BY type DESC
@@ -33,7 +35,7 @@ def attach(db: sqlite3.Connection) -> None:
     """Create the empty in-memory tables on a connection. Call this once, outside a transaction."""
     db.execute("ATTACH ':memory:' AS unpacked")
     for (sql,) in db.execute(_SCHEMA, (json.dumps([*TABLES]),)).fetchall():
-        db.execute(_CREATE.sub(r"\g<0>unpacked.", sql))
+        db.execute(_CREATE.sub(r"\g<0>unpacked.", sql))  # "CREATE TABLE task" becomes "CREATE TABLE unpacked.task"
 
 
 def redirected(sql: str) -> str:
@@ -45,7 +47,7 @@ class UnpackedRuns:
     """Tracks which rows one read transaction has put into the in-memory tables."""
 
     def __init__(self) -> None:
-        self._filled: set[tuple[str, str]] = set()
+        self._filled: set[tuple[str, str]] = set()  # (run id, table)
 
     def missing(self, sql: str, run_ids: Iterable[str]) -> dict[str, list[str]]:
         """Return, for each run, the tables that a query reads and that lack the run's rows."""
@@ -62,8 +64,9 @@ class UnpackedRuns:
         for run_id, tables in missing.items():
             compacted = CompactedRun.load(db, run_id)
             for table in tables:
-                # A run that is not compacted has all its rows there. A compacted one has its later events.
-                stored = f"SELECT * FROM main.{table} WHERE {TABLES[table][0]}"
+                # Copy the stored rows: all rows of a run that is not compacted, or the events since the compaction.
+                condition, _order = TABLES[table]
+                stored = f"SELECT * FROM main.{table} WHERE {condition}"
                 db.execute(f"INSERT INTO unpacked.{table} {stored}", (run_id,))
                 if compacted is not None:
                     compacted.insert(db, table, schema="unpacked")

@@ -25,7 +25,7 @@ from pistage.master.secrets.derived_keys import signing_key
 
 #: The lifetime of a master's certificate. It is renewed after two thirds of this time.
 VALID: Final = timedelta(days=30)
-_CLOCKS_DIFFER: Final = timedelta(hours=1)
+_CLOCK_SKEW_MAX: Final = timedelta(hours=1)
 _BEGIN = datetime(2020, 1, 1, tzinfo=UTC)
 _END = datetime(2119, 12, 31, tzinfo=UTC)
 
@@ -38,12 +38,14 @@ class ClusterAuthority:
         public = self._key.public_key()
         self._identifier = x509.SubjectKeyIdentifier.from_public_key(public)
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Pistage {key.fingerprint}")])
+        # The serial number is derived from the key. It has at most 127 bits, and `| 1` keeps it above zero.
+        serial_number = (int.from_bytes(sha256(self._identifier.digest).digest()[:16], "big") >> 1) | 1
         self._certificate = (
             x509.CertificateBuilder()
             .subject_name(name)
             .issuer_name(name)
             .public_key(public)
-            .serial_number(int.from_bytes(sha256(self._identifier.digest).digest()[:16], "big") >> 1 | 1)
+            .serial_number(serial_number)
             .not_valid_before(_BEGIN)
             .not_valid_after(_END)
             # A path length of 1 lets this CA cross-sign its successor; see `vouch_for`.
@@ -71,7 +73,7 @@ class ClusterAuthority:
             .issuer_name(self._certificate.subject)
             .public_key(key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - _CLOCKS_DIFFER)
+            .not_valid_before(now - _CLOCK_SKEW_MAX)
             .not_valid_after(now + VALID)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .add_extension(_usage(signs_certificates=False), critical=True)
@@ -98,7 +100,7 @@ class ClusterAuthority:
             .issuer_name(self._certificate.subject)
             .public_key(successor._key.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(now - _CLOCKS_DIFFER)
+            .not_valid_before(now - _CLOCK_SKEW_MAX)
             .not_valid_after(now + VALID)
             .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
             .add_extension(_usage(signs_certificates=True), critical=True)

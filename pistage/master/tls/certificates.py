@@ -49,15 +49,15 @@ class MasterCertificates:
         self._authorities = [ClusterAuthority(key) for key in keys]
         self._hosts = _hosts_of(url)
         self._files = _files_for_browsers(settings)
-        self._changed_at: Sequence[int] = ()
-        self._made_at = datetime.fromtimestamp(0, UTC)
+        self._loaded_mtimes: Sequence[int] = ()
+        self._issued_at = datetime.fromtimestamp(0, UTC)
         self.authority = _text_of(self._authorities)
         self.to_masters = cluster_tls_context(self.authority)
         self.server = _server_context()
         self._for_browsers = _server_context()
         self.supplied_lifetime: Lifetime | None = None  # of the `tls_cert` that browsers get
         if self._files is not None:
-            self.server.sni_callback = self._choose
+            self.server.sni_callback = self._choose_certificate
             self.read_files()
         self.renew(_now())
 
@@ -66,29 +66,32 @@ class MasterCertificates:
         while True:
             await asyncio.sleep(_LOOK_S)
             # A certificate that a wrong clock issued in the future is not valid yet after the clock is corrected.
-            if not self._made_at <= _now() <= self._made_at + _RENEWED_AFTER:
+            if not self._issued_at <= _now() <= self._issued_at + _RENEWED_AFTER:
                 try:
                     self.renew(_now())
                     log.info("the certificate of this master was renewed")
                 except OSError as error:  # out of file descriptors; the old certificate is valid for days
                     log.error("the certificate of this master cannot be renewed now: %s", error.strerror)
-            if self._files is not None and self._changed_at != _changes_of(self._files):
+            if self._files is not None and self._loaded_mtimes != _mtimes_of(self._files):
                 try:
                     self.read_files()
                 except PistageError as error:  # the previous certificate is used until both files match again
                     log.error("%s", error)
 
-    def _choose(self, connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: ssl.SSLContext) -> None:
+    def _choose_certificate(
+        self, connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: ssl.SSLContext
+    ) -> None:
+        """Serve the browser certificate to every client that does not ask for `MASTERS_NAME` through SNI."""
         if name != MASTERS_NAME:
             connection.context = self._for_browsers
 
     def renew(self, now: datetime) -> None:
         """Issue a new certificate for this master. Open connections continue with the old one."""
         current, *former = self._authorities
-        vouchers = b"".join(one.vouch_for(current, now) for one in former)
+        cross_signed = b"".join(one.vouch_for(current, now) for one in former)
         with_key = current.sign_master(self._hosts, now)
-        load_key_pair(self.server, with_key + vouchers, with_key)
-        self._made_at = now
+        load_key_pair(self.server, with_key + cross_signed, with_key)
+        self._issued_at = now
 
     def read_files(self) -> None:
         """Load the browser certificate.
@@ -96,7 +99,7 @@ class MasterCertificates:
         Raises PistageError `usage` if it is unusable, leaving the previous one active.
         """
         assert self._files is not None, "tls_cert and tls_key must be set"
-        self._changed_at = _changes_of(self._files)
+        self._loaded_mtimes = _mtimes_of(self._files)
         certificate, key = self._files
         context = _server_context()  # a new context, since OpenSSL drops the old key if a certificate does not match it
         try:
@@ -152,7 +155,7 @@ def _files_for_browsers(settings: MasterConfig) -> tuple[Path, Path] | None:
             raise PistageError(Code.USAGE, "tls_cert and tls_key must be set together", hint="set both, or neither")
 
 
-def _changes_of(files: tuple[Path, Path]) -> Sequence[int]:
+def _mtimes_of(files: tuple[Path, Path]) -> Sequence[int]:
     try:
         return [file.stat().st_mtime_ns for file in files]
     except OSError:

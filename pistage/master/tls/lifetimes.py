@@ -35,10 +35,10 @@ def expiring_authority(pem: str, now: int) -> DatedCertificate | None:
     A certificate does not count if the bundle has a renewed one with the same subject. An expired one counts only if
     no other is left, because a company's bundle often keeps its former CAs.
     """
-    by_subject = {one.subject: one for one in sorted(_read(pem), key=_end_of)}
+    by_subject = {one.subject: one for one in sorted(_read(pem), key=_end_of)}  # the last to expire wins
     newest = sorted(by_subject.values(), key=_end_of)
     valid = [one for one in newest if one.lifetime.ends_at > now]
-    counted = valid or newest[-1:]
+    counted = valid or newest[-1:]  # if all have expired, the one that expired last
     return next((one for one in counted if one.lifetime.needs_warning(now)), None)
 
 

@@ -65,8 +65,11 @@ class TraceExporter:
         """Export traces until cancelled."""
         async with self._replica.reader.single() as snapshot:
             recorded = await trace_queries.cursor(snapshot)
-        self._cursor = self._cursor if recorded is None else recorded
-        is_recorded = recorded is not None or await self._record()
+        if recorded is None:
+            is_recorded = await self._record()
+        else:
+            self._cursor = recorded
+            is_recorded = True
         try:
             async with aiohttp.ClientSession(
                 cookie_jar=aiohttp.DummyCookieJar(), middlewares=[through_proxy]
@@ -77,7 +80,8 @@ class TraceExporter:
                     ends = [event for event in events if event["is_end"]]
                     if ends:
                         await self._export(session, ends)
-                    self._cursor = events[-1]["id"] if events else self._cursor
+                    if events:
+                        self._cursor = events[-1]["id"]
                     if ends or not is_recorded:
                         is_recorded = await self._record()
                     await asyncio.sleep(_POLL_S if len(events) < _EVENTS_AT_ONCE else 0)
@@ -100,6 +104,7 @@ class TraceExporter:
         return True
 
     async def _export(self, session: aiohttp.ClientSession, ends: Sequence[Row]) -> None:
+        """Export the traces of finished runs. Each of `ends` is the event with which one run ended."""
         fresh = [end["run_id"] for end in ends if not self._is_expired(end)]
         if len(fresh) < len(ends):
             log.warning("the traces of %d runs are dropped: they are more than a day old", len(ends) - len(fresh))
@@ -127,6 +132,7 @@ class TraceExporter:
             yield batch
 
     async def _send(self, session: aiohttp.ClientSession, batch: Sequence[TraceSpan], *, newest: Row) -> None:
+        """Send a batch. Retry until the collector decides on it, or until even the run end `newest` is too old."""
         for tries in itertools.count(1):
             result = await self._endpoint.export(session, batch)
             self._status.is_failing = result.is_retryable or result.rejected == len(batch)

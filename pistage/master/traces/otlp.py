@@ -78,16 +78,16 @@ class OtlpEndpoint:
         if problem := problem_of_url(url):
             hint = "write it like http://collector:4318/v1/traces, and put credentials into traces_headers_file"
             raise PistageError(Code.USAGE, f"traces_url {problem}", hint=hint)
-        given = URL(url, encoded=True)
-        self._url = given.with_path("/v1/traces", keep_query=True) if given.path == "/" else given
+        parsed = URL(url, encoded=True)
+        self._url = parsed.with_path("/v1/traces", keep_query=True) if parsed.path == "/" else parsed
         self._headers_file = headers_file
         self._load_headers()
 
     async def export(self, session: aiohttp.ClientSession, spans: Sequence[TraceSpan]) -> ExportResult:
         """Send spans without retrying. The headers file is reread for each request, so that keys can be rotated."""
         try:
-            own = await asyncio.to_thread(self._load_headers)
-            headers = {"user-agent": f"Pistage/{__version__}", **own, "content-type": "application/json"}
+            configured = await asyncio.to_thread(self._load_headers)
+            headers = {"user-agent": f"Pistage/{__version__}", **configured, "content-type": "application/json"}
             async with session.post(
                 self._url, data=_request_of(spans), headers=headers, allow_redirects=False, timeout=_TIMEOUT
             ) as response:
@@ -97,8 +97,9 @@ class OtlpEndpoint:
         except (aiohttp.ClientError, OSError, ValueError) as error:
             return ExportResult(problem=reason_of_fault(error), is_retryable=True)
         message = answer.message or answer.partial_success.error_message
-        for value in filter(None, own.values()):  # a server may echo the key that it rejects
-            message = message.replace(value.split()[-1], "***")
+        for value in filter(None, configured.values()):  # a server may echo the key that it rejects
+            key = value.split()[-1]  # as in "Bearer KEY"
+            message = message.replace(key, "***")
         problem = f"it answered {response.status}" + (f": {message[:300]!r}" if message else "")
         if response.status in _RETRYABLE:
             return ExportResult(problem=problem, is_retryable=True, retry_after_ms=retry_after_ms(response))

@@ -50,8 +50,9 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
     url = URL(url_of_run(run["project"], run_id))
     root = _run_span(run, url)
     yield root
-    parents: dict[int | None, TraceSpan] = {None: root}  # by position
-    names_from = None
+    parents: dict[int | None, TraceSpan] = {None: root}  # by task position; None is the parent of top-level tasks
+    # The jobs of a matrix share the plan of their matrix task, so its step names are loaded only once for all of them.
+    step_names_position = None
     step_names = {}
     for task, name in zip(tasks, _task_names(tasks, run["source"]), strict=True):
         position = task["position"]
@@ -59,20 +60,22 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
         planned_at = position if task["leg_of"] is None else task["leg_of"]
         async with reader.snapshot() as snapshot:
             attempts = await trace_queries.attempts(snapshot, run_id, position)
-            if attempts and names_from != planned_at:
+            if attempts and step_names_position != planned_at:
                 step_names = _step_names(await trace_queries.plan_of_task(snapshot, run_id, planned_at))
-                names_from = planned_at
+                step_names_position = planned_at
         phases = times.phases_of(task["name"])
-        about = {
+        # A name that `_task_names` has hidden must not appear in the URL either.
+        task_url = url.update_query(task=name) if name == task["name"] else url
+        attributes = {
             "cicd.pipeline.task.name": name,
             "cicd.pipeline.task.run.id": f"{run_id}/{position}",
-            "cicd.pipeline.task.run.url.full": str(url.update_query(task=name) if name == task["name"] else url),
+            "cicd.pipeline.task.run.url.full": str(task_url),
             **_outcome("cicd.pipeline.task.run.result", task["state"], task["failure"]),
             **(_placement(attempts[-1]) if attempts else {}),
             "pistage.task.reused_from": task["kept_from"],
             **{f"pistage.phase.{phase}_ms": ms for phase, ms in totals_ms(phases).items()},
         }
-        parents[position] = _child(parent, span_id_of(run_id, position), name, task, about)
+        parents[position] = _child(parent, span_id_of(run_id, position), name, task, attributes)
         yield parents[position]
         async for span in _below_task(reader, parents[position], attempts, step_names):
             yield span
@@ -89,8 +92,8 @@ def _phase_spans(task: TraceSpan, phases: Sequence[PhaseInterval], *, outer: Tra
         if one.phase is not Phase.STEP and one.end - one.start >= _PHASE_MIN_MS:
             parent = outer if one.start < task.start else task
             times = {"started_at": one.start, "finished_at": one.end}
-            about = {"pistage.phase": one.phase.value, "pistage.task": task.name}
-            yield _child(parent, span_id_of(task.id, number), one.phase.replace("_", " "), times, about)
+            attributes = {"pistage.phase": one.phase.value, "pistage.task": task.name}
+            yield _child(parent, span_id_of(task.id, number), one.phase.replace("_", " "), times, attributes)
 
 
 async def _below_task(
@@ -105,8 +108,8 @@ async def _below_task(
         if len(attempts) > 1:
             key = "pistage.attempt.result"
             result = {key: "moved"} if attempt["is_returned"] else _outcome(key, attempt["state"], attempt["failure"])
-            about = {**_placement(attempt), **result}
-            parent = _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, about)
+            attributes = {**_placement(attempt), **result}
+            parent = _child(task, span_id_of(attempt["id"]), f"attempt {attempt['number']}", attempt, attributes)
             yield parent
         if attempt["is_returned"]:  # no step was started
             continue
@@ -115,8 +118,8 @@ async def _below_task(
         for step in steps:
             if name := step_names.get(step["id"]):  # a step that is not in `step_names` is a service
                 result = _outcome("pistage.step.result", step["state"], step["failure"] or attempt["failure"])
-                about = {"pistage.step.id": step["id"], "process.exit.code": step["exit_code"], **result}
-                yield _child(parent, span_id_of(attempt["id"], step["id"]), name, step, about)
+                attributes = {"pistage.step.id": step["id"], "process.exit.code": step["exit_code"], **result}
+                yield _child(parent, span_id_of(attempt["id"], step["id"]), name, step, attributes)
 
 
 def _run_span(run: Row, url: URL) -> TraceSpan:
@@ -175,15 +178,17 @@ def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
     A matrix job or an item is named after its values. A value that is not in the pipeline file may come from a
     parameter or an output and must not be exported, so a number replaces it, also in the names of an item's tasks.
     """
-    names: dict[int | None, tuple[str, str]] = {None: ("", "")}  # in the run, and exported
+    # By position: a task's real name and its exported name. A child's real name starts with that of its parent.
+    names: dict[int | None, tuple[str, str]] = {None: ("", "")}
     counts = Counter[int | None]()
     for task in tasks:
         parent = task["parent"]
         counts[parent] += 1
-        prefix, name = names[parent]
+        real_parent_name, exported_parent_name = names[parent]
         values = {} if parent is None else texts_of(loads(task["matrix"] or "{}"))
         is_literal = all(text in source for text in values.values())
-        name += task["name"].removeprefix(prefix) if is_literal else f":#{counts[parent]}"
+        suffix = task["name"].removeprefix(real_parent_name) if is_literal else f":#{counts[parent]}"
+        name = exported_parent_name + suffix
         names[task["position"]] = task["name"], name
         yield name
 

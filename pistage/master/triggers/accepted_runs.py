@@ -1,4 +1,9 @@
-"""The runs that ended the waits of a run, and whether each is still the result of its scheduled time."""
+"""The runs that ended the waits of a run, and whether each is still the result of its scheduled time.
+
+A task with `wait.runs` needs a run of another pipeline for each of some scheduled times. When the wait ends, the task
+has accepted those runs. Its column `awaited` then maps each pipeline to an object with the last run's id under `run`,
+and all accepted runs under `ACCEPTED`, in the form of `stored_times`.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,10 @@ class EndedWait(Frozen):
 
 
 def stored_times(times: Sequence[AwaitedTime]) -> list[Any]:
-    """Encode accepted times as a list of `[schedule id, path, [[scheduled time, run id], …]]`."""
+    """Encode accepted times as a list of `[schedule id, path, [[scheduled time, run id], …]]`.
+
+    The path names the `after` triggers between the schedule and the pipeline.
+    """
     groups: dict[tuple[str, str], list[Any]] = {}
     for one in times:
         groups.setdefault((one.schedule_id, one.path), []).append([one.nominal, one.run_id])
@@ -64,18 +72,20 @@ async def _ended_wait(snapshot: Snapshot, task: Row) -> EndedWait:
             is_replaced = await _has_newer_runs(snapshot, task, pipeline, stored["run"])
             runs.append(AcceptedRun(pipeline=pipeline, run_id=stored["run"], is_replaced=is_replaced))
         for schedule_id, path, times in stored.get(ACCEPTED, ()):
-            runs += await _compared(snapshot, pipeline, schedule_id, path, dict(times))
+            runs += await _compare_with_current(snapshot, pipeline, schedule_id, path, dict(times))
     return EndedWait(runs=tuple(runs))
 
 
-async def _compared(
+async def _compare_with_current(
     snapshot: Snapshot, pipeline: str, schedule_id: str, path: str, accepted: dict[int, str]
 ) -> list[AcceptedRun]:
+    """Check whether each accepted run has been replaced. `accepted` maps scheduled times to run ids."""
     current = await wait_queries.current_runs(snapshot, schedule_id, path, min(accepted), max(accepted))
     backfill = await schedule_queries.backfill_of(snapshot, schedule_id)
 
     def is_replaced(nominal: int) -> bool:
-        if (result := current.get(nominal)) is None:  # the result has expired, and no run has followed it
+        result = current.get(nominal)
+        if result is None:  # the result has expired, and no run has followed it
             return backfill is not None and backfill.will_run(TimeState.UNKNOWN, nominal)
         is_due = backfill is not None and backfill.will_run(TimeState(result["state"]), nominal)
         return is_due or result["run_id"] != accepted[nominal]
@@ -87,7 +97,11 @@ async def _compared(
 
 
 async def _has_newer_runs(snapshot: Snapshot, task: Row, pipeline: str, last_run_id: str) -> bool:
-    """Check a wait from before `ACCEPTED_RUNS_SINCE`, which stored only its last run. That run stands for all."""
+    """Return whether any awaited run has been replaced, for a wait from before `ACCEPTED_RUNS_SINCE`.
+
+    Such a wait stored only its last run, so the awaited times are computed again. It counts as replaced if one of them
+    is about to get a run, if the last one has another run, or if any of their runs was created after the wait ended.
+    """
     try:
         times, _ = await load_awaited_pipeline(snapshot, task, codec.from_json(Wait, task["wait"]), pipeline)
     except (CronError, PistageError) as error:

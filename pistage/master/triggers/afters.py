@@ -30,7 +30,7 @@ from pistage.value import Frozen, replace
 
 log = logging.getLogger(__name__)
 
-_COMMAND_TASKS_MAX: Final = 5_000
+_COMMAND_TASKS_MAX: Final = 5_000  # tasks in all the runs that one Raft command creates
 
 
 class _Due(Frozen, kw_only=False):
@@ -92,8 +92,8 @@ class AfterRunsTrigger:
         for row, runs, scheduled in due:
             rule: AfterRule | None = codec.from_json_or_none(AfterRule, row["spec"])
             time: ScheduledTime | None = codec.from_json_or_none(ScheduledTime, scheduled) if scheduled else None
-            # Downstream runs do not count as results of the upstream schedule.
-            time = time and replace(time, schedule_id="", nominal=None)
+            if time is not None:  # downstream runs do not count as results of the upstream schedule
+                time = replace(time, schedule_id="", nominal=None)
             found.append(
                 _Due(
                     row["id"],
@@ -130,7 +130,10 @@ class AfterRunsTrigger:
                 await self._propose(instead, due.runs[start : start + at_once])
 
     async def _plan(self, due: _Due, source: str) -> Plan | PistageError:
-        """Return the plan of the downstream pipeline, or the error that prevented planning."""
+        """Return the plan of the downstream pipeline.
+
+        If planning fails, return a placeholder plan whose run fails, or the error if no such plan can be made.
+        """
         if due.rule is None:
             return PistageError(Code.INTERNAL, UNREADABLE)
         submission = Submission(
@@ -140,21 +143,24 @@ class AfterRunsTrigger:
             names_secrets=True,
             has_untrusted_trigger=due.is_untrusted,
         )
-        unreadable = None
+        refusal: PistageError | None = None
         if may_read_upstream(source):
             try:
                 submission = replace(submission, upstream=await self._load_upstream(due.runs[0]))
             except PistageError as error:
                 if error.code in TRANSIENT_CODES:
                     raise
-                unreadable = error
-        found = unreadable or await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
-        if not isinstance(found, PistageError):
-            return found[0].plan
-        refused = await refused_run.plan_for(
-            found, submission, project=due.project, name=due.definition, planner=self._planner, replica=self._replica
+                refusal = error
+        if refusal is None:
+            found = await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
+            if not isinstance(found, PistageError):
+                planned, _text = found
+                return planned.plan
+            refusal = found
+        placeholder = await refused_run.plan_for(
+            refusal, submission, project=due.project, name=due.definition, planner=self._planner, replica=self._replica
         )
-        return refused or found
+        return refusal if placeholder is None else placeholder
 
     async def _load_upstream(self, run_id: str) -> dict[str, Any]:
         """Load the value of `.after`."""

@@ -30,4 +30,7 @@ class ApprovalTimeouts:
     async def _expire(self) -> bool:
         async with self._replica.reader.single() as snapshot:
             tasks = await approval_queries.overdue(snapshot, self._earliest_ms(), limits.APPROVALS_EXPIRED_AT_ONCE)
-        return bool(tasks and (await self._replica.propose(ExpireApprovals(tasks=tasks))).value["expired"])
+        if not tasks:
+            return False
+        outcome = await self._replica.propose(ExpireApprovals(tasks=tasks))
+        return bool(outcome.value["expired"])

@@ -22,8 +22,8 @@ from pistage.master.state.queries import schedule_queries, wait_queries
 class AwaitedTime(NamedTuple):
     """A scheduled time of an awaited pipeline, with the result of its latest run."""
 
-    nominal: int
-    label: str
+    nominal: int  # the scheduled time, in ms UTC
+    label: str  # its date or local time, for messages
     schedule_id: str
     path: str  # the `after` triggers between the schedule and the pipeline
     state: str = TimeState.MISSING
@@ -52,12 +52,17 @@ async def load_awaited_pipeline(snapshot: Snapshot, run: Row, wait: Wait, name: 
         schedule: Schedule = codec.from_json(Schedule, row["spec"])
         span = awaited_span(Recurrence(schedule.cron, schedule.timezone), time, wait.date)
         upstreams.append(_Upstream(row["id"], path, schedule, *span))
-    times = await _needed(snapshot, upstreams) or [AwaitedTime(0, wait.date or time.date, "", "")]
+    times = await _needed(snapshot, upstreams)
+    if not times:  # a placeholder without a result, so that the task has a date to wait for
+        times = [AwaitedTime(nominal=0, label=wait.date or time.date, schedule_id="", path="")]
     return AwaitedPipeline(times, {row["id"]: row for row, _ in rows})
 
 
 class _Upstream(NamedTuple):
-    """A schedule that starts an awaited pipeline, and the interval of its times that a task needs."""
+    """A schedule that starts an awaited pipeline, and the interval (`after`, `until`] of its times that a task needs.
+
+    `is_by_date` means that the schedule has at most one time a day, so that dates identify its times.
+    """
 
     id: str
     path: str
@@ -72,14 +77,20 @@ class _Upstream(NamedTuple):
 
 
 async def _schedules_of(snapshot: Snapshot, run: Row, name: str, *, is_sibling: bool) -> list[tuple[Row, str]]:
+    """Return the schedules that start the pipeline `name`, each with its `path`. Enabled schedules are preferred.
+
+    In a repository's run, `name` may mean a pipeline of the project or one of that repository, but not both. The query
+    returns None if a pipeline certainly has no schedule, and may return an empty list if that is not known yet.
+    """
     rows = await wait_queries.schedules_of(snapshot, run["project"], name)
     if run["repository"]:
         full_name = f"{run['repository']}/{name}"
-        own = await wait_queries.schedules_of(snapshot, run["project"], full_name)
-        if rows is not None and (own or is_sibling):
+        in_repository = await wait_queries.schedules_of(snapshot, run["project"], full_name)
+        if rows is not None and (in_repository or is_sibling):
             problem = f"both the project and this repository schedule a pipeline {name!r}"
             raise PistageError(Code.INVALID, f"{problem}; write {full_name!r}, or rename one of them")
-        rows = own if rows is None else rows
+        if rows is None:
+            rows = in_repository
     if rows is None:
         hint = "see `pistage schedule ls`, or start after this task with --from"
         raise PistageError(Code.INVALID, f"it waits for {name!r}, which no schedule of this project starts; {hint}")

@@ -60,14 +60,18 @@ class BackfillTrigger:
         """
         self._refuse_unless_space()
         record = due.record
+        # Without a plan, this decision ends the backfill.
         fire = Fire(schedule_id=record.schedule_id, fence=due.fence, after=record.cursor, nominal=0, backfill=record.id)
         try:
             period = await self._next_period(record, due.schedule)
-            if period is not None and period.state is TimeState.RUNNING:  # two runs would write the same data
+            if period is None:
+                await self._replica.propose(FireSchedules(plans=(), fires=(fire,)))
+            elif period.state is TimeState.RUNNING:  # two runs would write the same data
                 return False
-            plans = () if period is None else (await self._plan(due, period),)
-            made = fire if period is None else replace(fire, nominal=period.nominal, plan=0, run_id=wire.new_id())
-            await self._replica.propose(FireSchedules(plans=plans, fires=(made,)))
+            else:
+                plans = (await self._plan(due, period),)
+                with_run = replace(fire, nominal=period.nominal, plan=0, run_id=wire.new_id())  # 0 indexes `plans`
+                await self._replica.propose(FireSchedules(plans=plans, fires=(with_run,)))
         except (PistageError, CronError) as refusal:
             if isinstance(refusal, PistageError) and refusal.code in TRANSIENT_CODES:
                 raise
@@ -104,4 +108,5 @@ class BackfillTrigger:
         found = await self._planner.plan_unattended(submission, due.project)
         if isinstance(found, PistageError):
             raise found
-        return FirePlan(plan=plan_for_manual_run(self._replica, submission, found[0].plan), source=found[1])
+        planned, source = found
+        return FirePlan(plan=plan_for_manual_run(self._replica, submission, planned.plan), source=source)

@@ -29,7 +29,8 @@ SIGNAL_POLL_S: Final = 0.25
 #: Has 1 if AppArmor restricts unprivileged user namespaces. Only Ubuntu's kernels have this file.
 APPARMOR_USERNS_SETTING = Path("/proc/sys/kernel/apparmor_restrict_unprivileged_userns")
 #: What a file name must not contain on Windows: a device name such as NUL.txt, a trailing dot or space, separators,
-#: wildcards, control characters, and bytes that are not UTF-8.
+#: wildcards, control characters, and bytes that are not UTF-8. Each match is one character to encode. For a device
+#: name, the lookahead selects its first letter, so that "NUL.txt" becomes "%4EUL.txt".
 _INVALID_ON_WINDOWS: Final = (
     r"(?i)^(?=(?:con|conin\$|conout\$|prn|aux|nul|(?:com|lpt)[0-9¹²³]) *(?:\.|\Z)).|[. ]\Z"
     r'|[<>:"/\\|?*\x00-\x1f\ud800-\udfff]'
@@ -217,8 +218,9 @@ def change_console_mode(fd: int, *, enable: int = 0, disable: int = 0) -> int | 
         kernel = ctypes.windll.kernel32
         handle = ctypes.c_void_p(msvcrt.get_osfhandle(fd))
         mode = ctypes.c_ulong()
-        if kernel.GetConsoleMode(handle, ctypes.byref(mode)) and kernel.SetConsoleMode(
-            handle, mode.value & ~disable | enable
-        ):
+        if not kernel.GetConsoleMode(handle, ctypes.byref(mode)):
+            return None
+        new_mode = (mode.value & ~disable) | enable
+        if kernel.SetConsoleMode(handle, new_mode):
             return mode.value
     return None

@@ -73,6 +73,7 @@ _PAGE_MODULES: Final = "pages/"
 #: Maps console pages to the API request for the list that they show. Browsers preload that list and the session while
 #: the page's modules are still loading.
 _LISTS: Final = {"/": "statistics?limit=50&by_activity=1", "/runs": "runs?limit=50"}
+#: In this template and in `_PLAIN_PAGE`, `top` is the path to the master's root; see `path_prefix_of`.
 _PRELOAD: Final = "<{top}/api/v1/{path}>; rel=preload; as=fetch; crossorigin"
 _TYPES: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _PLAIN_PAGE: Final = """\
@@ -152,7 +153,7 @@ async def _send_page(request: web.Request) -> web.Response:
     console = await _loaded()
     top = path_prefix_of(request)
     page = console.files["index.html"].content.replace(b'"/console/', b'"%b/console/' % top.encode())
-    return _answer(request, _file("index.html", page), is_lasting=False)
+    return _answer(request, _file("index.html", page), is_immutable=False)
 
 
 @web.middleware
@@ -168,25 +169,30 @@ async def serve_not_found_page(request: web.Request, handler: Handler) -> web.St
 
 
 async def _send_file(request: web.Request) -> web.Response:
+    """Serve a static file at /console/NAME or /console/VERSION/NAME. Only the current version is cached for good."""
     console = await _loaded()
     name = request.match_info["file"]
     version, _, rest = name.partition("/")
-    file = console.files.get(name) or (console.files.get(rest) if _VERSION.fullmatch(version) else None)
+    file = console.files.get(name)
+    if file is None and _VERSION.fullmatch(version):
+        file = console.files.get(rest)
     # A page from an older version gets a 404 for these modules, which makes it reload.
     is_mixed = rest.startswith(_PAGE_MODULES) and version != console.version
     if file is None or is_mixed:
         raise web.HTTPNotFound
-    return _answer(request, file, is_lasting=version == console.version)
+    return _answer(request, file, is_immutable=version == console.version)
 
 
 async def _loaded() -> _Console:
-    return _console() if _console.cache_info().currsize else await asyncio.to_thread(_console)
+    """Return the console's files. The first call reads and compresses them in a thread."""
+    is_cached = _console.cache_info().currsize > 0
+    return _console() if is_cached else await asyncio.to_thread(_console)
 
 
-def _answer(request: web.Request, file: _File, *, is_lasting: bool) -> web.Response:
+def _answer(request: web.Request, file: _File, *, is_immutable: bool) -> web.Response:
     headers = {
         "ETag": file.etag,
-        "Cache-Control": "max-age=31536000, immutable" if is_lasting else "no-cache",
+        "Cache-Control": "max-age=31536000, immutable" if is_immutable else "no-cache",
         "Content-Security-Policy": POLICY,
         "Referrer-Policy": "no-referrer",
         "Vary": "Accept-Encoding",
@@ -207,6 +213,7 @@ def _answer(request: web.Request, file: _File, *, is_lasting: bool) -> web.Respo
 
 @cache
 def _console() -> _Console:
+    """Read all files, derive the version from their names and contents, and put it into the URLs in index.html."""
     contents: dict[str, bytes] = {}
     _collect(importlib.resources.files("pistage") / "console", "", contents)
     every = b"".join(b"%s\0%s\0" % (name.encode(), contents[name]) for name in sorted(contents))

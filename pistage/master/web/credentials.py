@@ -17,7 +17,9 @@ def credential_of(token: str | None) -> str | None:
     Having a separate credential prevents clients and agents from calling the master-to-master routes by accident. It is
     no protection against a client that has the cluster token and deliberately derives the credential.
     """
-    return token and hmac.new(token.encode(), b"pistage masters", hashlib.sha256).hexdigest()
+    if not token:
+        return token
+    return hmac.new(token.encode(), b"pistage masters", hashlib.sha256).hexdigest()
 
 
 def headers_of_master(token: str | None, key_proofs: Sequence[str]) -> dict[str, str]:

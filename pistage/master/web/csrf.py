@@ -84,7 +84,8 @@ def origin_of(request: web.Request) -> PageOrigin:
         return PageOrigin.OWN if site == "same-origin" else PageOrigin.FOREIGN
     if origin is None:
         return PageOrigin.UNKNOWN
-    return PageOrigin.OWN if origin.lower().partition("://")[2] == host_of(request).lower() else PageOrigin.FOREIGN
+    _, _, origin_host = origin.lower().partition("://")
+    return PageOrigin.OWN if origin_host == host_of(request).lower() else PageOrigin.FOREIGN
 
 
 def reject_cross_origin(request: web.Request, *, is_by_cookie: bool = False) -> None:
@@ -140,9 +141,8 @@ def reject_unknown_host(request: web.Request, names: Collection[str]) -> None:
 def _is_from_browser(request: web.Request) -> bool:
     # Every browser sends Accept-Language, and a page cannot suppress it.
     headers = request.headers
-    return any(name in headers for name in (_SITE, hdrs.ORIGIN, hdrs.ACCEPT_LANGUAGE)) or headers.get(
-        hdrs.USER_AGENT, ""
-    ).startswith("Mozilla/")
+    has_browser_header = any(name in headers for name in (_SITE, hdrs.ORIGIN, hdrs.ACCEPT_LANGUAGE))
+    return has_browser_header or headers.get(hdrs.USER_AGENT, "").startswith("Mozilla/")
 
 
 def host_of(request: web.Request) -> str:
@@ -197,12 +197,16 @@ def path_prefix_of(request: web.Request) -> str:
 
     This is the path prefix that a proxy reports, if any. Otherwise it is a relative path to the root, such as `../..`.
     """
-    return _prefix_of(request) or "/".join([".."] * (request.rel_url.raw_path.count("/") - 1)) or "."
+    prefix = _prefix_of(request)
+    if prefix:
+        return prefix
+    depth = request.rel_url.raw_path.count("/") - 1  # 0 for /runs, 1 for /runs/ID
+    return "/".join([".."] * depth) if depth > 0 else "."
 
 
 def _prefix_of(request: web.Request) -> str:
-    said = request.headers.get(_FORWARDED_PREFIX, "").rstrip("/")
-    return said if _PREFIX.fullmatch(said) else ""
+    prefix = request.headers.get(_FORWARDED_PREFIX, "").rstrip("/")
+    return prefix if _PREFIX.fullmatch(prefix) else ""
 
 
 def wants_html(request: web.Request) -> bool:
@@ -212,9 +216,11 @@ def wants_html(request: web.Request) -> bool:
 
 def is_over_tls(request: web.Request) -> bool:
     """Return whether the browser uses TLS, either to this master or to a proxy."""
-    said = request.headers.get(_FORWARDED_SCHEME, "").partition(",")[0].strip().lower()
-    is_known = request.get(_PUBLIC_URL, "").startswith("https:") and is_at_public_url(request)
-    return (said or ("https" if is_known else request.scheme)) == "https"
+    forwarded_scheme = request.headers.get(_FORWARDED_SCHEME, "").partition(",")[0].strip().lower()
+    is_at_https_public_url = request.get(_PUBLIC_URL, "").startswith("https:") and is_at_public_url(request)
+    if forwarded_scheme:
+        return forwarded_scheme == "https"
+    return is_at_https_public_url or request.scheme == "https"
 
 
 def set_cookie(request: web.Request, response: web.Response, name: str, secret: str) -> None:

@@ -28,7 +28,7 @@ BODY_DIGEST: Final = web.RequestKey("body_digest", str)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-_EXPLAINING: Final = ("Allow", "Content-Range")  # headers to copy to an error response
+_ERROR_HEADERS: Final = ("Allow", "Content-Range")  # headers to copy to an error response
 _PART_BYTES: Final = 256 * limits.KIB
 
 #: The id of a stream's final event, which is greater than all other ids.
@@ -71,13 +71,14 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
         if error.status < 400:
             # Add the proxy's path prefix to a redirect for a browser. API clients do not need it, because they prepend
             # their server URL.
-            if csrf.wants_html(request) and (to := error.headers.get("Location", "")).startswith("/"):
-                error.headers["Location"] = csrf.path_prefix_of(request) + to
+            location = error.headers.get("Location", "")
+            if csrf.wants_html(request) and location.startswith("/"):
+                error.headers["Location"] = csrf.path_prefix_of(request) + location
             raise
         code = {404: Code.NOT_FOUND, 405: Code.USAGE, 413: Code.TOO_LARGE}.get(error.status, Code.USAGE)
         detail = f"{request.method} {request.path}: {error.reason}"
         answer = problem(PistageError(code, detail, hint="the routes are in /openapi.json"), status=error.status)
-        answer.headers.update({name: error.headers[name] for name in _EXPLAINING if name in error.headers})
+        answer.headers.update({name: error.headers[name] for name in _ERROR_HEADERS if name in error.headers})
         return answer
     except ConnectionError:
         return web.Response(status=499)  # the client disconnected, so this is never read
@@ -113,8 +114,8 @@ def answer_cached(request: web.Request, value: Mapping[str, object]) -> web.Resp
     unrelated writes.
     """
     text = json.dumps(value, ensure_ascii=False)
-    said = json.dumps({key: item for key, item in value.items() if key != "applied_index"}, ensure_ascii=False)
-    etag = f'W/"{hashlib.sha256(said.encode()).hexdigest()[:32]}"'
+    without_index = json.dumps({key: item for key, item in value.items() if key != "applied_index"}, ensure_ascii=False)
+    etag = f'W/"{hashlib.sha256(without_index.encode()).hexdigest()[:32]}"'
     if request.headers.get("If-None-Match") == etag:
         return web.Response(status=304, headers={"ETag": etag})
     return web.Response(text=text, content_type="application/json", headers={"ETag": etag})
@@ -137,8 +138,8 @@ async def read_body(
     pieces: list[bytes] = []
     size = 0
     while not request.content.at_eof():
-        patience_s = limits.REQUEST_HEADER_TIMEOUT_S + size / rate
-        left_s = None if request.content.is_eof() else started + patience_s - time.monotonic()  # None: fully received
+        allowed_s = limits.REQUEST_HEADER_TIMEOUT_S + size / rate
+        left_s = None if request.content.is_eof() else started + allowed_s - time.monotonic()  # None: fully received
         try:
             async with asyncio.timeout(left_s):
                 pieces.append(await request.content.readany())
@@ -149,7 +150,8 @@ async def read_body(
         if size > bytes_max:
             request.protocol.force_close()
             raise _too_large(bytes_max)
-    if (confirm := request.get(CONFIRM)) is not None:
+    confirm = request.get(CONFIRM)
+    if confirm is not None:
         await confirm()
     body = b"".join(pieces)
     if hdrs.IF_NONE_MATCH in request.headers:

@@ -22,8 +22,8 @@ log = logging.getLogger(__name__)
 _HANDSHAKE: Final = b"\x16"  # the first byte of every TLS connection (RFC 8446, section 5.1)
 _HANDSHAKE_S: Final = 10.0
 _CLOSING_S: Final = 1.0
-_AGAIN_S: Final = 0.5  # retry delay when accept fails, for example for lack of file descriptors
-_WARN_EVERY_S: Final = 60.0  # anyone can cause a failed handshake
+_ACCEPT_RETRY_S: Final = 0.5  # retry delay when accept fails, for example for lack of file descriptors
+_WARN_EVERY_S: Final = 60.0  # limits the warnings about failed handshakes, which anyone can cause
 _INCOMPATIBLE: Final = frozenset({"UNSUPPORTED_PROTOCOL", "VERSION_TOO_LOW", "NO_SHARED_CIPHER"})  # OpenSSL's reasons
 
 ProtocolFactory = Callable[[], asyncio.BaseProtocol]
@@ -52,7 +52,7 @@ class MixedServer:
         self._takes_plain = takes_plain
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[socket.socket, asyncio.TimerHandle] = {}  # connections that have sent nothing yet
-        self._beginning: dict[asyncio.Task[None], socket.socket] = {}  # connections with a handshake in progress
+        self._handshakes: dict[asyncio.Task[None], socket.socket] = {}  # connections with a handshake in progress
         self._quiet_until = 0.0
         self.sockets = [socket.socket(fileno=os.dup(one.fileno())) for one in bound.sockets]
         bound.close()
@@ -69,7 +69,7 @@ class MixedServer:
         for connection in list(self._waiting):
             self._forget(connection)
             connection.close()
-        for handshake in self._beginning:  # a client may never complete it
+        for handshake in self._handshakes:  # a client may never complete it
             handshake.cancel()
 
     def _accept(self, listener: socket.socket) -> None:
@@ -81,7 +81,7 @@ class MixedServer:
             except OSError as error:
                 log.error("cannot accept connections; will retry: %s", error.strerror)
                 self._loop.remove_reader(listener)
-                self._loop.call_later(_AGAIN_S, self._resume, listener)
+                self._loop.call_later(_ACCEPT_RETRY_S, self._resume, listener)
                 return
             connection.setblocking(False)
             self._waiting[connection] = self._loop.call_later(
@@ -90,7 +90,7 @@ class MixedServer:
             self._loop.add_reader(connection, self._begin, connection)
 
     def _resume(self, listener: socket.socket) -> None:
-        if listener.fileno() >= 0:
+        if listener.fileno() >= 0:  # it has not been closed meanwhile
             self._loop.add_reader(listener, self._accept, listener)
 
     def _give_up(self, connection: socket.socket) -> None:
@@ -102,6 +102,7 @@ class MixedServer:
         self._waiting.pop(connection).cancel()
 
     def _begin(self, connection: socket.socket) -> None:
+        """Peek at a connection's first byte, and start to serve the connection with or without TLS."""
         try:
             first = connection.recv(1, socket.MSG_PEEK)
         except (BlockingIOError, InterruptedError):
@@ -113,19 +114,19 @@ class MixedServer:
             connection.close()
             return
         handshake = self._group.create_task(self._hand_over(connection, is_tls=first == _HANDSHAKE))
-        self._beginning[handshake] = connection
+        self._handshakes[handshake] = connection
         handshake.add_done_callback(self._end_handshake)
 
     def _end_handshake(self, handshake: asyncio.Task[None]) -> None:
-        connection = self._beginning.pop(handshake)
+        connection = self._handshakes.pop(handshake)
         if handshake.cancelled():
             connection.close()
 
     async def _hand_over(self, connection: socket.socket, *, is_tls: bool) -> None:
         factory = self._factory if is_tls or self._takes_plain else _PlainRefusal
-        more = {"ssl_handshake_timeout": _HANDSHAKE_S, "ssl_shutdown_timeout": _CLOSING_S} if is_tls else {}
+        timeouts = {"ssl_handshake_timeout": _HANDSHAKE_S, "ssl_shutdown_timeout": _CLOSING_S} if is_tls else {}
         try:
-            await self._loop.connect_accepted_socket(factory, connection, ssl=self._tls if is_tls else None, **more)
+            await self._loop.connect_accepted_socket(factory, connection, ssl=self._tls if is_tls else None, **timeouts)
         except (OSError, TimeoutError) as error:  # includes SSLError, from a browser that distrusts the certificate
             log.debug("a connection failed before its first request: %s", error)
             if isinstance(error, ssl.SSLError) and error.reason in _INCOMPATIBLE:

@@ -137,15 +137,21 @@ class OutboundHttp:
             return PostResult(verdict=NoticeState.WAITING, reason=reason_of_fault(error))
 
     async def _send(self, url: URL, body: bytes, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
-        target = url if proxy_for(str(url)) is None else await self._target_for_proxy(url)
-        # NO_PROXY can list the name or its address.
-        if (proxy := proxy_for(str(url)) and proxy_for(str(target))) is None:
+        target = url
+        proxy = proxy_for(str(url))
+        if proxy is not None:
+            target = await self._target_for_proxy(url)
+            proxy = proxy_for(str(target))  # NO_PROXY may list the host's address instead of its name
+        if proxy is None:
             return await self._client(is_proxied=False).post(url, data=body, headers=headers, allow_redirects=False)
         is_tunneled = url.scheme == "https"  # aiohttp sends `proxy_headers` only in a CONNECT request
+        request_headers = {**headers, "Host": url.host_port_subcomponent or ""}
+        if not is_tunneled:
+            request_headers.update(proxy.headers)
         return await self._client(is_proxied=True).post(
             target,
             data=body,
-            headers={**headers, "Host": url.host_port_subcomponent or "", **({} if is_tunneled else proxy.headers)},
+            headers=request_headers,
             allow_redirects=False,
             proxy=proxy.url,
             proxy_headers=proxy.headers,
@@ -163,7 +169,8 @@ class OutboundHttp:
                 found = await self._resolver.resolve(host)
         except OSError:
             raise _UnresolvedError from None
-        return url.with_host(min(found, key=lambda one: one["family"] != socket.AF_INET)["host"])
+        chosen = next((one for one in found if one["family"] == socket.AF_INET), found[0])  # prefer IPv4
+        return url.with_host(chosen["host"])
 
     def _client(self, *, is_proxied: bool) -> aiohttp.ClientSession:
         if is_proxied not in self._sessions:
@@ -188,8 +195,8 @@ class OutboundHttp:
 
     def _socket(self, info: tuple[Any, Any, int, str, tuple[Any, ...]]) -> socket.socket:
         """Create the socket for a connection, after a final check of the address that it will connect to."""
-        family, kind, protocol, _, place = info
-        if (problem := self._rules.problem_of(ip_address(place[0]))) is not None:
+        family, kind, protocol, _, address = info
+        if (problem := self._rules.problem_of(ip_address(address[0]))) is not None:
             raise OSError(f"refusing to connect to {problem}")
         made = socket.socket(family, kind, protocol)
         made.setblocking(False)
@@ -200,7 +207,7 @@ class OutboundHttp:
         found = await loop.run_in_executor(
             self._threads, lambda: socket.getaddrinfo(host, None, type=socket.SOCK_STREAM, flags=socket.AI_ADDRCONFIG)
         )
-        return [str(place[0]) for *_, place in found]
+        return [str(address[0]) for *_, address in found]
 
 
 class _CheckedResolver(AbstractResolver):
@@ -266,6 +273,7 @@ def retry_after_ms(response: aiohttp.ClientResponse) -> int | None:
 
 
 async def _drain(response: aiohttp.ClientResponse) -> bytes:
+    """Read as much of a response's body as the size and time limits allow, close the response, and return that part."""
     left = limits.NOTICE_ANSWER_BYTES_MAX
     body = b""
     with contextlib.suppress(TimeoutError, aiohttp.ClientError, OSError, ValueError):

@@ -92,7 +92,7 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
         raise no_credential()
     if needed is Permission.USER or (needed is Permission.METRICS and caller.sees_all_projects):
         return
-    if needed not in LEAST_ROLE:
+    if needed not in LEAST_ROLE:  # no role in a project grants it, and some permissions are not for users at all
         if needed not in _OF_OPERATORS or not caller.is_operator:
             raise _no_operator(caller)
         return
@@ -103,8 +103,8 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
     if role is None or not role.includes(least):
         has = "no role" if role is None else f"the role {role}"
         asked = f"an admin can grant it: pistage member add {caller.name} --role {least} --project {project}"
-        narrowing = _narrowing(caller, of_role=True)
-        hint = f"{narrowing}; else {asked}" if narrowing else asked
+        limit_hint = _token_limit_hint(caller, of_role=True)
+        hint = f"{limit_hint}; else {asked}" if limit_hint else asked
         message = f"this needs the role {least} in project {project!r}, and {caller.name} has {has} there"
         raise PistageError(Code.FORBIDDEN, message, hint=hint)
 
@@ -133,10 +133,10 @@ def no_credential() -> PistageError:
 
 def _no_operator(caller: Caller) -> PistageError:
     message = f"this requires a cluster administrator, and {caller.name} is not one"
-    return PistageError(Code.FORBIDDEN, message, hint=_narrowing(caller) or "ask a cluster administrator")
+    return PistageError(Code.FORBIDDEN, message, hint=_token_limit_hint(caller) or "ask a cluster administrator")
 
 
-def _narrowing(caller: Caller, *, of_role: bool = False) -> str:
+def _token_limit_hint(caller: Caller, *, of_role: bool = False) -> str:
     """Return a hint for a permission error if the caller's API token is limited to a role or a project.
 
     Return "" if the token has no such limit. With `of_role`, only a limit to a role is reported.

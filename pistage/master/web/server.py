@@ -78,7 +78,7 @@ async def _close(server: asyncio.Server) -> None:
     try:
         for listener in server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
-        for _ in ("create their transports", "notify their protocols"):
+        for _ in ("create their transports", "notify their protocols"):  # each takes one iteration of the event loop
             await asyncio.sleep(0)
     finally:
         server.close()
@@ -121,7 +121,7 @@ class _Connection(web.RequestHandler):
             keepalive_timeout=limits.REQUEST_PAUSE_S,
             access_log=None,  # type: ignore[arg-type]  # aiohttp's annotation omits None
         )
-        self._limit: asyncio.TimerHandle | None = None
+        self._limit: asyncio.TimerHandle | None = None  # closes the connection if the headers take too long
         self._body: StreamReader | None = None  # the body of the latest request
         self._has_next_header = False  # part of the next request's header has arrived
         self._is_answering = self._is_from_proxy = False
@@ -134,6 +134,7 @@ class _Connection(web.RequestHandler):
         is_of_body = self._body is not None and not self._body.is_eof()
         super().data_received(data)
         if not is_of_body:
+            # A blank line ends a request's headers. Without one, more of them are still to come.
             self._has_next_header = not data.endswith(b"\r\n\r\n")
             if not self._is_answering and self._limit is None:
                 self._expect_header()

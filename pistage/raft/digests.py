@@ -37,8 +37,8 @@ class Digests:
         self.differs_at: int | None = None  # the first index at which it was found to differ
         self.differs_tick = 0  # the tick at which the difference was found
         self._kept = kept
-        self._ours: dict[int, bytes] = {}
-        self._shown: tuple[int, bytes] | None = None
+        self._ours: dict[int, bytes] = {}  # our digests by log index, oldest first
+        self._shown: tuple[int, bytes] | None = None  # the leader's index and digest that await comparison
 
     def restart_at(self, index: int, digest: bytes) -> None:
         """Discard the recorded state digests after a snapshot has replaced this node's state.
@@ -72,6 +72,7 @@ class Digests:
         `digest` is the leader's hash at the log index `index`, and `applied` is the last index that the follower has
         applied. If the follower has not reached `index` yet, the leader's hash is stored and compared later.
         """
+        # Keep the stored digest while this follower has yet to reach its index.
         if digest and (self._shown is None or self._shown[0] <= applied):
             self._shown = index, digest
         self._compare(tick)
@@ -85,9 +86,14 @@ class Digests:
         self.same_at = 0
 
     def _compare(self, tick: int) -> None:
-        if self._shown is None or not (ours := self.at(self._shown[0])):
+        """Compare the leader's stored digest with ours, if we have one for the same index."""
+        if self._shown is None:
             return
-        (index, theirs), self._shown = self._shown, None
+        index, theirs = self._shown
+        ours = self.at(index)
+        if not ours:
+            return
+        self._shown = None
         if ours == theirs:
             self.same_at = max(self.same_at, index)
         elif self.differs_at is None:

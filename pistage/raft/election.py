@@ -57,7 +57,7 @@ def campaign(node: NodeState, *, is_transfer: bool = False) -> None:
     node.become_follower(node.term + 1, None)
     node.role = RoleName.CANDIDATE
     node.vote = node.id
-    node.votes = set()
+    node.votes = set()  # its own vote is counted once the write `campaign_seq` is durable
     node.campaign_seq = node.write()
     last_index = node.log.last_index
     last_term = node.log.last_term
@@ -89,13 +89,13 @@ def on_pre_vote(node: NodeState, message: m.PreVote) -> None:
     """
     if message.term > node.term and not _hears_a_leader(node):
         node.become_follower(message.term, None)
+    for_term = message.term + 1  # the term in which the sender would campaign
     is_granted = (
-        message.term + 1 > node.term
+        for_term > node.term
         and not _hears_a_leader(node)
         and node.is_disk_well  # a real vote could not be persisted
         and node.log.is_not_newer_than(message.last_index, message.last_term)
     )
-    for_term = message.term + 1
     node.send(m.PreVoteResp(src=node.id, dst=message.src, term=node.term, for_term=for_term, is_granted=is_granted))
 
 

@@ -14,8 +14,9 @@ def beat(node: NodeState, leadership: Leadership) -> None:
     linearizable reads.
     """
     digest = node.digests.at(node.applied)
-    same = {peer: progress.same_at for peer, progress in leadership.followers.items()}
-    same_at = node.log.config.agreed(same | {node.id: node.applied})
+    # Find the highest index at which a majority is known to have the same state as this leader.
+    same_at_by_peer = {peer: progress.same_at for peer, progress in leadership.followers.items()}
+    same_at = node.log.config.agreed(same_at_by_peer | {node.id: node.applied})
     for peer, progress in leadership.followers.items():
         node.send(
             m.Heartbeat(

@@ -33,6 +33,7 @@ class Log:
     def __init__(self, base: Base, entries: Iterable[Entry] = ()) -> None:
         self.base = base
         self._entries: list[Entry] = []
+        # (log index, membership) of the base and of each later membership entry, oldest first. It is never empty.
         self._configs = [(base.index, base.config)]
         self.append(tuple(entries))
 
@@ -60,7 +61,9 @@ class Log:
 
         It takes effect again if the entry with the latest membership change is removed from the log.
         """
-        return self._configs[-2 if len(self._configs) > 1 else -1][1]
+        if len(self._configs) > 1:
+            return self._configs[-2][1]
+        return self.config
 
     def term_of(self, index: int) -> int | None:
         """Return the term of the entry at `index`, or None if that entry was discarded by compaction or does not exist

@@ -46,8 +46,8 @@ class FollowerProgress:
         self.is_paused = False  # whether a probe is in flight
         self._in_flight: deque[tuple[int, int]] = deque()  # (last index, bytes) of each in-flight append
         self.in_flight_bytes = 0
-        self.heard_tick = tick
-        self.offered_tick = 0
+        self.heard_tick = tick  # when the follower last responded
+        self.offered_tick = 0  # when it was last asked to fetch a snapshot
         self.same_at = 0  # the highest index at which the follower reported a matching state
         self.differs = False  # whether it reported a differing state
         self.round = 0  # the latest ReadIndex round that it has acknowledged
@@ -89,7 +89,8 @@ class FollowerProgress:
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
         while self._in_flight and self._in_flight[0][0] <= index:
-            self.in_flight_bytes -= self._in_flight.popleft()[1]
+            _, size = self._in_flight.popleft()
+            self.in_flight_bytes -= size
         if self.feed is not FeedMode.STREAM and self.match + 1 >= first_index:
             self.feed = FeedMode.STREAM
             self.next = self.match + 1

@@ -87,14 +87,14 @@ class Change(Frozen):
         """
         is_voter = self.node_id in config.voters
         is_learner = self.node_id in config.learners
-        without = tuple(learner for learner in config.learners if learner != self.node_id)
+        other_learners = tuple(learner for learner in config.learners if learner != self.node_id)
         match self.kind:
             case ChangeKind.ADD_LEARNER if not is_voter and not is_learner:
                 return replace(config, learners=(*config.learners, self.node_id))
             case ChangeKind.PROMOTE if is_learner:
-                return Membership(voters=(*config.voters, self.node_id), learners=without)
+                return Membership(voters=(*config.voters, self.node_id), learners=other_learners)
             case ChangeKind.REMOVE if is_learner:
-                return replace(config, learners=without)
+                return replace(config, learners=other_learners)
             case ChangeKind.REMOVE if is_voter and len(config.voters) > 1:
                 return replace(config, voters=tuple(voter for voter in config.voters if voter != self.node_id))
             case _:

@@ -2,6 +2,9 @@
 
 A read must see every write that was acknowledged before the read started. The leader records its commit index, then
 confirms that it is still the leader with a round of heartbeats that starts after the read arrived.
+
+One round is in progress at a time. Its reads are `confirming`, and reads that arrive meanwhile are `waiting` for the
+next round. A `WaitingRead` whose `node_id` is None is the leader's own. Any other was forwarded by that follower.
 """
 
 from __future__ import annotations
@@ -74,6 +77,7 @@ def expire(node: NodeState) -> None:
 
 
 def _enter(node: NodeState, leadership: Leadership, reader: WaitingRead) -> None:
+    """Queue a read on the leader. If the queue is full, a forwarded read is dropped and times out on its follower."""
     if len(leadership.reads.waiting) >= node.settings.reads_waiting_max:
         if reader.node_id is None:
             node.refuse(reader.token, Refusal.OVERLOADED)
@@ -90,10 +94,11 @@ def _begin_round(node: NodeState, leadership: Leadership) -> None:
     rounds.index = node.commit
     rounds.confirming, rounds.waiting = rounds.waiting, []
     heartbeats.beat(node, leadership)
-    _end_round(node, leadership)
+    _end_round(node, leadership)  # a single voter is its own majority
 
 
 def _end_round(node: NodeState, leadership: Leadership) -> None:
+    """If a majority has answered the current round, answer its reads, and start a round for those that are waiting."""
     rounds = leadership.reads
     answered = {peer for peer, progress in leadership.followers.items() if progress.round >= rounds.newest}
     if not node.log.config.is_quorum(answered | {node.id}):

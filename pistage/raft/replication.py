@@ -42,7 +42,7 @@ def propose(node: NodeState, event: e.Propose) -> None:
         node.refuse(event.token, Refusal.OVERLOADED)
     else:
         first = node.log.last_index + 1
-        entries = [Entry(index=first + n, term=node.term, payload=text) for n, text in enumerate(event.payloads)]
+        entries = [Entry(index=first + n, term=node.term, payload=payload) for n, payload in enumerate(event.payloads)]
         node.emit(Reply(token=event.token, index=first, term=node.term))
         append_own(node, leadership, entries)
 
@@ -105,7 +105,7 @@ def on_append_resp(node: NodeState, leadership: Leadership, progress: FollowerPr
     if message.match_index > node.log.last_index:
         return  # the follower installed a later leader's snapshot, which proves nothing about this log
     progress.acknowledged(message.match_index, node.log.base.index + 1)
-    if not advance_commit(node, leadership):
+    if not advance_commit(node, leadership):  # advancing the commit index already feeds every follower
         feed(node, progress, message.src)
     transfer.proceed(node, leadership)
 
@@ -116,11 +116,12 @@ def on_append_reject(node: NodeState, progress: FollowerProgress, message: m.App
     The leader uses the hint in the rejection to skip back a whole term at a time, instead of one entry per round trip
     (§5.3).
     """
-    is_current = message.prev_index == progress.next - 1 if progress.feed is FeedMode.PROBE else True
+    # Ignore an outdated rejection: one of an earlier probe, or of entries that the follower has since acknowledged.
+    is_current = progress.feed is not FeedMode.PROBE or message.prev_index == progress.next - 1
     if not is_current or message.prev_index <= progress.match or progress.feed is FeedMode.SNAPSHOT:
         return
-    meets = node.log.newest_at_most(message.hint_term, min(message.hint_index, message.prev_index - 1))
-    progress.probe_from(min(meets + 1, message.hint_index + 1))
+    possible_match = node.log.newest_at_most(message.hint_term, min(message.hint_index, message.prev_index - 1))
+    progress.probe_from(min(possible_match + 1, message.hint_index + 1))
     feed(node, progress, message.src, even_if_empty=True)
 
 
@@ -212,15 +213,16 @@ def _without_known(node: NodeState, entries: tuple[Entry, ...]) -> tuple[Entry, 
 
 
 def _reject(node: NodeState, message: m.Append) -> None:
-    meets = node.log.newest_at_most(message.prev_term, min(message.prev_index - 1, node.log.last_index))
+    """Reject an append, with a hint: the last entry of this log that could still match the leader's."""
+    possible_match = node.log.newest_at_most(message.prev_term, min(message.prev_index - 1, node.log.last_index))
     node.send(
         m.AppendReject(
             src=node.id,
             dst=message.src,
             term=node.term,
             prev_index=message.prev_index,
-            hint_index=meets,
-            hint_term=node.log.term_at(meets),
+            hint_index=possible_match,
+            hint_term=node.log.term_at(possible_match),
         )
     )
 

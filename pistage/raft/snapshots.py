@@ -62,9 +62,10 @@ def installed(node: NodeState, event: e.SnapInstalled) -> None:
     the leader. The acknowledgment could otherwise be false, because that node's snapshot may include entries that were
     committed only in a later term.
     """
-    if node.fetching is None:
+    leader = node.fetching  # the node that offered the snapshot, or None if it is no longer the leader
+    if leader is None:
         return
-    leader, node.fetching = node.fetching, None
+    node.fetching = None
     base = event.base
     if base.index <= node.commit:
         return

@@ -1,4 +1,9 @@
-"""Queries for retention policies, and for the runs and logs that they apply to."""
+"""Queries for retention policies, and for the runs and logs that they apply to.
+
+A policy has two sets of limits: one for logs, and one for the history, which is the finished runs themselves. A
+pipeline's trusted and untrusted runs are counted separately. The argument `is_untrusted` selects one of the two groups,
+or both if it is None, which `COALESCE(? = is_untrusted, 1)` expresses in SQL.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +17,9 @@ from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, field
 
 # SQL expression: whether a notification about `run` is still pending.
-_IS_TOLD: Final = "EXISTS (SELECT 1 FROM delivery WHERE delivery.run_id = run.id AND delivery.state = 'waiting')"
+_HAS_PENDING_NOTICE: Final = (
+    "EXISTS (SELECT 1 FROM delivery WHERE delivery.run_id = run.id AND delivery.state = 'waiting')"
+)
 # SQL expression: whether an unfinished direct or indirect retry may resume from the checkpoints of `run`; see
 # `files_at_start`.
 _IS_RESUMED: Final = """
@@ -92,7 +99,11 @@ async def exceeding(
     return found
 
 
+# Whether `run` is counted in the row `total`. The unary `+` removes the column's type affinity, so that SQLite can use
+# the index on the expression `_IS_UNTRUSTED`.
 _OF_TOTAL: Final = f"run.project = total.project AND run.name = total.name AND {_IS_UNTRUSTED} = +total.is_untrusted"
+# Both queries return the project, the pipeline, `is_untrusted`, the number of runs, the bytes of their logs (0 for the
+# history), and when the oldest of those runs finished.
 _LOG_TOTALS: Final = f"""
 SELECT project, name, is_untrusted, runs_with_logs, output_bytes, (
   SELECT run.finished_at FROM run INDEXED BY run_to_drop WHERE {_OF_TOTAL} AND {IS_SUBJECT_TO_RETENTION}
@@ -112,7 +123,8 @@ async def usage(snapshot: Snapshot, pipeline: Pipeline, *, is_untrusted: bool | 
 
     The name "*" selects the whole project.
     """
-    sql, parameters = (KEPT_OF_ALL, pipeline[:1]) if pipeline[1] == ALL_PIPELINES else (KEPT, pipeline)
+    project, name = pipeline
+    sql, parameters = (KEPT_OF_ALL, (project,)) if name == ALL_PIPELINES else (KEPT, pipeline)
     [row] = await snapshot.rows(f"{sql} AND COALESCE(? = is_untrusted, 1)", (*parameters, is_untrusted))
     return RetainedTotals(runs=int(row["runs"]), output_bytes=int(row["output_bytes"]))
 
@@ -139,6 +151,7 @@ async def oldest(
     ]
 
 
+#: `is_read` means that another run still needs the logs. Fill the `{}` with `_of_trust`, here and in `OLDEST_RUNS`.
 OLDEST: Final = f"""
 SELECT run.id, run.finished_at, run.output_bytes, {ARE_LOGS_NEEDED} OR {IS_REUSED} OR {_IS_RESUMED} AS is_read
 FROM run WHERE run.project = ? AND run.name = ? AND {IS_SUBJECT_TO_RETENTION}
@@ -171,7 +184,7 @@ async def oldest_runs(
 
 OLDEST_RUNS: Final = f"""
 SELECT run.id, run.finished_at,
-  {IS_SHOWN} OR {IS_FOLLOWED} OR {_IS_TOLD} OR {IS_UNPOSTED} OR {_IS_RESUMED} OR {IS_RELEASE}
+  {IS_SHOWN} OR {IS_FOLLOWED} OR {_HAS_PENDING_NOTICE} OR {IS_UNPOSTED} OR {_IS_RESUMED} OR {IS_RELEASE}
   OR COALESCE({KEPT_UNTIL} > ?, 0) AS is_needed
 FROM run WHERE run.project = ? AND run.name = ? AND run.id > ? AND {_IS_IN_HISTORY} AND {{}} ORDER BY run.id LIMIT ?
 """

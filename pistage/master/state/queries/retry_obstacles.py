@@ -27,7 +27,7 @@ FROM run WHERE id = ?
 
 
 async def load_retry_obstacle(snapshot: Snapshot, head: Row, tasks: Sequence[Row]) -> RetryObstacle | None:
-    """Return why no retry of a run can work, or None. An obstacle that passes by itself, such as a full queue, is none.
+    """Return why no retry of a run can work, or None. A temporary obstacle, such as a full queue, does not count.
 
     `head` is the run's summary row, and `tasks` are the rows of its tasks.
     """

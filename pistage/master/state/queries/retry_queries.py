@@ -1,4 +1,9 @@
-"""Queries for what is newer than a run: a later run for its scheduled time, and later versions of its actions."""
+"""Queries for what is newer than a run: a later run for its scheduled time, and later versions of its actions.
+
+A scheduled time is a schedule's id with the time at which it was due (`nominal`). `time_result` has the run that is
+currently the result of each such time, and `time_follower` has the runs downstream of it. In the SQL, CROSS JOIN only
+fixes the order in which SQLite reads the tables.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +13,8 @@ from typing import Final
 from pistage.master.state.database import Snapshot
 
 # A downstream run has no schedule of its own, so this follows retries and `after` triggers back to a run with one.
+# ?1 is the run's id, and a downstream run has the `schedule_id` ''. The last SELECT covers a scheduled run whose plan
+# lacks `scheduled`.
 _SCHEDULED_ORIGIN: Final = """
 WITH RECURSIVE chain (id) AS (
   SELECT ?1 UNION SELECT json_extract(started_by, '$.run_id') FROM chain CROSS JOIN run USING (id)
@@ -21,16 +28,19 @@ WHERE id = ?1 AND schedule_id IS NOT NULL AND json_extract(plan, '$.scheduled') 
 _COLUMNS: Final = """
 run_id, name, number, json_extract(plan, '$.scheduled.at') AS at, (SELECT name FROM schedule WHERE id = ?1) AS schedule
 """
+# The current result of the time ?2 of the schedule ?1.
 _LATEST: Final = f"""
 SELECT {_COLUMNS} FROM time_result LEFT JOIN run ON run.id = run_id
 WHERE time_result.schedule_id = ?1 AND time_result.nominal = ?2
 """
+# The downstream run of that time with the same pipeline as the run ?3: that run if it is listed, or else the newest.
 _LATEST_DOWNSTREAM: Final = f"""
 SELECT {_COLUMNS} FROM time_follower CROSS JOIN run ON run.id = run_id
 WHERE time_follower.schedule_id = ?1 AND time_follower.nominal = ?2 AND path != ''
 AND name = (SELECT name FROM run WHERE id = ?3) ORDER BY run_id = ?3 DESC, run_id DESC LIMIT 1
 """
-# `identity` is the hash of the action that the run itself is made from. The actions that it calls are pinned.
+# `used` has the name and hash of each action that the run ?1 used: the action that the run itself is made from, whose
+# hash is `identity`, and the actions that it calls, which are in the plan's `pins`.
 _NEWER_ACTIONS: Final = """
 WITH used (name, sha256) AS (
   SELECT name, identity FROM run WHERE id = ?1 AND repository_id IS NULL AND identity IS NOT NULL
@@ -49,11 +59,15 @@ async def newer_run(snapshot: Snapshot, run_id: str) -> Row | None:
     The row has `run_id`, `name`, `number`, the time `at` and the name of the `schedule`. What was removed is None. A
     downstream run is also replaced by a newer run of its schedule.
     """
-    if (origin := await snapshot.row(_SCHEDULED_ORIGIN, (run_id,))) is None:
+    origin = await snapshot.row(_SCHEDULED_ORIGIN, (run_id,))
+    if origin is None:
         return None
     time = (origin["schedule_id"], origin["nominal"])
-    if origin["id"] != run_id and (latest := await snapshot.row(_LATEST_DOWNSTREAM, (*time, run_id))):
-        return None if latest["run_id"] == run_id else latest
+    is_downstream = origin["id"] != run_id
+    if is_downstream:
+        latest = await snapshot.row(_LATEST_DOWNSTREAM, (*time, run_id))
+        if latest is not None:
+            return None if latest["run_id"] == run_id else latest
     latest = await snapshot.row(_LATEST, time)
     return None if latest is None or latest["run_id"] == origin["id"] else latest
 

@@ -16,6 +16,9 @@ SELECT name, owner, at, spec,
        (SELECT COUNT(*) FROM repository WHERE project = forge.project AND forge = forge.name) AS repositories
 FROM forge WHERE project = ? AND name > ? ORDER BY name LIMIT ?
 """
+# Each account ID at a provider, with a JSON list of its logins. ?1 is the provider's URL, ?2 that URL without its
+# scheme, and ?3 the row limit. The second SELECT finds users who log in there: their `subject` is `ISSUER ID`, where
+# the issuer may end in a slash. They appear under the ID '' without logins, which only shows that such users exist.
 _ACCOUNTS_AT: Final = """
 SELECT account_id, json_group_array(DISTINCT login) FILTER (WHERE account_id != '' AND login != '') AS logins FROM (
   SELECT account_id, login, at FROM linked_account WHERE provider IN ('https://' || ?2, 'http://' || ?2)
@@ -83,5 +86,7 @@ async def repository_with_app(snapshot: Snapshot, repository_id: str | None) -> 
     WHERE repository.id = ? AND json_extract(forge.spec, '$.app_id') != ''
     """
     spec = await snapshot.value(sql, (repository_id,))
-    settings: Repository | None = spec and codec.from_json(Repository, spec)
+    if spec is None:
+        return None
+    settings: Repository = codec.from_json(Repository, spec)
     return settings

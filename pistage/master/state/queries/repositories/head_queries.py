@@ -1,4 +1,8 @@
-"""Queries for displaying repositories: their refs ("heads") with the latest runs, and their event history."""
+"""Queries for displaying repositories: their refs ("heads") with the latest runs, and their event history.
+
+A check is a run that counts towards the status of its commit. The column `head.skips` maps each pipeline file that
+needed no run for the latest commit to the id of the earlier run that justified the skip, or to "" if there is none.
+"""
 
 from __future__ import annotations
 
@@ -25,12 +29,18 @@ FROM repository LEFT JOIN forge ON forge.project = repository.project AND forge.
 WHERE repository.project = ?
 """
 _HEADS: Final = "SELECT ref, commit_id, at, pull_request, files, skips FROM head WHERE repository_id = ?"
+#: Selects the columns that `state_of_check` needs. A run counts as succeeded if it was cancelled only because of
+#: deployments that its commit status ignores (`is_undeployed`). `has_deployments` is true only where deployments can
+#: still change the state: in an unfinished run, or if tasks failed earlier for the same commit.
 CHECKED_RUN: Final = f"""
 SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state, debugged, failed_before,
   (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
 """
 _IS_CHECK: Final = "git_event NOT IN ('manual', 'pull_request_closed') AND NOT is_backfill"
+# The base branch of a run's pull request, or '' if it has none.
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
+# The newest check of each file, ref and event on the commit ?2. ?1 is the project, ?3 the repository's id, ?4 the ref,
+# ?5 a pull request's source branch (otherwise the ref again), and ?6 its base branch (otherwise NULL).
 # Match the repository by id, because runs outlive their repository and its name may be reused. Exclude pull request
 # runs for a different base branch, and backfill runs, which are only about a past date.
 _OF_COMMIT: Final = f"""{CHECKED_RUN} WHERE id IN (
@@ -39,11 +49,14 @@ _OF_COMMIT: Final = f"""{CHECKED_RUN} WHERE id IN (
     AND (?6 IS NULL OR git_event != 'pull_request' OR {_BASE} = ?6)
   GROUP BY git_file, git_ref, git_event, IIF(git_event = 'push', {_BASE}, ''))
 """
+# The commit statuses whose run was deleted. Such a row remains only if its run did not pass.
 _REMOVED: Final = """
 SELECT context FROM commit_status WHERE repository_id = ? AND commit_id = ? AND ref IN (?, ?)
 AND NOT EXISTS (SELECT 1 FROM run WHERE run.id = run_id)
 """
-# Skips through the index from one file to the next, so that older runs are not read.
+# The newest check of each file on the ref ?3. ?1 is the project, ?2 the repository's name, and ?4 its id. The recursion
+# skips through the index from one file to the next, so that older runs are not read. The unary `+` keeps SQLite from
+# using an index on `repository_id`.
 _OF_REF: Final = f"""
 WITH RECURSIVE file (path) AS (
   SELECT ''
@@ -122,22 +135,25 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     """
     project = repository["project"]
     ref = head["ref"]
-    about: PullRequest | None = head["pull_request"] and codec.from_json(PullRequest, head["pull_request"])
-    branch = ref if about is None or about.is_fork else BRANCHES + about.branch
+    pull: PullRequest | None = codec.from_json(PullRequest, head["pull_request"]) if head["pull_request"] else None
+    branch = ref if pull is None or pull.is_fork else BRANCHES + pull.branch
+    base = pull.base if pull else None
     commit = head["commit_id"]
     repository_id = repository["id"]
-    own = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, about and about.base))
+    own = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, base))
     relied_ids = list(json.loads(head["skips"] or "{}").values())
     relied = await snapshot.rows(_WITH_IDS, (json.dumps(relied_ids),))
     older: dict[str, Row] = {}
     for one in {ref, branch}:
         rows = await snapshot.rows(_OF_REF, (project, repository["name"], one, repository_id))
         older |= {row["git_file"]: row for row in rows if _is_newer(row, older.get(row["git_file"]))}
-    unpassed = {row["context"] for row in await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))}
+    removed = await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))
+    contexts_of_removed_runs = {row["context"] for row in removed}
     found = []
     for row in (*own, *relied):
         state = await state_of_check(snapshot, row)
-        found.append(_run_of(row, state, is_current=state != State.SUCCEEDED or _context_of(row) not in unpassed))
+        would_hide_failure = state == State.SUCCEEDED and _context_of(row) in contexts_of_removed_runs
+        found.append(_run_of(row, state, is_current=not would_hide_failure))
     found = _without_redundant_schedules(found)
     for file in older.keys() - {run.file for run in found}:
         found.append(_run_of(older[file], await state_of_check(snapshot, older[file]), is_current=False))
@@ -145,7 +161,7 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     if head["files"] is not None:  # the commit's pipeline files are known
         files = set(json.loads(head["files"]))
     shown = [run for run in found if run.file in files]
-    if about:
+    if pull:
         shown = [run for run in shown if not run.is_scheduled]
     return sorted(shown, key=lambda run: (run.file, run.id))
 

@@ -17,13 +17,15 @@ _ALL: Final = f"SELECT {COLUMNS} FROM repository"
 _PULL_REQUESTS: Final = """
 SELECT ref, commit_id, pull_request FROM head WHERE repository_id = ? AND pull_request IS NOT NULL ORDER BY ref
 """
-# The pushes of a repository are forgotten after a while, but a ref keeps the causes of its commit.
+# The pushes of a repository are forgotten after a while, but a ref keeps the causes of its commit. This returns the
+# login in those causes if all pushes of the move are known (`is_traced`) and there is exactly one login, or else NULL.
 _PUSHER_OF_HEAD: Final = """
 SELECT IIF(COUNT(DISTINCT json_extract(value, '$.login')) = 1, MIN(json_extract(value, '$.login')), NULL)
 FROM head, json_each(causes, '$.accounts')
 WHERE repository_id = ? AND ref = ? AND commit_id = ? AND json_extract(causes, '$.spans[0].is_traced')
 """
-# The patterns under the key ?3 in those rules of secrets and environments that are bound to the repository ?2.
+# The patterns under the key ?3 (`branches` or `tags`) in those rules of the secrets and environments of the project ?1
+# that are bound to the repository ?2.
 _BOUND_REFS: Final = """
 SELECT DISTINCT named.value
 FROM (SELECT rule FROM secret WHERE project = ?1 UNION ALL SELECT rule FROM environment WHERE project = ?1),
@@ -31,10 +33,14 @@ FROM (SELECT rule FROM secret WHERE project = ?1 UNION ALL SELECT rule FROM envi
   json_each(IIF(json_valid(rule), rule, '{}'), '$.' || ?3) AS named
 WHERE bound.value = ?2 ORDER BY named.value
 """
+# The commits in the JSON list ?3 that have no `push` row with `is_author` on the ref ?2 of the repository ?1, in the
+# order of the list. The result is empty unless the ref is a branch.
 _WITHOUT_AUTHOR: Final = """
 SELECT value FROM json_each(?3) WHERE ?2 GLOB 'refs/heads/*' AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = value AND is_author) ORDER BY key
 """
+# Whether a run or an event shows that the ref ?2 of the repository ?1 pointed to the commit ?3, and whether any of
+# those runs was untrusted. `is_untrusted` is 1 or NULL, so COUNT counts the untrusted runs.
 # Untrusted manual runs are left out, because they may be of a commit that the ref never pointed to.
 _PAST: Final = """
 SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3),
@@ -141,7 +147,7 @@ async def last_run(snapshot: Snapshot, repository: StoredRepository, git: GitFac
     """Return the newest run with the commit, ref, file and event of `git`, or None."""
     rows = await snapshot.rows(_LAST_RUN, (repository.project, git.commit, git.file, repository.id, git.ref, git.event))
     for sender, refusal, text in rows:
-        about = text and codec.from_json(PullRequest, text)
+        about = codec.from_json(PullRequest, text) if text else None
         return LastFileRun(sender=sender or "", is_refused=bool(refusal), pull_request=about)
     return None
 

@@ -1,6 +1,7 @@
 """Queries for the latest result of each task, and for the commit at which each task last passed.
 
-A `paths` filter uses these to skip tasks whose files have not changed.
+A `paths` filter uses these to skip tasks whose files have not changed. In `task_result`, the rows with `key = ''` are
+those for `paths`. A row whose `position` is NULL is the result of a whole pipeline file.
 """
 
 from __future__ import annotations
@@ -17,18 +18,22 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.problem_queries import OF_LATEST_ATTEMPTS
 from pistage.value import Frozen
 
+# Whether a run's results are usable: it had no debug shell, and it is trusted unless the new run is untrusted too.
 _COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # ?4 is true if the new run is untrusted
-# A deployment counts as passed only while it is still the current one in its environment.
+# A deployment counts as passed only while it is still the current one in its environment. Here and below, the nested
+# COALESCE selects the result's task and its matrix jobs, or all tasks if the result is for the whole file.
 _IS_UNDONE: Final = f"""
 EXISTS (SELECT 1 FROM task WHERE task.run_id = result.run_id AND {IS_REPLACED}
         AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
 """
-# Skipping the task would drop the warning. A result without definitions matches no later task.
+# Whether the task's summary has `contradictions`, which are shown as a warning. Skipping the task would drop that
+# warning, so `_LAST` gives such a result no definitions. It then matches no later task, and causes no skip.
 _IS_CONTRADICTED: Final = f"""
 EXISTS (SELECT 1 {OF_LATEST_ATTEMPTS} WHERE task.run_id = result.run_id
         AND json_type(summary, '$.contradictions') NOTNULL
         AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
 """
+# The latest result of each task. ?1 is the repository's id, ?2 the ref, and ?3 the pipeline file.
 _LAST: Final = f"""
 SELECT result.task, result.run_id, run.name || '#' || run.number AS title, result.commit_id,
   IIF({_IS_CONTRADICTED}, '[]', result.definitions) AS definitions,
@@ -80,10 +85,11 @@ async def last_passes(
     the tasks of that pipeline are then loaded.
     """
     refs = (git.ref, BRANCHES + git.default_branch, ANY_REF) if repository_id else ("",)
-    own = (git.file if repository_id else tree[1], key)
+    _project, tree_pipeline = tree
+    pipeline = git.file if repository_id else tree_pipeline
     return [
         LastPass(
-            task=row["task"] if (row["pipeline"], row["key"]) == own else None,
+            task=row["task"] if (row["pipeline"], row["key"]) == (pipeline, key) else None,
             run_id=row["run_id"],
             ref=ref,
             commit=row["commit_id"],

@@ -1,6 +1,7 @@
 """Finds the parts of an environment that a rollback could mean, and the release to which each would return.
 
-A part is what one task of one repository deploys. A task that was renamed or removed is no part of its own.
+A part is what one task of one repository deploys. A task that was renamed or removed does not count as a
+separate part. The repository None stands for runs of submitted files.
 """
 
 from __future__ import annotations
@@ -58,17 +59,25 @@ async def load_parts(snapshot: Snapshot, key: EnvironmentKey, repository: str = 
         own = [one for one in history if one.repository == name]
         tasks = await _current_tasks(snapshot, key, own)
         for latest in tasks:
+            # If only one task is current, the whole history is its own, including that under former names.
             of_part = [one for one in own if len(tasks) == 1 or one.has_task_of(latest)]
             parts.append(EnvironmentPart(latest=latest, target=previous_release(of_part)))
     return parts
 
 
 async def _started_history(snapshot: Snapshot, key: EnvironmentKey) -> Sequence[OrderedDeployment]:
-    """Load the history without a holder of the lock that has started no step, and so has replaced nothing."""
+    """Load the deployments since the environment was last retired, latest first.
+
+    The latest one may hold the environment's lock without having started a step. It has then replaced nothing, and is
+    left out.
+    """
     history = await load_history(snapshot, key)
     holder = await snapshot.row(_HOLDER, key)
-    is_idle = holder is not None and not await (await snapshot.of_runs([holder[0]])).row(HAS_STARTED, tuple(holder))
-    return since_retirement(history[is_idle:])
+    if holder is not None:
+        details = await snapshot.of_runs([holder["run_id"]])
+        if not await details.row(HAS_STARTED, tuple(holder)):
+            history = history[1:]
+    return since_retirement(history)
 
 
 async def _current_repositories(
@@ -80,7 +89,7 @@ async def _current_repositories(
     rule: EnvironmentRule = codec.from_json(EnvironmentRule, text)
     current = names[:1]
     for name in names[1:]:
-        if name is None:
+        if name is None:  # submitted files may deploy only without a rule, and before any protected deployment
             may_deploy = not rule.repositories and home_id is None
         else:
             is_allowed = name in rule.repositories if rule.repositories else key.scope in {SHARED, name}
@@ -105,12 +114,17 @@ async def _current_tasks(
     if len(latest) < 2:
         return list(latest.values())
     current: list[OrderedDeployment] = []
-    newest_runs: dict[str, Row] = {}  # by file, since each tag keeps the tasks that the file had then
+    # The newest deploying run of each file. Older tasks are checked against that run's ref instead of their own,
+    # because an old tag keeps the tasks that the file had at the time.
+    newest_runs: dict[str, Row] = {}
     for one in latest.values():
         run = await snapshot.row(_RUN, (one.run_id,))
-        newest = run and newest_runs.setdefault(run["git_file"] or run["name"], run)
-        has_deployed_last = not current
-        if has_deployed_last or (run and newest and await _still_deploys(snapshot, key, run["name"], one.task, newest)):
+        is_current = not current  # the first task is the one that deployed last
+        if run is not None:
+            newest = newest_runs.setdefault(run["git_file"] or run["name"], run)
+            if not is_current:
+                is_current = await _still_deploys(snapshot, key, run["name"], one.task, newest)
+        if is_current:
             current.append(one)
     return current
 
@@ -131,5 +145,6 @@ async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str,
         return True
     if latest["name"] != pipeline or task not in environments:
         return False
-    has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}  # which may have chosen another environment
+    # The parameters of a submitted or manual run may have chosen another environment for that run only.
+    has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}
     return has_parameters or environments[task] in {None, key.name}

@@ -17,11 +17,14 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import problem_queries, run_queries
 from pistage.value import Frozen, field, replace
 
+# All status rows of each commit of the repository ?1 that has at least one status that is not final.
 _OF_OPEN_COMMITS: Final = """
 FROM commit_status LEFT JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ?1 AND commit_id IN (
   SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
 """
+# `repeats_blind_skip` marks the retry of a run from release 0.3.0, in which `paths` could skip a task that had never
+# passed. Such a run has a task that was skipped as unchanged, but no fingerprints.
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
@@ -55,9 +58,9 @@ class OpenStatus(Frozen):
     is_final: bool = False  # the run's final result was posted, or posting was abandoned
     is_at_head: bool = True
     is_of_fork: bool = False
-    is_covered: bool = False
+    is_covered: bool = False  # the run is from a fork, and runs of trusted refs have all of its steps
     deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)  # by environment
-    #: Like `deployments`, with those that have no status of their own unless one has been posted already.
+    #: All deployments by environment. Those that are not in `deployments` get a status only if one was posted earlier.
     all_deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)
 
     @property
@@ -110,7 +113,9 @@ async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list
 
 
 async def _with_problems(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:
-    if (run := status.run) is None or not run.state.is_terminal:
+    """Add the failed tests, the failed tasks and the contradictions of a finished run to its status."""
+    run = status.run
+    if run is None or not run.state.is_terminal:
         return status
     if run.state is not State.SUCCEEDED:
         counts = await problem_queries.failure_counts(snapshot, status.run_id)
@@ -133,9 +138,11 @@ async def _with_deployments(snapshot: Snapshot, row: Row, status: OpenStatus) ->
 
 
 async def _is_covered(snapshot: Snapshot, run_id: str, others: list[str]) -> bool:
+    """Return whether the runs `others` together have all the steps of the run `run_id`."""
     left = (await run_queries.plan_of(snapshot, run_id)).selected_steps
     for other in others:
-        if not (left := left - (await run_queries.plan_of(snapshot, other)).selected_steps):
+        left = left - (await run_queries.plan_of(snapshot, other)).selected_steps
+        if not left:
             break
     return not left
 
@@ -148,16 +155,16 @@ def _status_of(row: Row) -> OpenStatus:
         ref=row["ref"],
         posted=row["posted"],
         problem=row["problem"],
-        run=None if row["state"] is None else _standing_of(row),
+        run=None if row["state"] is None else _run_inputs_of(row),
         finished_at=row["finished_at"],
         source_ref=row["source_ref"],
         is_final=bool(row["is_final"]),
         is_at_head=bool(row["is_at_head"]),
-        is_of_fork=row["rank"] == 0,
+        is_of_fork=row["rank"] == 0,  # the rank is 0 for a fork, 2 for the default branch, and otherwise 1
     )
 
 
-def _standing_of(row: Row) -> RunStatusInputs:
+def _run_inputs_of(row: Row) -> RunStatusInputs:
     started_at = row["started_at"]
     finished_at = row["finished_at"]
     return RunStatusInputs(

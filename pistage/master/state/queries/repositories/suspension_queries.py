@@ -2,6 +2,16 @@
 
 A binding allows a repository or branch to use a secret. It is suspended, for example, when a different repository takes
 the same name, and then has no effect until an admin renews it.
+
+A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is '' for the whole repository, and its
+`former_id` gives the cause:
+
+- '': the branch was deleted, so its name may have been reused.
+- a commit id: the branch moved from that commit, and no recorded push explains the move (an "unconfirmed move").
+- 'unprotected': the branch has lost its protection.
+- 'unanswered': the Git provider has not confirmed that it is still protected.
+
+The table `suspension` has the suspensions of single secrets, which earlier command versions recorded instead.
 """
 
 from __future__ import annotations
@@ -17,14 +27,16 @@ from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 from pistage.remedies import RemedyCode
 
-# A deletion takes precedence over an unconfirmed move of the same branch.
+# Of a branch's open suspensions, only that with the lowest `former_id` is listed. A deletion ('') thus takes precedence
+# over an unconfirmed move.
 _IS_LISTED: Final = """
 renewed_at IS NULL AND NOT EXISTS (
   SELECT 1 FROM branch_suspension AS other WHERE other.repository_id = listed.repository_id
   AND other.branch = listed.branch AND other.former_id < listed.former_id AND other.renewed_at IS NULL)
 """
 # The three parts select secrets whose repository is gone or has changed, the suspensions of single secrets, and
-# secrets whose rule names a suspended branch. ?2 and ?3 are the range of secret names, and ?4 a repository or NULL.
+# secrets whose rule names a suspended branch. ?1 is the project, ?2 and ?3 are the range of secret names, and ?4 is a
+# repository or NULL. `instr` tests whether the rule's JSON contains the repository's current id.
 _SUSPENDED: Final = f"""
 SELECT secret, repository, branch, reason, outdated_rule FROM (
   SELECT secret.name AS secret, named.value AS repository, '' AS branch, CASE
@@ -51,23 +63,29 @@ SELECT branch, reason FROM branch_suspension AS listed WHERE repository_id = ?1 
 AND (branch = '' OR EXISTS (SELECT 1 FROM head WHERE head.repository_id = ?1 AND ref = 'refs/heads/' || branch))
 ORDER BY branch
 """
+# Whether the suspension `one` is of the run's repository or branch. `substr` removes `refs/heads/`.
 _OF_RUN: Final = """
 one.repository_id = run.repository_id AND branch IN ('', IIF(git_ref GLOB 'refs/heads/*', substr(git_ref, 12), ''))
 """
-# When the commit of a run reached its branch, or NULL. A run that does not record this has the time of an earlier run.
+# When the commit of a run reached its branch, or NULL. If the run does not record this, the time comes from another
+# run of the same commit and ref.
 _ARRIVED: Final = """
 COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
   SELECT NULLIF(MAX(json_extract(other.causes, '$.at')), 0) FROM run AS other
   WHERE other.project = run.project AND other.git_commit = run.git_commit
   AND other.repository_id = run.repository_id AND other.git_ref = run.git_ref))
 """
-# A renewal still excludes commits from before it, because they may come from an impostor who had taken the name. A
-# commit that the ref still points to is exempt.
+# Whether a suspension applies to a run. An open one does. A renewed one still applies to commits from before the
+# renewal, which may come from an impostor who had taken the name, unless the ref still points to the commit.
 _IS_BARRING: Final = f"""
 (renewed_at IS NULL OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at AND NOT EXISTS (
   SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit))
 """
-# A run may outlive its branch, as when a merge deletes it. Only a secret's own rule ends with the branch.
+# The suspensions that block the run ?1. ?2 is a secret's name, or '' if no secret is asked for.
+#
+# A run may outlive its branch, as when a merge deletes it, so a commit that arrived up to `trusted_until` keeps its
+# rights. There are two exceptions: a deletion ends its access to secrets, and an open loss of protection blocks every
+# commit. The second SELECT adds the suspensions of the secret ?2 alone.
 _BARRING: Final = f"""
 SELECT branch, one.reason, renewed_at, former_id NOT IN ('', 'unprotected') AS is_move, one.at, is_named,
   {LACKS_PROTECTION} AS lacks_protection
@@ -81,6 +99,8 @@ WHERE run.id = ?1 AND {_IS_BARRING}
 ORDER BY branch, is_move, renewed_at, lacks_protection DESC
 """
 _UNCONFIRMED_AT: Final = f"SELECT COALESCE(MAX(at), 0) FROM {MOVES} WHERE {IS_UNCONFIRMED} AND NOT {LACKS_PROTECTION}"
+# Each branch of the repository ?1 that was once protected, with 'unprotected' or 'unanswered' if it has such an open
+# suspension, and otherwise NULL.
 _PROTECTION: Final = f"""
 SELECT branch, (
   SELECT MAX(former_id) FROM branch_suspension AS one
@@ -97,6 +117,7 @@ async def suspended(
     Each JSON item names the secret, the repository, the branch and the reason. `secret` and `repository` optionally
     filter the list.
     """
+    # All names sort between "" and "~".
     rows = await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))
     return [_binding_view(row) for row in rows]
 
@@ -106,7 +127,8 @@ def _binding_view(row: Row) -> SuspendedBinding:
     view = SuspendedBinding(
         secret=name, repository=row["repository"], branch=row["branch"], reason=displayed(row["reason"])
     )
-    rule: SecretRule | None = row["outdated_rule"] and codec.from_json_or_none(SecretRule, row["outdated_rule"])
+    outdated_rule = row["outdated_rule"]
+    rule: SecretRule | None = codec.from_json_or_none(SecretRule, outdated_rule) if outdated_rule else None
     if rule is not None:
         remedy = RemedyCode.RENEW_SECRET.of(
             secret=name, repositories=list(rule.repositories), environments=list(rule.environments)

@@ -1,4 +1,8 @@
-"""Queries for notifications ("notices") and notification channels ("receivers")."""
+"""Queries for notifications ("notices") and notification channels ("receivers").
+
+A notification is a row of `delivery`. It reports a finished run, unless one of these columns is set: `missed` for times
+that a schedule has missed, `approval` for a task that waits for an approval, or `pause` for a paused deployment.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +102,7 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
         return None
     found = Notice(key=key, tries=row["tries"], created_at=row["created_at"])
     try:
-        told = await _told(snapshot, key[0], row) if row["missed"] is None else _told_of_missed(row)
+        told = await _content_of_run(snapshot, key[0], row) if row["missed"] is None else _content_of_missed(row)
         if row["approval"] is not None:
             asked = await approval_queries.approval(snapshot, key[0], row["approval"])
             shortages = await approval_queries.shortages(snapshot, [] if asked is None else [asked])
@@ -112,6 +116,11 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
 
 
 def _receiver(row: Row) -> Receiver:
+    """Return a notification's destination: its channel (`spec`), or else the URL in its pipeline's `notify` entry.
+
+    The column `notifies` has the pipeline's `notify` list, and the column `notify` the index of the entry, if any. The
+    entry's `body` overrides the channel's.
+    """
     notify = None
     if row["notify"] is not None:
         notifies: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
@@ -139,6 +148,7 @@ SELECT id, project, name, number, owner, started_by, state, reason, retry_of, cr
   repository, debugged, IIF(json_valid(plan), json_extract(plan, '$.git'), NULL) AS git, {CAPTION_COLUMNS}
 FROM run WHERE id = ?
 """
+# The tasks that neither succeeded nor were skipped come first, so that the limit omits them last.
 _TASKS: Final = f"""
 SELECT name, state, reason, started_at, finished_at FROM task WHERE run_id = ? AND {HAS_OWN_STATE}
 ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
@@ -146,55 +156,61 @@ ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
 
 
 @reads_details
-async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
+async def _content_of_run(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
+    """Build the content of the notification that a run has ended."""
     run = await snapshot.row(_RUN, (run_id,))
     if run is None:
         raise PistageError(Code.INTERNAL, "its run does not exist")
     trigger: Trigger = codec.from_json(Trigger, run["started_by"])
     rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
     count = int(await snapshot.value(f"SELECT COUNT(*) FROM task WHERE run_id = ? AND {HAS_OWN_STATE}", (run_id,)))
-    head: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
+    view: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
     mark = mark_in(run["debugged"])  # also put into the reason, for body templates that do not show `debugged`
     reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", sentence_of(run["reason"]))))
-    head["actor"] = await actor_queries.actor_of(snapshot, run_id)
-    head["retried_by"] = run["retry_of"] and await actor_queries.login_of(
-        snapshot, run["project"], run["repository"] or "", run["owner"]
-    )
+    view["actor"] = await actor_queries.actor_of(snapshot, run_id)
+    if run["retry_of"]:
+        view["retried_by"] = await actor_queries.login_of(
+            snapshot, run["project"], run["repository"] or "", run["owner"]
+        )
+    else:
+        view["retried_by"] = run["retry_of"]  # empty, because the run is no retry
+    view |= {
+        "reason": _printable(reason, limits.REASON_CHARS_MAX),
+        "problems": _printable(await _problems_text(snapshot, run_id), limits.REASON_CHARS_MAX),
+        "is_fixed": bool(delivery["is_fixed"]),
+        "debugged": debugged_view(run["debugged"]),
+        "duration_s": run["duration_s"],
+        "started_by": {
+            "kind": str(trigger.kind),
+            "name": trigger.name,
+            "nominal": rfc3339(trigger.nominal),
+            "run": trigger.run_id or None,
+        },
+        "git": None if run["git"] is None else json.loads(run["git"]),
+    }
     return NoticeContent(
         event=RUN_ENDED,
-        run=head
-        | {
-            "reason": _printable(reason, limits.REASON_CHARS_MAX),
-            "problems": _printable(await _problems_text(snapshot, run_id), limits.REASON_CHARS_MAX),
-            "is_fixed": bool(delivery["is_fixed"]),
-            "debugged": debugged_view(run["debugged"]),
-            "duration_s": run["duration_s"],
-            "started_by": {"kind": str(trigger.kind), "name": trigger.name, "nominal": rfc3339(trigger.nominal)}
-            | {"run": trigger.run_id or None},
-            "git": None if run["git"] is None else json.loads(run["git"]),
-        }
-        | caption_view(run)
-        | _times(run, "created_at", "started_at", "finished_at"),
-        tasks=[
-            {"name": row["name"], "state": row["state"]}
-            | {"reason": _printable(sentence_of(row["reason"]), limits.NOTICE_TASK_REASON_CHARS_MAX)}
-            | _times(row, "started_at", "finished_at")
-            for row in rows
-        ],
+        run=view | caption_view(run) | _times(run, "created_at", "started_at", "finished_at"),
+        tasks=[_task_view(row) for row in rows],
         tasks_left_out=count - len(rows),
     )
+
+
+def _task_view(row: Row) -> dict[str, Any]:
+    reason = _printable(sentence_of(row["reason"]), limits.NOTICE_TASK_REASON_CHARS_MAX)
+    return {"name": row["name"], "state": row["state"], "reason": reason, **_times(row, "started_at", "finished_at")}
 
 
 async def _problems_text(snapshot: Snapshot, run_id: str) -> str:
     counts = await problem_queries.failure_counts(snapshot, run_id)
     failed = failures_text(counts.tests, counts.test_names, counts.tasks, counts.task_names)
-    warnings = (
-        f"warning: {one['task']}: {one['message']}" for one in await problem_queries.contradictions(snapshot, run_id)
-    )
-    return "; ".join(filter(None, (failed and f"failed: {failed}", *warnings)))
+    parts = [f"failed: {failed}"] if failed else []
+    contradictions = await problem_queries.contradictions(snapshot, run_id)
+    parts += [f"warning: {one['task']}: {one['message']}" for one in contradictions]
+    return "; ".join(parts)
 
 
-def _told_of_missed(row: Row) -> NoticeContent:
+def _content_of_missed(row: Row) -> NoticeContent:
     """Build the content of the notification that a schedule missed some of its run times.
 
     No run was started, but the content includes a placeholder run, so that message templates written for finished runs
@@ -226,7 +242,9 @@ def _with_approval(told: NoticeContent, row: Row | None, shortage: str) -> Notic
     asked["message"] = _printable(view["message"], limits.APPROVAL_TEXT_CHARS_MAX)
     mark = mark_in(row["debugged"])
     after = "" if mark is None else f", after {displayed(mark.text)}"
-    reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}{shortage and '; '}{shortage}"
+    reason = f"task {asked['task']!r} waits for an approval{after}: {asked['command']}"
+    if shortage:
+        reason += f"; {shortage}"
     return replace(told, event=APPROVAL_ASKED, run={**told.run, "reason": reason}, approval=asked)
 
 

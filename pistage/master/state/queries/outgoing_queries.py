@@ -13,6 +13,7 @@ from pistage.core.machine.failing_notices import IS_CURRENT
 from pistage.master.state.database import Snapshot
 
 _REPOSITORIES: Final = "SELECT project, name, problem FROM repository WHERE problem != '' ORDER BY project, name"
+# A repository's error is that of its newest failing commit status, or else that of its newest failing comment.
 _STATUSES: Final = """
 SELECT project, name, COALESCE((
     SELECT problem FROM commit_status INDEXED BY commit_status_open
@@ -23,6 +24,8 @@ SELECT project, name, COALESCE((
   )) AS latest
 FROM repository WHERE latest IS NOT NULL ORDER BY project, name
 """
+# `receiver` is the channel's name, or '' for a URL in a pipeline file. Such a URL is listed after the channels, under a
+# name such as `notify[0] of PIPELINE`. The parameter, in `IS_CURRENT`, is the time before which a failure is too old.
 _NOTICES: Final = f"""
 SELECT project, IIF(receiver = '', 'notify[' || notify || '] of ' || pipeline, receiver), reason FROM failing_notice
 WHERE {IS_CURRENT} ORDER BY receiver = '', project, receiver, pipeline, notify

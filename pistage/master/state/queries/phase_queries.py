@@ -13,7 +13,15 @@ from pistage.core.phases import AttemptTimes, PhaseInterval, phases_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
-# A service has a row in `step` too, but no start. A returned attempt only waited.
+# Selects one row for each task of the run ?1. The column `attempts` is a JSON list with one item per attempt:
+#
+#     [number, assigned_at, started_at, finished_at, steps, pauses, the phases that the agent reported]
+#
+# A step is [id, started_at, finished_at], and a pause for debugging is [start, end]. The list is empty for an
+# unfinished task. If ?2 is a task's name instead of NULL, it is also empty for all other tasks.
+#
+# Steps that never started are left out, which includes services. So are attempts that their agent returned before they
+# started, because their time counts as waiting. A matrix job uses the approval of its matrix (`leg_of`).
 _TIMES: Final = f"""
 SELECT task.name, task.needs, task.finished_at, {MATRIX_NAME} AS matrix, run.created_at, approval.asked_at,
   COALESCE(approval.decided_at, task.finished_at) AS decided_at,
@@ -45,16 +53,21 @@ class RunTimes:
 
     def phases_of(self, task_name: str) -> list[PhaseInterval]:
         """Return the consecutive phases of a task, or [] if it has not finished."""
-        if task_name not in self._rows or (window := self.graph.window_of(task_name)) is None:
+        if task_name not in self._rows:
+            return []
+        window = self.graph.window_of(task_name)
+        if window is None:
             return []
         row = self._rows[task_name]
+        by_number = sorted(json.loads(row["attempts"]), key=lambda attempt: attempt[0])
         attempts = [
             AttemptTimes(
-                assigned_at=assigned, started_at=start, finished_at=end, steps=steps, pauses=held, reported=own
+                assigned_at=assigned, started_at=start, finished_at=end, steps=steps, pauses=pauses, reported=reported
             )
-            for _, assigned, start, end, steps, held, own in sorted(json.loads(row["attempts"]), key=lambda one: one[0])
+            for _, assigned, start, end, steps, pauses, reported in by_number
         ]
-        return phases_of(*window, attempts, None if row["asked_at"] is None else (row["asked_at"], row["decided_at"]))
+        approval_wait = None if row["asked_at"] is None else (row["asked_at"], row["decided_at"])
+        return phases_of(*window, attempts, approval_wait)
 
 
 @reads_details

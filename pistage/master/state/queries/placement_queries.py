@@ -1,4 +1,8 @@
-"""Queries for attempts that cannot start on their assigned agent, and for agents that can be retired."""
+"""Queries for attempts that cannot start on their assigned agent, and for agents that can be retired.
+
+An attempt is "unplaced" while it waits for capacity on its assigned agent; `task.unplaced_at` says since when. A "gang"
+is a group of co-located tasks, which must run on one agent because they share networks or volumes.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,8 @@ async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
     found = []
     for attempt_id, agent_id, since, tried_on, *row in await snapshot.rows(_MOVABLE):
         task = waiting_task(row, json.loads(tried_on))
-        found.append(UnplacedAttempt(attempt_id=attempt_id, agent_id=agent_id, number=row[-1], since=since, task=task))
+        number = row[-1]  # the last column of `WAITING` is the task's count of attempts
+        found.append(UnplacedAttempt(attempt_id=attempt_id, agent_id=agent_id, number=number, since=since, task=task))
     return found
 
 
@@ -90,6 +95,8 @@ async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tu
     return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]
 
 
+# Selects the agents that no run needs, if they are in the JSON list of ids, or are one-task agents that have had their
+# task (`spent`) or were lost before they got one (`fresh`).
 _UNUSED: Final = f"""
 SELECT id, epoch, state = 'up' FROM agent
 WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
@@ -100,18 +107,25 @@ WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT ag
 """
 #: SQL expression: whether `task` may move to another agent. Co-located tasks must share an agent, so it may not if
 #: another attempt in its group, on an agent that is up, has finished or meets the condition `holds`.
+#:
+#: `earlier` is that attempt, and `other` is its task. If `earlier` is not the current attempt of `other`, it has
+#: finished. `holds` is a placeholder for `str.format`, which `_IS_FREE` and `_NONE_BEGUN` fill in.
 _IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
   AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {{holds}})
   AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND {PINS_TASKS})))
 """
+#: SQL expression: whether `task` may move, given that every attempt of its gang that is not unplaced ties it down.
 _IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
-#: Like `_IS_FREE`, for a task that is waiting for capacity, but evaluated once per group of co-located tasks.
+#: Like `_IS_FREE`, for a task that is waiting for capacity, but evaluated once per group of co-located tasks. The
+#: innermost query picks one unplaced attempt per gang and is aliased `task`, so that `_IS_FREE` applies to it.
 _MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (SELECT run_id, gang FROM (
   SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
   WHERE unplaced_at IS NOT NULL AND gang IS NOT NULL GROUP BY 1, 2) AS task WHERE {_IS_FREE}))
 """
+# Selects the attempt, its agent, the start of its wait, all agents that the task has had, and the columns of `WAITING`.
+# `instr` tests for the feature in the agent's JSON without parsing it. `CROSS JOIN` fixes the join order.
 _MOVABLE: Final = f"""
 SELECT attempt.id, attempt.agent_id, task.unplaced_at,
   (SELECT json_group_array(agent_id) FROM attempt WHERE run_id = task.run_id AND position = task.position), waiting.*

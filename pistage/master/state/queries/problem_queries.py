@@ -1,4 +1,11 @@
-"""The problems of a run, from which every view takes its failed tasks, failed tests, annotations and contradictions."""
+"""The problems of a run, from which every view takes its failed tasks, failed tests, annotations and contradictions.
+
+The column `test_report.summary` is JSON. Its lists `failures` (failed tests) and `annotations.items` may be truncated,
+while `tests.failed` and `annotations.count` have the full numbers. A contradiction is a report that does not fit the
+success of its task.
+
+In the SQL, a unary `+` only keeps SQLite from using an index on that column, and `leg_of` is the matrix of a job.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +49,11 @@ _ANNOTATIONS: Final = f"SELECT TOTAL(json_extract(summary, '$.annotations.count'
 # Identifies the failed test `item`. Without a file, only the jobs of one matrix are known to have the same tests.
 _TEST: Final = """json_array(json_extract(item.value, '$.name'),
   COALESCE(NULLIF(json_extract(item.value, '$.file'), ''), task.leg_of, task.position))"""
-# Tests of one task may share a name, and those beyond the limit of a summary have none.
+# Counts the failed tests, so that a test that fails in several tasks counts once. It adds up two parts:
+#
+# - The listed failures. Tests of one task may share a name, so each name is counted per task, and the highest count is
+#   used. A name that fails twice in one task and once in another counts as two tests.
+# - The failures that did not fit into a summary's list. Their names are unknown, so all of them count.
 _DISTINCT_TESTS: Final = f"""
 SELECT TOTAL(count) FROM (
   SELECT MAX(count) AS count FROM (
@@ -51,6 +62,8 @@ SELECT TOTAL(count) FROM (
   UNION ALL SELECT json_extract(summary, '$.tests.failed') - COALESCE(json_array_length(summary, '$.failures'), 0)
   {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN})
 """
+# Selects the most important failed tests and annotations, one per row. `list` iterates over the JSON paths of the two
+# lists, and `item` over the entries of each. A failed test has no severity, and so sorts as an error.
 _FIRST: Final = f"""
 SELECT task.name AS task, item.value AS item, {_TEST} AS test {OF_LATEST_ATTEMPTS}
 CROSS JOIN json_each('["$.failures", "$.annotations.items"]') AS list
@@ -63,7 +76,7 @@ _CONTRADICTIONS: Final = f"""
 SELECT task.name, item.key, item.value {OF_LATEST_ATTEMPTS} CROSS JOIN json_each(summary, '$.contradictions') AS item
 WHERE {_CHOSEN} ORDER BY task.position, item.key LIMIT {limits.RUN_PROBLEMS_MAX}
 """
-# The failed jobs of a matrix stand for the matrix.
+# A matrix is left out if any of its jobs has failed, because those jobs are listed instead.
 _FAILED_TASKS: Final = f"""
 SELECT name, position, reason, may_fail FROM task WHERE {_CHOSEN} AND +state IN ('failed', 'lost') AND {HAS_OWN_STATE}
 AND position NOT IN (SELECT leg_of FROM task WHERE run_id = ?1 AND leg_of IS NOT NULL AND +state IN ('failed', 'lost'))
@@ -83,7 +96,7 @@ JOIN forge ON (forge.project, forge.name) = (repository.project, repository.forg
 WHERE run.id = ? AND json_valid(run.plan)
 """
 _VAGUE: Final = frozenset({"", "Failed"})  # the messages of Jest's and Go's reports
-_FRAMES: Final = re.compile(r"\n[ \t]+at ")
+_FRAMES: Final = re.compile(r"\n[ \t]+at ")  # starts a line of a stack trace, such as "    at main (app.js:3)"
 
 
 class FailureCounts(Frozen):
@@ -101,15 +114,14 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 
     Contradictions come first, then errors, warnings and notices. Within a severity, failed tasks come first.
     """
-    chosen = (run_id, task, False)
+    chosen = (run_id, task, False)  # the parameters of `_CHOSEN`
     rows = await snapshot.rows(_FIRST, chosen)
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
     found = [(one, "") for one in await contradictions(snapshot, run_id, task)]
-    items = _distinct(
-        [*found, *((_problem(row["task"], json.loads(row["item"]), commit), row["test"]) for row in rows)]
-    )
+    found += [(_problem(row["task"], json.loads(row["item"]), commit), row["test"]) for row in rows]
+    items = _distinct(found)
     tests = int(await snapshot.value(_DISTINCT_TESTS, chosen))
-    listed = len(rows) - sum("same_as" in one for one in items)
+    listed = len(rows) - sum("same_as" in one for one in items)  # like `tests`, this counts a repeated test once
     failed = await snapshot.rows(_FAILED_TASKS, chosen)
     return {
         "items": items,
@@ -126,10 +138,12 @@ async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
     chosen = (run_id, None, True)
     tasks = await snapshot.rows(_FAILED_TASKS, chosen)
     tests = int(await snapshot.value(_DISTINCT_TESTS, chosen)) if tasks else 0
-    names = [json.loads(row["item"]).get("name") for row in (await snapshot.rows(_FIRST, chosen) if tests else ())]
+    rows = await snapshot.rows(_FIRST, chosen) if tests else []
+    names = [json.loads(row["item"]).get("name") for row in rows]  # an annotation has no name
+    distinct_names = tuple(dict.fromkeys(str(name) for name in names if name))
     return FailureCounts(
         tests=tests,
-        test_names=tuple(dict.fromkeys(map(str, filter(None, names))))[:NAMES_MAX],
+        test_names=distinct_names[:NAMES_MAX],
         tasks=len(tasks),
         task_names=tuple(row["name"] for row in tasks[:NAMES_MAX]),
     )
@@ -140,26 +154,32 @@ async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = Non
     """Return a warning for each report that contradicts the success of its task."""
     problems: list[Problem] = []
     for name, code, text in await snapshot.rows(_CONTRADICTIONS, (run_id, task, False)):
-        if found := codec.from_json_or_none(Contradiction, text):
+        found = codec.from_json_or_none(Contradiction, text)
+        if found:
             problem = _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None)
             problems.append(problem | {"code": code})
     return problems
 
 
 def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
-    """Drop the annotations that repeat a failed test, as Vitest's do, and mark the tests that several tasks have."""
+    """Drop the annotations that repeat a failed test, as Vitest's do, and mark the tests that several tasks have.
+
+    Each item is a problem with the identity of its test (see `_TEST`). An annotation repeats a test if it is an error
+    at the same task, file and line. A test that an earlier task has too gets that problem's index as `same_as`. If a
+    task has several tests with one identity, its second matches the other task's second, and so on.
+    """
     places = {(one["task"], one["file"], one["line"], "error") for one, _ in items if one["test"] and one["line"]}
     items = [
         (one, test)
         for one, test in items
         if one["test"] or (one["task"], one["file"], one["line"], one["severity"]) not in places
     ]
-    namesakes = Counter[object]()
-    first = dict[object, int]()
+    occurrences = Counter[object]()  # by task and test
+    first = dict[object, int]()  # the index of the first problem, by test and occurrence
     for at, (one, test) in enumerate(items):
-        namesakes[one["task"], test] += 1
+        occurrences[one["task"], test] += 1
         if one["test"]:
-            first_at = first.setdefault((test, namesakes[one["task"], test]), at)
+            first_at = first.setdefault((test, occurrences[one["task"], test]), at)
             if first_at != at:
                 one["same_as"] = first_at
     return [one for one, _ in items]
@@ -169,10 +189,11 @@ def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
 async def _failed_task(snapshot: Snapshot, run_id: str, row: Row) -> FailedTask:
     attempt = await snapshot.row(_FAILED_ATTEMPT, (run_id, row["position"]))
     step = None
-    if attempt is not None and (spec := codec.from_json_or_none(Task, attempt["spec"])):
-        step = first_failed_step_of(
-            spec, attempt, {one["id"]: one for one in await snapshot.rows(_STEPS, (attempt["id"],))}
-        )
+    if attempt is not None:
+        spec = codec.from_json_or_none(Task, attempt["spec"])
+        if spec:
+            steps = {one["id"]: one for one in await snapshot.rows(_STEPS, (attempt["id"],))}
+            step = first_failed_step_of(spec, attempt, steps)
     return {
         "task": row["name"],
         "attempt": attempt["number"] if attempt else None,

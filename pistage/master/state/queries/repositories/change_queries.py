@@ -1,4 +1,8 @@
-"""Queries for the earlier runs of a branch, which keep a task that `changed` skips from hiding a failure."""
+"""Queries for the results of a branch's earlier runs, for the `changed` condition of tasks.
+
+A task is skipped if its files have not changed. That must not turn the branch green if the task failed the last time
+that it ran, or has not finished yet. These queries find out whether it passed.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ from pistage.master.state.queries.repositories.head_queries import CHECKED_RUN, 
 from pistage.master.state.queries.repositories.result_queries import results_of_ref
 
 _RUNS_MAX: Final = 20  # the newest runs of two commits that are searched for a task's result
+# ?1 and ?2 are the repository's id and name, ?3 is the ref, and ?4 the pipeline file. A refused plan has no tasks.
 _LAST_PLANNED: Final = """
 SELECT id, git_commit FROM run INDEXED BY run_by_file
 WHERE project = (SELECT project FROM repository WHERE id = ?1) AND repository = ?2 AND git_ref = ?3 AND git_file = ?4
@@ -19,6 +24,8 @@ WHERE project = (SELECT project FROM repository WHERE id = ?1) AND repository = 
   AND COALESCE(json_extract(plan, '$.refusal'), '') = ''
 ORDER BY id DESC LIMIT 1
 """
+# Selects the other runs of the same file and ref as the run ?1, at its commit or at the commit ?2, newest first. A
+# trusted run ignores untrusted ones.
 _OTHER_RUNS: Final = f"""{CHECKED_RUN} WHERE id IN (
   SELECT other.id FROM run AS own CROSS JOIN run AS other INDEXED BY run_by_commit
   ON other.project = own.project AND other.git_commit IN (own.git_commit, ?2) AND other.git_file = own.git_file
@@ -27,11 +34,14 @@ _OTHER_RUNS: Final = f"""{CHECKED_RUN} WHERE id IN (
   ORDER BY other.id DESC LIMIT {_RUNS_MAX})
 ORDER BY id DESC
 """
+# Selects a run's tasks that are unchanged since the commit `since`, but that have not been skipped for that reason.
 _STILL_WAITING: Final = """
 SELECT name, json_extract(spec, '$.unchanged_since') AS since FROM task
 WHERE run_id = ? AND leg_of IS NULL AND NOT is_skip_planned AND since != ''
 """
-# A task's state, and whether that counts as passed. There is no row if the plan has skipped the task.
+# A task's state, and whether that counts as passed. There is no row if the plan has skipped the task
+# (`is_skip_planned` is 1), or has marked it as unchanged. A task that was skipped at run time (2) has passed, and so
+# has a skipped task that only runs after a failure.
 _TASK: Final = """
 SELECT state, state = 'succeeded' OR may_fail OR state = 'skipped' AND (is_skip_planned OR run_when = 'failure')
 FROM task WHERE run_id = ? AND name = ? AND leg_of IS NULL AND is_skip_planned IS NOT 1
@@ -68,7 +78,7 @@ async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: s
             continue
         state, has_passed = row
         if has_passed or await state_of_check(snapshot, run) is State.SUCCEEDED:
-            return run["debugged"] is None
+            return run["debugged"] is None  # a success in a debugged run does not count
         is_newer = run["id"] > run_id
         return False if State(state).is_terminal or is_newer else None
     return False

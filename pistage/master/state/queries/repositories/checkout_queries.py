@@ -11,6 +11,7 @@ from pistage.core.machine.runs.uploaded_trees import IS_TREE
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
 
+# `stranger` is an untrusted run's external contributor. If that is unknown, the run's id stands in for it.
 _OF_RUN: Final = """
 SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, ''), id), '') FROM run WHERE id = ?
 """
@@ -20,6 +21,16 @@ CROSS JOIN repository ON repository.id = deployment.repository_id
 """
 # A rollback repeats the deployment, its tests, and tasks that share volumes or networks with them. The others can use
 # the deployment's checkout, but not the reverse: their agents may be less trusted.
+#
+# The query has a row if the attempt ?1 must store its checkout as the artifact ?2. All of this must hold:
+#
+# - The run has a deployment that neither retires its environment nor is in the state `kept`.
+# - The attempt belongs to the deploying task. Or it belongs to a test or a co-located task (`gang`), and the deploying
+#   task has not stored that artifact.
+# - The run is trusted, and is not itself a rollback.
+# - All masters support the command version ?3.
+#
+# The unary `+` only keeps SQLite from using an index on that column.
 _IS_TO_STORE: Final = f"""
 SELECT 1 FROM {_DEPLOYMENTS} WHERE attempt.id = ?1 AND NOT is_retirement AND +deployment.state != 'kept'
 AND (deployment.position = COALESCE(leg_of, task.position) OR ({IS_TEST} OR gang IS NOT NULL) AND NOT EXISTS (
@@ -28,6 +39,7 @@ AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = task.run_id AND is_rollb
 AND (SELECT is_untrusted IS NULL FROM run WHERE id = task.run_id)
 AND (SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= ?3
 """
+# For the attempt ?1 of a rollback, selects the checkout ?2 that its own task stored, or else the deploying task's.
 _STORED: Final = f"""
 SELECT bundle FROM {_DEPLOYMENTS} CROSS JOIN artifact ON artifact.run_id = task.run_id AND artifact.name = ?2
 WHERE attempt.id = ?1 AND is_rollback AND task_name IN (task.name, deployment.task)
@@ -51,7 +63,10 @@ async def stored_bundle(snapshot: Snapshot, attempt_id: str, task: Task) -> str:
     if task.checkout is None:
         return ""
     stored = await snapshot.value(_STORED, (attempt_id, task.checkout.artifact_name))
-    return str(stored or await snapshot.value(_UPLOADED, (attempt_id,)) or "")
+    if stored:
+        return str(stored)
+    uploaded = await snapshot.value(_UPLOADED, (attempt_id,))
+    return str(uploaded or "")
 
 
 async def repository_and_contributor(snapshot: Snapshot, run_id: str) -> tuple[str, str]:

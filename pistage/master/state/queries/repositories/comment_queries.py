@@ -28,6 +28,7 @@ _COMMENT: Final = """
 SELECT ref, commit_id, pull_request, files, skips, fence, at, problem FROM pull_comment
 WHERE repository_id = ? AND ref = ? AND is_final = 0
 """
+# `is_deploying` ignores previews (`review/*`). A unary `+` only keeps SQLite from using an index on that column.
 _RUN: Final = f"""
 SELECT number, reason, git_ref, git_commit, is_untrusted, finished_at,
   {run_queries.HAS_PRIVATE_FILES} AS has_private_files,
@@ -38,6 +39,8 @@ FROM run WHERE id = ?
 """
 _URLS: Final = "SELECT environment, url FROM deployment WHERE run_id = ? AND url != '' ORDER BY position"
 _WARNINGS: Final = f"SELECT COALESCE((SELECT {run_queries.WARNINGS} FROM run WHERE id = ?), '[]')"
+# Selects the newest trusted, undebugged push runs of a commit. The parameters are the project, the commit, the ref, the
+# pipeline file and the repository's id.
 _OF_BASE: Final = f"""{head_queries.CHECKED_RUN} WHERE id IN (
   SELECT id FROM run INDEXED BY run_by_commit WHERE project = ?1 AND git_commit = ?2 AND git_ref = ?3 AND git_file = ?4
   AND repository_id = ?5 AND git_event = 'push' ORDER BY id DESC LIMIT {_BASE_RUNS_MAX})
@@ -109,7 +112,8 @@ async def open_refs(snapshot: Snapshot, repository_id: str) -> list[str]:
 
 async def open_comment(snapshot: Snapshot, repository: StoredRepository, ref: str) -> tuple[OpenComment, str] | None:
     """Load the state of a pull request's head and the comment's last error, or None if the comment is final."""
-    if (head := await snapshot.row(_COMMENT, (repository.id, ref))) is None:
+    head = await snapshot.row(_COMMENT, (repository.id, ref))
+    if head is None:
         return None
     about: PullRequest = codec.from_json(PullRequest, head["pull_request"])
     row = await head_queries.repository(snapshot, repository.project, repository.name)
@@ -124,7 +128,7 @@ async def open_comment(snapshot: Snapshot, repository: StoredRepository, ref: st
         commit=head["commit_id"],
         fence=head["fence"],
         at=head["at"],
-        state=state and _coarse(state),
+        state=None if state is None else _coarse(state),
         runs=tuple([await _commented(snapshot, run, repository, about, head["commit_id"]) for run in current]),
     )
     return comment, head["problem"]
@@ -165,6 +169,11 @@ async def unposted_comments(snapshot: Snapshot, repository_id: str, count: int) 
 async def _commented(
     snapshot: Snapshot, run: HeadRun, repository: StoredRepository, about: PullRequest, commit: str
 ) -> CommentedRun:
+    """Describe a run for the comment on the pull request `about`, whose latest commit is `commit`.
+
+    The run's reason and details are published only if it is a trusted run of the pull request itself. A run of the
+    source branch counts as one too, unless that is the default branch or the run deploys.
+    """
     row = await snapshot.row(_RUN, (run.id,))
     assert row is not None
     state = _coarse(run.state)
@@ -174,19 +183,19 @@ async def _commented(
     is_of_branch = not about.is_fork and ref == BRANCHES + about.branch
     is_topic = is_of_branch and about.branch != repository.default_branch and not row["is_deploying"]
     is_of_pull_request = row["git_commit"] == commit and (ref == about.ref or is_topic)
-    is_own = is_of_pull_request and not is_untrusted
-    is_own = is_own and not row["has_private_files"]  # its readers may have no access to the called repository
+    # Private files come from another repository that the pipeline calls, which the comment's readers may not see.
+    may_publish = is_of_pull_request and not is_untrusted and not row["has_private_files"]
     return CommentedRun(
         id=run.id,
         number=row["number"],
         file="" if is_untrusted else run.file,
         state=state,
-        reason=row["reason"] if is_own and state is not State.SUCCEEDED else "",
+        reason=row["reason"] if may_publish and state is not State.SUCCEEDED else "",
         is_waiting=bool(row["is_asking"]),
         is_debugged=run.is_debugged,
         is_untrusted=is_untrusted,
         is_of_other_commit=row["git_commit"] != commit,
-        has_details=is_own and (state.is_terminal or bool(row["is_asking"])),
+        has_details=may_publish and (state.is_terminal or bool(row["is_asking"])),
         finished_at=row["finished_at"],
     )
 
@@ -196,11 +205,15 @@ async def _coverage(snapshot: Snapshot, run_id: str) -> dict[str, TaskCoverage]:
     latest = {report["task"]: report["summary"] for report in await artifact_queries.test_reports(snapshot, run_id)}
     coverage = {}
     for task, summary in latest.items():
-        if found := summary.get("coverage"):
+        found = summary.get("coverage")
+        if found:
             is_partial = "is_incomplete" in found or "split" in summary
             coverage[task] = TaskCoverage(task=task, percent=found["percent"], is_partial=is_partial)
     return coverage
 
 
 def _coarse(state: State) -> State:
-    return {State.QUEUED: State.RUNNING, State.PENDING: State.RUNNING, State.LOST: State.FAILED}.get(state, state)
+    """Merge the states that a comment does not distinguish, so that a change between them needs no edit."""
+    if state in {State.QUEUED, State.PENDING}:
+        return State.RUNNING
+    return State.FAILED if state == State.LOST else state

@@ -1,4 +1,11 @@
-"""Queries that give the leader the data it needs to decide whether deployments may proceed."""
+"""Queries that give the leader the data it needs to decide whether deployments may proceed.
+
+A deployment needs a decision if it is marked `is_stale`, or if it is queued and can take its environment's lock ("has
+its turn"). Its `age` is the id of the first deployment in its chain of retries, so a higher `age` means a newer one.
+
+In queries with `HERE` or `NAMED`, ?1 to ?3 are the environment's project, name and scope. A unary `+` only keeps SQLite
+from using an index on that column.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +35,8 @@ _OF_TURN: Final = """
 deployment.project = turn.project AND deployment.environment = turn.environment AND deployment.scope = turn.scope
 """
 # SQL expression: whether a queued deployment can take its environment's lock. It can if the lock is free, or if the
-# holder's run cannot start because of this one; see `environments`.
+# holder's run cannot start because of this one; see `environments`. The deployment has the alias `turn`. It also waits
+# while a deployment to its environment is being tested, and during any pause other than that of a restore.
 _HAS_TURN: Final = f"""
 turn.state = 'queued' AND NOT EXISTS (
   SELECT 1 FROM deployment JOIN run ON run.id = deployment.run_id JOIN run AS own ON own.id = turn.run_id
@@ -44,8 +52,12 @@ _ORDERED: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
 release, contents, watched_contents, deployment.state, run_id, position, is_retirement, is_untested
 """
-# Each task's newest deployment goes first. Tasks take turns from the oldest, because they may deploy different parts.
+# The order in which waiting deployments get the lock. Rollbacks go first. The others are grouped by their task, because
+# different tasks may deploy different parts. The groups are ordered by their newest deployment, oldest first. Within a
+# group, the newest deployment goes first.
 _NEXT_FIRST: Final = "is_rollback DESC, MAX(age) OVER (PARTITION BY pipeline, task), age DESC"
+# Selects the deployments to decide: all stale ones, and the first of those that have their turn. Deployments whose last
+# decision failed (`problem`) come last. See `DeploymentCase` for the columns.
 _CASES: Final = f"""
 SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
   {IS_BY_PERSON} AS is_by_person, {meta.COMMAND_VERSION} >= {versions.PAUSES_SINCE} AS has_pauses,
@@ -59,6 +71,7 @@ FROM deployment JOIN run ON run.id = run_id WHERE deployment.id IN (
     ORDER BY {_NEXT_FIRST}, id LIMIT 1))
 ORDER BY problem != '', {_NEXT_FIRST}, deployment.id LIMIT {_AT_ONCE}
 """
+# Selects the ?4 most recently started deployments, and the successes that are exempt from retention (`is_kept`).
 _HISTORY: Final = f"""
 SELECT {_ORDERED} FROM deployment WHERE id IN (
   SELECT id FROM (
@@ -73,15 +86,21 @@ SELECT fence, rule, (
   SELECT repository FROM deployment WHERE {HERE} AND +repository_id = home_id ORDER BY id DESC LIMIT 1)
 FROM environment WHERE {NAMED}
 """
+# Selects the task at position ?2 of the run ?1. For a matrix (`legs_max` is set), it selects the jobs instead.
 _JOBS: Final = f"""
 SELECT task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix
 FROM task LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max IS NULL ORDER BY task.name
 """
-# Selects a ref that still uses the preview of the closed pull request of run ?1: that pull request if it was reopened,
-# the ref ?2 of the latest deployment unless that is its own branch, or another pull request from its branch. The last
-# counts only if it or the branch deploys to this environment, whose name may contain the pull request's number.
-# A pull request with another base does not count, and nothing does if a person has stopped the preview.
+# Selects a ref that still uses a preview environment, which the run ?1 of a closed pull request (`own`) would retire.
+# ?3 and ?4 are the environment's name and scope. Such a ref is one of:
+#
+# - The pull request itself, if it was reopened with the same base.
+# - ?2, the ref of the environment's latest deployment, unless that is the pull request's own branch.
+# - Another pull request from the same branch, if it or the branch has deployed to this environment. That is checked
+#   because the environment's name may contain the pull request's number.
+#
+# No ref counts if a person has stopped the preview, that is, if the run was started through the API.
 _USER: Final = """
 SELECT head.ref FROM (
   SELECT project, repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch,
@@ -95,6 +114,7 @@ WHERE head.ref = own.git_ref OR head.ref = ?2 AND head.ref != 'refs/heads/' || o
               AND +deployment.ref IN (head.ref, 'refs/heads/' || own.branch))
 ORDER BY head.ref LIMIT 1
 """
+# `last` is an environment's most recently started deployment. See `live_previews` for the parameters.
 _LIVE_PREVIEWS: Final = f"""
 SELECT environment, json_extract(plan, '$.git.pull_request') AS about FROM environment
 CROSS JOIN deployment AS last ON last.id = (
@@ -164,11 +184,12 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
     fence, rule, home = await snapshot.row(_ENVIRONMENT, key) or (0, "{}", None)
     begun = (await load_history(snapshot, key))[: limits.DEPLOYMENTS_KEPT]
     (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
+    # If the history was cut off at the limit, deployments before its oldest one are unknown.
     oldest = begun[-1].begun_at if len(begun) == limits.DEPLOYMENTS_KEPT else 0
     cases = []
     for row in await snapshot.rows(_CASES, key):
         stored = await repository_of(snapshot, row["repository_id"])
-        head = stored and await snapshot.row(_HEAD, (stored.id, stored.default_branch))
+        head = await snapshot.row(_HEAD, (stored.id, stored.default_branch)) if stored else None
         case = DeploymentCase(
             run_id=row["run_id"],
             position=row["position"],
@@ -225,6 +246,10 @@ async def repository_of(snapshot: Snapshot, repository_id: str | None) -> Stored
 
 
 async def _other_user(snapshot: Snapshot, case: DeploymentCase) -> str:
+    """Name the deployment or ref that still uses the environment that a closed pull request would retire, or "".
+
+    The latest deployment counts if it came from another repository or from the default branch. Otherwise see `_USER`.
+    """
     last = next(iter(since_retirement(case.begun)), None)
     if last is not None and (last.repository != case.own.repository or last.ref == BRANCHES + case.default_branch):
         return last.title
@@ -234,8 +259,11 @@ async def _other_user(snapshot: Snapshot, case: DeploymentCase) -> str:
 
 def _ordered(row: Row) -> OrderedDeployment:
     commit = row["commit_id"] or ""
+    title = f"{row['pipeline']}#{row['number']}"
+    if commit:
+        title += f" (commit {commit[:7]})"
     return OrderedDeployment(
-        title=f"{row['pipeline']}#{row['number']}{commit and f' (commit {commit[:7]})'}",
+        title=title,
         age=row["age"],
         is_rollback=bool(row["is_rollback"]),
         is_protected=bool(row["is_protected"]),

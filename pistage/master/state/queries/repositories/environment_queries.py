@@ -1,4 +1,8 @@
-"""Queries for environments and their deployment history, and their conversion to JSON for the API."""
+"""Queries for environments and their deployment history, and their conversion to JSON for the API.
+
+An environment is identified by its project, name and scope, which are ?1 to ?3 in queries with `HERE` or `NAMED`. A
+unary `+` only keeps SQLite from using an index on that column.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +31,7 @@ SELECT environment, scope, deployment.run_id, pipeline, number, task, release, i
   IIF(deployment.finished_at IS NULL, task.reason, deployment.reason) AS reason
 FROM deployment LEFT JOIN task USING (run_id, position)
 """
+# Selects the most recently started deployment. Format it with a further condition, such as `_SUCCEEDED`, or with "".
 _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL {{}} ORDER BY begun DESC LIMIT 1"
 _SUCCEEDED: Final = "AND deployment.state = 'succeeded'"
 _COLUMNS: Final = "project, name, scope, rule, home_id, freeze_reason, frozen_by, is_known, rollback_run, lost_run"
@@ -35,6 +40,7 @@ _HISTORY: Final = f"""
 ORDER BY id DESC LIMIT {limits.DEPLOYMENTS_KEPT}
 """
 _WAITING: Final = f"SELECT COUNT(*) FROM deployment WHERE {HERE} AND state IN {WAITING}"
+# Selects ?4 environments of the project ?1 after the name ?2 and scope ?3. ?5, unless NULL, filters them by pipeline.
 _PAGE: Final = f"""
 SELECT {_COLUMNS} FROM environment WHERE project = ?1 AND (name, scope) > (?2, ?3) AND (?5 IS NULL OR EXISTS (
   SELECT 1 FROM deployment WHERE {OF_DEPLOYMENT} AND pipeline = ?5))
@@ -107,13 +113,16 @@ async def environment_view(snapshot: Snapshot, row: Row) -> Environment:
 
 def pauses_of(row: Row) -> dict[PauseKind, str]:
     """Describe each pause of an environment."""
-    reasons = {
-        PauseKind.FREEZE: row["freeze_reason"] and f"frozen by {row['frozen_by']}: {row['freeze_reason']}",
-        PauseKind.RESTORE: "" if row["is_known"] else "paused by a restore",
-        PauseKind.ROLLBACK: row["rollback_run"] and f"paused by the rollback {row['rollback_run']}",
-        PauseKind.LOST: row["lost_run"] and f"paused by the lost deployment {row['lost_run']}, which may still run",
-    }
-    return {kind: reason for kind, reason in reasons.items() if reason}
+    reasons: dict[PauseKind, str] = {}
+    if row["freeze_reason"]:
+        reasons[PauseKind.FREEZE] = f"frozen by {row['frozen_by']}: {row['freeze_reason']}"
+    if not row["is_known"]:
+        reasons[PauseKind.RESTORE] = "paused by a restore"
+    if row["rollback_run"]:
+        reasons[PauseKind.ROLLBACK] = f"paused by the rollback {row['rollback_run']}"
+    if row["lost_run"]:
+        reasons[PauseKind.LOST] = f"paused by the lost deployment {row['lost_run']}, which may still run"
+    return reasons
 
 
 async def is_service(snapshot: Snapshot, user: str) -> bool:
@@ -124,10 +133,12 @@ async def is_service(snapshot: Snapshot, user: str) -> bool:
 async def held_deployment(snapshot: Snapshot, name: str, run_id: str) -> tuple[str, list[PauseKind]]:
     """Return the scope of a run's environment `name`, and the pauses that hold it back. Raises PistageError."""
     sql = f"SELECT scope, {PAUSES} FROM deployment WHERE run_id = ? AND +environment = ?"
-    if (row := await snapshot.row(sql, (run_id, name))) is None:
+    row = await snapshot.row(sql, (run_id, name))
+    if row is None:
         hint = "pistage environment show lists what waits"
         raise PistageError(Code.CONFLICT, f"that run does not deploy to {name[:200]!r}", hint=hint)
-    return row[0], [PauseKind(one) for one in row[1].split()]
+    scope, pauses = row
+    return scope, [PauseKind(one) for one in pauses.split()]
 
 
 async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "") -> ShownEnvironment:
@@ -136,7 +147,8 @@ async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "
     parts = await load_parts(snapshot, EnvironmentKey(project, name, row["scope"]), repository)
     targets = []
     for part in parts:
-        if found := await target_of(snapshot, name, part):
+        found = await target_of(snapshot, name, part)
+        if found:
             targets.append(_view(found))
     return {
         **await environment_view(snapshot, row),

@@ -102,7 +102,7 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
         return None
     found = Notice(key=key, tries=row["tries"], created_at=row["created_at"])
     try:
-        told = await _content_of_run(snapshot, key[0], row) if row["missed"] is None else _content_of_missed(row)
+        told = await _told(snapshot, key[0], row) if row["missed"] is None else _told_of_missed(row)
         if row["approval"] is not None:
             asked = await approval_queries.approval(snapshot, key[0], row["approval"])
             shortages = await approval_queries.shortages(snapshot, [] if asked is None else [asked])
@@ -156,7 +156,7 @@ ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
 
 
 @reads_details
-async def _content_of_run(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
+async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
     """Build the content of the notification that a run has ended."""
     run = await snapshot.row(_RUN, (run_id,))
     if run is None:
@@ -210,7 +210,7 @@ async def _problems_text(snapshot: Snapshot, run_id: str) -> str:
     return "; ".join(parts)
 
 
-def _content_of_missed(row: Row) -> NoticeContent:
+def _told_of_missed(row: Row) -> NoticeContent:
     """Build the content of the notification that a schedule missed some of its run times.
 
     No run was started, but the content includes a placeholder run, so that message templates written for finished runs

@@ -25,7 +25,7 @@ SELECT project, name, COALESCE((
 FROM repository WHERE latest IS NOT NULL ORDER BY project, name
 """
 # `receiver` is the channel's name, or '' for a URL in a pipeline file. Such a URL is listed after the channels, under a
-# name such as `notify[0] of PIPELINE`. The parameter, in `IS_CURRENT`, is the time before which a failure is too old.
+# name such as `notify[0] of PIPELINE`. A URL is left out if its failure is not newer than the time ?1.
 _NOTICES: Final = f"""
 SELECT project, IIF(receiver = '', 'notify[' || notify || '] of ' || pipeline, receiver), reason FROM failing_notice
 WHERE {IS_CURRENT} ORDER BY receiver = '', project, receiver, pipeline, notify

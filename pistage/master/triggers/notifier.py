@@ -1,6 +1,7 @@
 """Delivers notifications from the leader: sends one to each channel when a run finishes, and retries on failure.
 
-Identifiers call a notification a "notice", and a notification channel a "receiver".
+Identifiers call a notification a "notice", and a notification channel a "receiver" or a "target". `told` is the content
+of a notification. Its key is the id of its run or schedule, and its position among their notifications.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _CHECK_EVERY_S: Final = 1.0  # wake up regularly, because the clock may be adjus
 _RETRY_S: Final = 0.5
 _TEST_S: Final = 6.0  # the client waits for the result, and tries another master after 8 s
 _PATH_CHARS_MAX: Final = 600  # keeps a link within the message size limit of every chat service
-_AGENT: Final = f"Pistage/{__version__}"
+_USER_AGENT: Final = f"Pistage/{__version__}"
 _INTERNAL_ERROR: Final = PostResult(verdict=NoticeState.WAITING, reason="a bug in Pistage; see the master's log")
 
 
@@ -76,18 +77,18 @@ class Notifier:
         self._rng = rng or random.Random()
         self._reveal = reveal  # decrypts a channel's credentials
         self._url_of_page = url_of_page
-        self._is_lone = is_lone
+        self._is_lone = is_lone  # whether a project is the only one, and may use all concurrent deliveries
         self._targets: dict[str, _Target] = {}
-        self._due_at: dict[Key, int] = {}
+        self._due_at: dict[Key, int] = {}  # the current due times; a heap entry that differs is outdated
         self._in_flight: dict[Key, str] = {}  # project by notification
         self._changed: set[Key] = set()
         self._has_new = asyncio.Event()
         self._is_idle = asyncio.Event()  # set while no notification is due
         self._tests = asyncio.Semaphore(limits.NOTICES_TO_ONE_AT_ONCE)
         self._is_serving = False
-        replica.on_applied(self._note)
+        replica.on_applied(self._on_applied)
 
-    def _note(self, outcome: Outcome) -> None:
+    def _on_applied(self, outcome: Outcome) -> None:
         if self._is_serving and outcome.deliveries:
             self._changed.update(outcome.deliveries)
             self._is_idle.clear()
@@ -132,15 +133,16 @@ class Notifier:
             return
         self._changed -= changed
         async with self._replica.reader.single() as snapshot:
-            there = await notice_queries.waiting_among(snapshot, changed)
+            waiting = await notice_queries.waiting_among(snapshot, changed)
         for key in changed:
             self._due_at.pop(key, None)
-        self._add(there)
+        self._add(waiting)
 
-    def _add(self, there: list[notice_queries.WaitingNotice]) -> None:
-        for one in there:
+    def _add(self, waiting: list[notice_queries.WaitingNotice]) -> None:
+        for one in waiting:
             self._due_at[one.key] = one.due_at
-            heapq.heappush(self._targets.setdefault(one.target, _Target(one.project)).due, (one.due_at, one.key))
+            target = self._targets.setdefault(one.target, _Target(one.project))
+            heapq.heappush(target.due, (one.due_at, one.key))
 
     # --- delivery ----------------------------------------------------------------------------------------------
 
@@ -151,15 +153,18 @@ class Notifier:
         """
         while True:
             found = self._next()
-            if found is None or found[0] > self._replica.now_ms():
-                return None if found is None else found[0]
-            target = self._targets[found[1]]
+            if found is None:
+                return None
+            due_at, name = found
+            if due_at > self._replica.now_ms():
+                return due_at
+            target = self._targets[name]
             _, key = heapq.heappop(target.due)
             del self._due_at[key]
             target.in_flight += 1
             self._in_flight[key] = target.project
             self._is_idle.clear()
-            tasks.create_task(self._deliver(key, found[1]))
+            tasks.create_task(self._deliver(key, name))
 
     def _next(self) -> tuple[int, str] | None:
         """Find the notification to send next, and return its scheduled send time and its channel.
@@ -171,16 +176,26 @@ class Notifier:
             return None
         best: tuple[int, str] | None = None
         for name, target in list(self._targets.items()):
-            while target.due and self._due_at.get(target.due[0][1]) != target.due[0][0]:
-                heapq.heappop(target.due)  # outdated entry: the notification changed or is not pending
+            self._drop_outdated(target)
             if not target.due:
                 if not target.in_flight:
                     del self._targets[name]
             elif target.in_flight < limits.NOTICES_TO_ONE_AT_ONCE and self._has_share(target.project):
-                best = min(best or (target.due[0][0], name), (target.due[0][0], name))
+                due_at, _ = target.due[0]
+                if best is None or (due_at, name) < best:
+                    best = (due_at, name)
         return best
 
+    def _drop_outdated(self, target: _Target) -> None:
+        """Pop entries off a channel's heap until the first is of a pending notification with its current due time."""
+        while target.due:
+            due_at, key = target.due[0]
+            if self._due_at.get(key) == due_at:
+                return
+            heapq.heappop(target.due)
+
     def _has_share(self, project: str) -> bool:
+        """Return whether a project uses less than its fair share of the concurrent deliveries."""
         own = list(self._in_flight.values()).count(project)
         return own < share_of(
             limits.NOTICES_AT_ONCE, of_others=len(self._in_flight) - own, is_lone=self._is_lone(project)
@@ -248,7 +263,7 @@ class Notifier:
         told = replace(told, run={**told.run, "url": self._url_of_page(str(told.run["project"]), _page_of(told))})
         # Render in a thread, because a template may take a tenth of a second.
         body = await asyncio.to_thread(body_of, told, receiver.body, receiver.format)
-        headers = headers_of(receiver, told, body, delivery=delivery, at_s=wire.now_ms() // 1000, agent=_AGENT)
+        headers = headers_of(receiver, told, body, delivery=delivery, at_s=wire.now_ms() // 1000, agent=_USER_AGENT)
         return await self._sender.post(receiver.url, body, headers)
 
     async def _record(self, command: RecordTry) -> None:

@@ -1,7 +1,10 @@
 """The cron trigger: the leader starts the runs of schedules when they are due, batching many into one Raft command.
 
 Every occurrence of a schedule ("fire" in identifiers) is decided exactly once: it starts a run, or is recorded as
-missed, skipped or failed.
+missed, skipped or failed. An occurrence is identified by its `nominal` time: its scheduled time without jitter.
+
+In this module, `about` is a schedule as stored. `sized` is the plan for its run, or the error that prevented planning.
+Three types wrap each other: `sized.plan` is a `FirePlan`, and `sized.plan.plan` is the `Plan` itself.
 """
 
 from __future__ import annotations
@@ -49,6 +52,8 @@ _COVERED: Final = "this date has already run under an earlier cron expression or
 
 
 class _Entry(Mutable, kw_only=False):
+    """An enabled schedule and when to process it next. `due_at` is None while it is not in the queue."""
+
     about: EnabledSchedule
     timer: Timer
     due_at: int | None
@@ -88,7 +93,8 @@ class _Batch(Mutable, kw_only=False):
             self.fires.append(fire)
             return
         numbers = (number for number, plan in enumerate(self.plans) if plan is made.plan)
-        if (number := next(numbers, None)) is None:
+        number = next(numbers, None)
+        if number is None:
             number = len(self.plans)
             self.plans.append(made.plan)
             self.size += made.size
@@ -112,8 +118,8 @@ class _Batch(Mutable, kw_only=False):
     def part(self, fires: Sequence[Fire]) -> _Batch:
         """Return a smaller batch that contains only the scheduled runs in `fires`, and the plans that they use."""
         numbers = sorted({fire.plan for fire in fires if fire.plan is not None})
-        at = {number: place for place, number in enumerate(numbers)}
-        kept = [fire if fire.plan is None else replace(fire, plan=at[fire.plan]) for fire in fires]
+        renumbered = {old: new for new, old in enumerate(numbers)}
+        kept = [fire if fire.plan is None else replace(fire, plan=renumbered[fire.plan]) for fire in fires]
         return _Batch(plans=[self.plans[number] for number in numbers], fires=kept)
 
 
@@ -142,17 +148,17 @@ class CronTrigger:
         self._now_ms = now_ms
         self._boottime_ms = boottime_ms
         self._clock_base = 0  # boot time by the wall clock; changes only when the clock is adjusted
-        self._set_to = 0  # the time to which the clock was last set forward
+        self._clock_jumped_to = 0  # the time to which the clock was last set forward
         self._entries: dict[str, _Entry] = {}
-        self._queue: list[tuple[int, str]] = []
+        self._queue: list[tuple[int, str]] = []  # a heap of due times and schedule ids; may have outdated items
         self._changed: set[str] = set()
         self._has_new = asyncio.Event()
         self._plan_cache = _PlanCache()
-        self._since = 0  # when this master became the leader, in milliseconds UTC
+        self._leader_since = 0  # when this master became the leader, in milliseconds UTC
         self._is_serving = False
-        replica.on_applied(self._note)
+        replica.on_applied(self._on_applied)
 
-    def _note(self, outcome: Outcome) -> None:
+    def _on_applied(self, outcome: Outcome) -> None:
         # A changed action may invalidate cached plans. Replace the cache instead of clearing it, so that a plan which
         # is still being built goes into the old one.
         if outcome.has_new_actions:
@@ -168,13 +174,13 @@ class CronTrigger:
         self._changed.clear()
         self._plan_cache = _PlanCache()  # actions may have changed under another leader
         self._is_serving = True
-        self._since = self._now_ms()
-        self._clock_base = self._since - self._boottime_ms()
-        self._set_to = 0
+        self._leader_since = self._now_ms()
+        self._clock_base = self._leader_since - self._boottime_ms()
+        self._clock_jumped_to = 0
         try:
             async with self._replica.reader.snapshot() as snapshot:
-                there = await schedule_queries.enabled(snapshot)
-            await self._add(there)
+                schedules = await schedule_queries.enabled(snapshot)
+            await self._add(schedules)
             while True:
                 self._has_new.clear()
                 await self._reload_changed()
@@ -189,7 +195,10 @@ class CronTrigger:
     async def _wait(self) -> None:
         if not self._queue:
             await self._has_new.wait()
-        elif (left_s := min(_CHECK_EVERY_S, (self._queue[0][0] - self._now_ms()) / 1000)) > 0:
+            return
+        due_at, _ = self._queue[0]
+        left_s = min(_CHECK_EVERY_S, (due_at - self._now_ms()) / 1000)
+        if left_s > 0:
             await wait_at_most(self._has_new, left_s)
 
     # --- schedules --------------------------------------------------------------------------------------------
@@ -199,14 +208,14 @@ class CronTrigger:
             return
         changed, self._changed = self._changed, set()
         async with self._replica.reader.single() as snapshot:
-            there = await schedule_queries.enabled_among(snapshot, changed)
+            schedules = await schedule_queries.enabled_among(snapshot, changed)
         for schedule_id in changed:
             self._entries.pop(schedule_id, None)
-        await self._add(there)
+        await self._add(schedules)
 
-    async def _add(self, there: Sequence[EnabledSchedule]) -> None:
-        for start in range(0, len(there), limits.FIRES_AT_ONCE):
-            for about in there[start : start + limits.FIRES_AT_ONCE]:
+    async def _add(self, schedules: Sequence[EnabledSchedule]) -> None:
+        for start in range(0, len(schedules), limits.FIRES_AT_ONCE):
+            for about in schedules[start : start + limits.FIRES_AT_ONCE]:
                 try:
                     timer = Timer.of(about.schedule, _jitter_fraction(about.id))
                     entry = _Entry(about, timer, timer.next_due(about.decided_until))
@@ -229,7 +238,7 @@ class CronTrigger:
         Return whether any schedule was due.
         """
         now = self._now_ms()
-        self._note_clock(now)
+        self._detect_clock_jump(now)
         entries = self._due_by(now)
         if not entries:
             return False
@@ -241,8 +250,8 @@ class CronTrigger:
             )
             pairs = list(zip(entries, due, strict=True))
             timelines = {entry.about.id: await self._load_timeline(entry.about, now) for entry in entries}
-            made = await self._planned([(entry, one) for entry, one in pairs if _needs_plan(one)], timelines, now)
-            await self._decide(pairs, made, timelines, now)
+            sized = await self._planned([(entry, one) for entry, one in pairs if _needs_plan(one)], timelines, now)
+            await self._decide(pairs, sized, timelines, now)
         except BaseException:
             self._changed.update(entry.about.id for entry in entries)  # they were popped from the queue, so reload them
             raise
@@ -257,10 +266,10 @@ class CronTrigger:
             return days.time_of(about.schedule, about.id, nominal)
         return period.scheduled_time(about.id, is_stored=self._replica.command_version >= versions.INTERVALS_SINCE)
 
-    def _note_clock(self, now: int) -> None:
+    def _detect_clock_jump(self, now: int) -> None:
         base = now - self._boottime_ms()
         if base > self._clock_base + LATE_MS:
-            self._set_to = now
+            self._clock_jumped_to = now
         self._clock_base = base
 
     def _timer(self, entry: _Entry) -> Timer:
@@ -269,11 +278,12 @@ class CronTrigger:
         If the clock was set forward past some occurrences, only the last of them runs, even with `catch_up: all`. That
         setting is meant for periods without a leader, not for time that the clock jumped over.
         """
-        if entry.about.decided_until >= self._set_to or entry.timer.schedule.catch_up is not CatchUp.ALL:
+        if entry.about.decided_until >= self._clock_jumped_to or entry.timer.schedule.catch_up is not CatchUp.ALL:
             return entry.timer
         return replace(entry.timer, schedule=replace(entry.timer.schedule, catch_up=CatchUp.LAST))
 
     def _due_by(self, now: int) -> list[_Entry]:
+        """Take one batch of due schedules off the queue, and discard outdated items on the way."""
         entries: list[_Entry] = []
         while self._queue and self._queue[0][0] <= now and len(entries) < limits.FIRES_AT_ONCE:
             due_at, schedule_id = heapq.heappop(self._queue)
@@ -290,23 +300,27 @@ class CronTrigger:
 
         If a schedule cannot be planned, the error takes the place of its plan.
         """
-        by_key = {_key_of(entry.about): (entry.about, one.fires[0] if one.fires else now) for entry, one in due}
+        by_key: dict[str, tuple[EnabledSchedule, int]] = {}  # schedules with the same key are planned only once
+        for entry, occurrences in due:
+            nominal = occurrences.fires[0] if occurrences.fires else now
+            by_key[_key_of(entry.about)] = (entry.about, nominal)
         times = [
             (about, self._time_of(about, timelines[about.id].regular_period(at), at)) for about, at in by_key.values()
         ]
         results = await asyncio.gather(*(self._plan(about, time, self._refresh) for about, time in times))
-        made = dict(zip(by_key, results, strict=True))
-        return {entry.about.id: made[_key_of(entry.about)] for entry, _ in due}
+        sized = dict(zip(by_key, results, strict=True))
+        return {entry.about.id: sized[_key_of(entry.about)] for entry, _ in due}
 
     async def _plan(
         self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None = None
     ) -> _SizedPlan | PistageError:
+        """Plan a schedule's run for `time`. If that fails, return the plan of a failed run, or else the error."""
         if about.file is not None:
             return await self._plan_file(about, time, refresh)
         plans = self._plan_cache
         key = f"{self._replica.command_version} {_key_of(about)}"  # upgrades change plans
-        if (made := plans.get(key)) is not None:
-            return made
+        if (sized := plans.get(key)) is not None:
+            return sized
         async with self._replica.reader.single() as snapshot:
             source = await schedule_queries.source_of(snapshot, about.id)
         submission = Submission(
@@ -325,14 +339,14 @@ class CronTrigger:
             return found if refused is None else _SizedPlan(FirePlan(plan=refused), len(codec.to_json(Plan, refused)))
         planned, text = found
         plan = FirePlan(plan=planned.plan, source=text if about.action is not None else "")
-        made = _SizedPlan(plan, len(codec.to_json(Plan, planned.plan)) + len(plan.source))
+        sized = _SizedPlan(plan, len(codec.to_json(Plan, planned.plan)) + len(plan.source))
         # Do not cache plans with secret values, which are stored only while a run references them, or plans with a
         # logical date, which apply to a single occurrence. A called repository or an optional secret may have changed
         # by the next one.
         may_change = planned.has_optional_secrets or any(pin.commit for pin in planned.plan.pins)
         if not planned.secrets and planned.plan.scheduled is None and not may_change:
-            plans.keep(key, made)
-        return made
+            plans.keep(key, sized)
+        return sized
 
     async def _plan_file(
         self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None
@@ -356,7 +370,7 @@ class CronTrigger:
     async def _decide(
         self,
         due: Sequence[tuple[_Entry, DueOccurrences]],
-        made: dict[str, _SizedPlan | PistageError],
+        sized: dict[str, _SizedPlan | PistageError],
         timelines: dict[str, Timeline],
         now: int,
     ) -> None:
@@ -368,14 +382,16 @@ class CronTrigger:
         backlog = Backlog(self._replica)
         fires = []
         for entry, one in due:
-            admitted = await self._admitted(backlog, entry, one, made.get(entry.about.id), now)
+            admitted = await self._admitted(backlog, entry, one, sized.get(entry.about.id), now)
             fires.append(self._fires(entry, one, admitted))
         batch = _Batch()
-        abouts = {entry.about.id: entry.about for entry, _ in due}
-        for undated, first in heapq.merge(*fires, key=lambda one: one[0].nominal):
-            if not backlog.has_room(undated.schedule_id):
+        schedules = {entry.about.id: entry.about for entry, _ in due}
+        for undated, undated_plan in heapq.merge(*fires, key=lambda one: one[0].nominal):
+            schedule_id = undated.schedule_id
+            if not backlog.has_room(schedule_id):
                 continue
-            fire, plan = await self._dated(abouts[undated.schedule_id], timelines[undated.schedule_id], undated, first)
+            fire, plan = await self._dated(schedules[schedule_id], timelines[schedule_id], undated, undated_plan)
+            # Records of missed or failed ranges (`until`) and of dates that have already run take no room in the queue.
             if fire.until is None and not fire.is_covered:
                 backlog.take(fire.schedule_id)
             if not batch.has_room(plan):
@@ -391,67 +407,77 @@ class CronTrigger:
                 heapq.heappush(self._queue, (entry.due_at, entry.about.id))
 
     async def _dated(
-        self, about: EnabledSchedule, timeline: Timeline, fire: Fire, made: _SizedPlan | None
+        self, about: EnabledSchedule, timeline: Timeline, fire: Fire, sized: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
         """Set the logical date of a scheduled run that is about to start, that is, the date that it is for.
 
-        `fire` describes the run and `made` is its plan. Both are returned, updated. A plan that was built for another
+        `fire` describes the run and `sized` is its plan. Both are returned, updated. A plan that was built for another
         date is rebuilt, and retains its concurrency group.
         """
-        if made is None:
+        if sized is None:
             return fire, None
-        if (period := timeline.regular_period(fire.nominal)) is None:
+        period = timeline.regular_period(fire.nominal)
+        if period is None:  # other runs already cover the date
             if fire.until is not None:  # one failed run reports several occurrences
-                return fire, made
-            is_covered = self._replica.command_version >= versions.INTERVALS_SINCE
+                return fire, sized
+            is_covered = self._replica.command_version >= versions.INTERVALS_SINCE  # older masters lack the field
             return replace(fire, is_covered=is_covered, reason=_COVERED), None
         timeline.add(period)
         time = self._time_of(about, period, fire.nominal)
-        first = made.plan.plan
-        if first.scheduled not in {None, time}:
-            again = await self._plan(about, time)
-            if isinstance(again, PistageError):
-                return replace(fire, outcome="failed", reason=str(again)[: limits.REASON_CHARS_MAX]), None
-            made = again.with_plan(
-                replace(again.plan.plan, concurrency=again.plan.plan.concurrency or first.concurrency)
-            )
+        original = sized.plan.plan
+        if original.scheduled not in {None, time}:  # a plan without a date suits every occurrence
+            rebuilt = await self._plan(about, time)
+            if isinstance(rebuilt, PistageError):
+                return replace(fire, outcome="failed", reason=str(rebuilt)[: limits.REASON_CHARS_MAX]), None
+            concurrency = rebuilt.plan.plan.concurrency or original.concurrency
+            sized = rebuilt.with_plan(replace(rebuilt.plan.plan, concurrency=concurrency))
         if self._replica.command_version >= versions.DATES_SINCE:
-            return replace(fire, scheduled=time), made
-        return fire, made if first.scheduled is None else made.with_plan(without_date(made.plan.plan))
+            return replace(fire, scheduled=time), sized
+        if original.scheduled is not None:  # older masters know no logical dates
+            sized = sized.with_plan(without_date(sized.plan.plan))
+        return fire, sized
 
     async def _admitted(
-        self, backlog: Backlog, entry: _Entry, due: DueOccurrences, made: _SizedPlan | PistageError | None, now: int
+        self, backlog: Backlog, entry: _Entry, due: DueOccurrences, sized: _SizedPlan | PistageError | None, now: int
     ) -> _SizedPlan | PistageError | None:
-        if not isinstance(made, _SizedPlan) or not due.fires:
-            return made
-        is_late = len(due.fires) > 1 or due.fires[0] + entry.timer.delay_ms < max(self._since, now - LATE_MS)
-        plan = await backlog.admit(entry.about, made.plan.plan, is_late=is_late)
-        return made if plan is made.plan.plan else made.with_plan(plan)
+        """Register a schedule's due runs with `backlog`, which may add a concurrency group to the returned plan."""
+        if not isinstance(sized, _SizedPlan) or not due.fires:
+            return sized
+        # An occurrence is overdue if it was due before this master became the leader, or more than `LATE_MS` ago.
+        overdue_before = max(self._leader_since, now - LATE_MS)
+        is_late = len(due.fires) > 1 or due.fires[0] + entry.timer.delay_ms < overdue_before
+        plan = await backlog.admit(entry.about, sized.plan.plan, is_late=is_late)
+        return sized if plan is sized.plan.plan else sized.with_plan(plan)
 
     def _fires(
-        self, entry: _Entry, due: DueOccurrences, made: _SizedPlan | PistageError | None
+        self, entry: _Entry, due: DueOccurrences, sized: _SizedPlan | PistageError | None
     ) -> Iterator[tuple[Fire, _SizedPlan | None]]:
+        """Yield a schedule's decisions with their plans, oldest first.
+
+        The missed occurrences share one decision. Each other occurrence gets its own, unless planning has failed: then
+        they share one failure. The `after` of each decision is the last occurrence of the one before it.
+        """
         about = entry.about
-        known = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
+        template = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
         if (missed := due.missed) is not None:
-            yield self._missed(entry, known, missed, made)
-            known = replace(known, after=missed.last)
-        if isinstance(made, _SizedPlan) and not made.plan.plan.refusal:
+            yield self._missed(entry, template, missed, sized)
+            template = replace(template, after=missed.last)
+        if isinstance(sized, _SizedPlan) and not sized.plan.plan.refusal:
             for nominal in due.fires:
-                yield replace(known, nominal=nominal), made
-                known = replace(known, after=nominal)
+                yield replace(template, nominal=nominal), sized
+                template = replace(template, after=nominal)
         elif due.fires:
             first = due.fires[0]
             last = due.fires[-1]
             count = len(due.fires)
-            failed = replace(known, nominal=first, until=last, count=count, outcome="failed")
-            if isinstance(made, _SizedPlan):
-                yield failed, made
+            failed = replace(template, nominal=first, until=last, count=count, outcome="failed")
+            if isinstance(sized, _SizedPlan):
+                yield failed, sized
             else:
-                yield replace(failed, reason=str(made)[: limits.REASON_CHARS_MAX]), None
+                yield replace(failed, reason=str(sized)[: limits.REASON_CHARS_MAX]), None
 
     def _missed(
-        self, entry: _Entry, known: Fire, missed: MissedOccurrences, made: _SizedPlan | PistageError | None
+        self, entry: _Entry, template: Fire, missed: MissedOccurrences, sized: _SizedPlan | PistageError | None
     ) -> tuple[Fire, _SizedPlan | None]:
         """Build the history record for a range of times at which a schedule should have run, but did not.
 
@@ -459,20 +485,20 @@ class CronTrigger:
         (`catch_up: all`) with the default limits. That plan creates a run that fails at once, to alert users to the
         missed runs.
         """
-        fire = replace(known, nominal=missed.first, until=missed.last, count=missed.count)
-        if isinstance(made, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
-            fire = replace(fire, pipeline=made.plan.plan.name, notify=made.plan.plan.notify)
+        fire = replace(template, nominal=missed.first, until=missed.last, count=missed.count)
+        if isinstance(sized, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
+            fire = replace(fire, pipeline=sized.plan.plan.name, notify=sized.plan.plan.notify)
         schedule = self._timer(entry).schedule
         if schedule.catch_up is not CatchUp.ALL:
-            who = "no leader" if missed.last < self._since else "the leader was delayed"
+            who = "no leader" if missed.last < self._leader_since else "the leader was delayed"
             return replace(fire, reason=f"{who}, catch_up {entry.about.schedule.catch_up}"), None
         limit, window_ms = schedule.catch_up_bounds
         reason = f"catch_up all runs at most the latest {limit} times of the last {window_ms / 3_600_000:g} h"
-        if isinstance(made, _SizedPlan) and (limit, window_ms) == default_bounds(CatchUp.ALL):
+        if isinstance(sized, _SizedPlan) and (limit, window_ms) == default_bounds(CatchUp.ALL):
             message = f"the times from {rfc3339(missed.first)} to {rfc3339(missed.last)} did not run: {reason}"
             loss = PistageError(Code.CONFLICT, message, hint="start them with pistage schedule backfill")
-            if (refused := refused_run.plan_instead_of(made.plan.plan, loss, self._replica)) is not None:
-                return replace(fire, outcome="failed"), made.with_plan(refused)
+            if (refused := refused_run.plan_instead_of(sized.plan.plan, loss, self._replica)) is not None:
+                return replace(fire, outcome="failed"), sized.with_plan(refused)
         return replace(fire, reason=reason), None
 
     async def _propose(self, batch: _Batch) -> None:
@@ -535,6 +561,7 @@ def _needs_plan(due: DueOccurrences) -> bool:
 
 
 def _key_of(about: EnabledSchedule) -> str:
+    """Return a key that is equal for schedules that can share a plan. A schedule of a repository shares with none."""
     if about.file is not None:
         return about.id
     parameters = codec.canonical_json(about.schedule.parameters)

@@ -33,7 +33,8 @@ _OnThread = Callable[..., Awaitable[Any]]
 class WaitTimer:
     """Proposes the waits that are due. Run `serve` while this master is the leader.
 
-    `now_ms` returns the masters' time (ms UTC). Its lower bound would delay waits for up to an hour after a restart.
+    `now_ms` returns the masters' time in milliseconds UTC. Do not pass the lower bound on that time, because it would
+    delay waits for up to an hour after a restart.
     """
 
     def __init__(
@@ -83,8 +84,10 @@ class _Check(NamedTuple):
 
 
 async def _check_runs(check: _Check, row: Row) -> AwaitedRuns | None:
+    """Look up the runs that the task in `row` waits for, or return None if it waits for no run."""
     try:
-        if not (wait := codec.from_json(Wait, row["wait"] or "")).runs:
+        wait = codec.from_json(Wait, row["wait"] or "")
+        if not wait.runs:
             return None
         if row["is_untrusted"]:
             return AwaitedRuns(failure="an untrusted run cannot wait for other runs, whose outputs it could read")
@@ -96,6 +99,10 @@ async def _check_runs(check: _Check, row: Row) -> AwaitedRuns | None:
 
 
 async def _find_runs(check: _Check, run: Row, wait: Wait) -> AwaitedRuns:
+    """Return the values of the awaited runs, or else each pipeline's gap: its first time that has not succeeded.
+
+    `own` is the waiting run's schedule, scheduled time and `path` of `after` triggers, or None if it has none.
+    """
     own = await wait_queries.place_of(check.snapshot, run["run_id"])
     pipelines = {name: await load_awaited_pipeline(check.snapshot, run, wait, name) for name in wait.runs}
     missing = []
@@ -111,7 +118,7 @@ async def _find_runs(check: _Check, run: Row, wait: Wait) -> AwaitedRuns:
             reruns.append((name, schedule["name"]))
     if not missing:
         return AwaitedRuns(values=await _values_of(check, pipelines))
-    watched: tuple[str, ...] = ()
+    watched: tuple[str, ...] = ()  # the schedules whose runs matter to the wait; empty means that any run may
     if all(pipeline.schedules for pipeline in pipelines.values()):
         watched = tuple(schedule_id for pipeline in pipelines.values() for schedule_id in pipeline.schedules)
     return AwaitedRuns(missing=tuple(missing), schedules=watched, reruns=tuple(reruns))
@@ -122,6 +129,7 @@ def _refuse_own_time(name: str, times: list[AwaitedTime], own: Row | None) -> No
     if own is None:
         return
     for one in times:
+        # The path of a downstream run extends the path of its upstream run.
         is_self_or_downstream = one.schedule_id == own["schedule_id"] and f"{one.path}/".startswith(f"{own['path']}/")
         if is_self_or_downstream and one.nominal >= own["nominal"]:
             problem = f"it waits for {name} of {one.label}, but a run cannot wait for its own time or a later one"
@@ -154,7 +162,10 @@ async def _values_of(check: _Check, pipelines: dict[str, AwaitedPipeline]) -> st
 
 
 async def _load_tasks(snapshot: Snapshot, run_id: str, chars_max: int, on_thread: _OnThread) -> Any:
-    """Load the tasks of an awaited run, or the reason why they are unavailable. That fails only their readers."""
+    """Load the tasks of an awaited run, or the reason why they are unavailable.
+
+    A reason does not fail the wait. It fails only the tasks that read these values.
+    """
     try:
         _, rows = await after_queries.upstream(snapshot, run_id)
         return await on_thread(lambda: tasks_within_limit(values_of_tasks(rows), chars_max))

@@ -33,7 +33,7 @@ class WebhookInbox:
 
     def __init__(self, directory: Path, is_lone: Callable[[str], bool] = lambda _: False) -> None:
         self._directory = directory
-        self._is_lone = is_lone
+        self._is_lone = is_lone  # whether a project is the only one, and may fill the whole inbox
         self._waiting = sorted(path.name for path in directory.glob("*") if ids.is_id(path.name))
         self._size = sum((directory / name).stat().st_size for name in self._waiting)
         self._project_of: dict[str, str] = {}  # known only for deliveries since startup; not stored in the files

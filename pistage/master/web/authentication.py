@@ -70,7 +70,7 @@ def require_token(
         if gate is not None and needed not in INTERNAL:
             return await gate.admit(request, credential, needed, handler)
         if logins is not None and credential.kind is CredentialKind.COOKIE and csrf.is_stream(request):
-            async with running(_hang_up_after_login(logins, credential.secret, request)):
+            async with running(_disconnect_when_session_ends(logins, credential.secret, request)):
                 return await handler(request)
         return await handler(request)
 
@@ -93,8 +93,11 @@ def require_cluster_key(
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-        is_asked = permission_for(request, declared) is Permission.PEER and is_needed()
-        if is_asked and known.isdisjoint(map(_digest, request.headers.get(KEY_PROOFS, "").split())):
+        needs_proof = permission_for(request, declared) is Permission.PEER and is_needed()
+        if not needs_proof:
+            return await handler(request)
+        proofs = request.headers.get(KEY_PROOFS, "").split()
+        if not any(_digest(proof) in known for proof in proofs):
             raise PistageError(
                 Code.FORBIDDEN,
                 "this route is for masters that have the cluster key",
@@ -126,32 +129,38 @@ class _CredentialReader:
 
     async def credential_in(self, request: web.Request, needed: Permission) -> Credential:
         """Return the request's credential, or raise PistageError. A user's API token is left to the gate to verify."""
-        scheme, _, shown = request.headers.get("Authorization", "").partition(" ")
-        shown = shown.strip()
+        scheme, _, presented = request.headers.get("Authorization", "").partition(" ")
+        presented = presented.strip()
         accepts_users = self._has_gate and needed not in INTERNAL
         is_bearer = scheme.lower() == "bearer"
-        is_of_user = accepts_users and is_bearer and shown.startswith(TOKEN_PREFIX)
-        if self._token_digest is None or self._masters_digest is None:
+        is_of_user = accepts_users and is_bearer and presented.startswith(TOKEN_PREFIX)
+        if self._token_digest is None or self._masters_digest is None:  # the cluster has no token
             csrf.reject_unknown_host(request, self._names)
             csrf.reject_cross_origin(request)
-            return Credential(CredentialKind.USER_TOKEN, shown) if is_of_user else Credential(CredentialKind.NOT_NEEDED)
+            return (
+                Credential(CredentialKind.USER_TOKEN, presented)
+                if is_of_user
+                else Credential(CredentialKind.NOT_NEEDED)
+            )
         cookie = await self._session_cookie_in(request, needed)
         if cookie is not None:
             return cookie
-        digest = _digest(shown) if is_bearer else None
+        digest = _digest(presented) if is_bearer else None
         is_cluster_token = hmac.compare_digest(digest or b"", self._token_digest)
         is_of_master = hmac.compare_digest(digest or b"", self._masters_digest)
         if is_cluster_token or is_of_master:
             is_route_of_masters = needed is Permission.PEER
+            # The masters' credential is valid only on their routes, and the cluster token only on the others.
             if is_of_master != is_route_of_masters:
                 hint = "only masters use /raft/; give agents and commands the token, and URLs without a path"
                 raise PistageError(Code.FORBIDDEN, "this credential is not valid for this route", hint=hint)
             return Credential(CredentialKind.CLUSTER_TOKEN)
         if is_of_user:
-            return Credential(CredentialKind.USER_TOKEN, shown)
-        if accepts_users and needed is Permission.VISITOR and not shown:
+            return Credential(CredentialKind.USER_TOKEN, presented)
+        if accepts_users and needed is Permission.VISITOR and not presented:
             return Credential(CredentialKind.NOTHING)
-        request[AGENT] = await _agent_of(request, shown, needed, self._agents, self._logins)
+        # Only an agent's secret remains. An agent is identified by `AGENT`, and has no credential of a client.
+        request[AGENT] = await _agent_of(request, presented, needed, self._agents, self._logins)
         return Credential(CredentialKind.NOTHING)
 
     async def _session_cookie_in(self, request: web.Request, needed: Permission) -> Credential | None:
@@ -169,7 +178,7 @@ class _CredentialReader:
 
 async def _agent_of(
     request: web.Request,
-    shown: str,
+    presented: str,
     needed: Permission,
     agents: AgentRegister | None,
     logins: csrf.LoginRegister | None,
@@ -178,7 +187,7 @@ async def _agent_of(
 
     Raises PistageError if the secret is unknown, or if the route is not for agents.
     """
-    if agents is None or (agent_id := await agents.find(shown)) is None:
+    if agents is None or (agent_id := await agents.find(presented)) is None:
         raise _unauthenticated(request, logins.cookie if logins else "")
     if needed is not Permission.AGENT:
         raise PistageError(
@@ -202,11 +211,12 @@ def _secret_in(request: web.Request, cookie: str, needed: Permission) -> str:
 
     Returns "" if there is no cookie, if the request has an Authorization header, or if the route is internal.
     """
+    # `http_exception` is set if no route matches the request.
     is_internal = needed in INTERNAL and request.match_info.http_exception is None
     return "" if is_internal or request.headers.get("Authorization") else request.cookies.get(cookie, "")
 
 
-async def _hang_up_after_login(logins: csrf.LoginRegister, secret: str, request: web.Request) -> None:
+async def _disconnect_when_session_ends(logins: csrf.LoginRegister, secret: str, request: web.Request) -> None:
     await logins.until_ended(secret)
     request.protocol.force_close()
 

@@ -36,7 +36,10 @@ def parse(body: bytes, kind: type[T], *, expected: str) -> T:
 
 
 def problem_of(error: InvalidValueError, *_: type[Model]) -> str:
-    """Describe a validation error in a body, starting with its path, such as `runs[3].with`."""
+    """Describe a validation error in a body, starting with its path, such as `runs[3].with`.
+
+    Further arguments are ignored. For an unknown key, `error.known` lists the valid keys, and the closest is suggested.
+    """
     near = None if error.known is None else closest_match(str(error.path[-1]), error.known)
     return f"{error.where or 'the body'}: {error.problem}" + (f"; did you mean {near!r}?" if near else "")
 

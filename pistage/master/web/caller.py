@@ -59,13 +59,15 @@ class Caller(Frozen):
     @property
     def ends_at(self) -> int | None:
         """Return when the credential expires, in Unix milliseconds, or None if it does not."""
-        lasting = self.token or self.session
-        return None if lasting is None else lasting.ends_at
+        credential = self.token or self.session
+        return None if credential is None else credential.ends_at
 
     @property
     def default_project(self) -> str:
         """Return the project to use for requests that specify none."""
-        return (self.token and self.token.project) or DEFAULT_PROJECT
+        if self.token and self.token.project:
+            return self.token.project
+        return DEFAULT_PROJECT
 
     @property
     def witnesses(self) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from pistage.master.web.http import Handler
 from pistage.value import Frozen
 
 #: The header in which a forwarding master passes the client's address, with a signature.
-_NAMED: Final = "Pistage-Client"
+_CLIENT_HEADER: Final = "Pistage-Client"
 
 
 class _Trust(Frozen, kw_only=False):
@@ -59,10 +59,10 @@ def address_of(request: web.Request) -> str:
     trust = request.get(_TRUST)
     if trust is None:
         return address
-    if signed := request.headers.get(_NAMED, ""):
-        named = signed.partition(" ")[0]
-        if signed.isascii() and hmac.compare_digest(signed, trust.signed(named)) and _is_address(named):
-            return named
+    if signed := request.headers.get(_CLIENT_HEADER, ""):
+        claimed = signed.partition(" ")[0]
+        if signed.isascii() and hmac.compare_digest(signed, trust.signed(claimed)) and _is_address(claimed):
+            return claimed
     # Each proxy appends the address of its client. Entries to the left of the first untrusted one may be forged.
     forwarded = ",".join(request.headers.getall(hdrs.X_FORWARDED_FOR, ()))
     hops = [hop.strip() for hop in forwarded.split(",")]
@@ -74,7 +74,7 @@ def address_of(request: web.Request) -> str:
 def client_address_header(request: web.Request) -> dict[str, str]:
     """Return the signed header that passes this request's client address to another master."""
     trust = request.get(_TRUST)
-    return {} if trust is None else {_NAMED: trust.signed(address_of(request))}
+    return {} if trust is None else {_CLIENT_HEADER: trust.signed(address_of(request))}
 
 
 def _is_address(text: str) -> bool:

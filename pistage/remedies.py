@@ -115,7 +115,7 @@ def _set_environment_rule(r: SimpleNamespace) -> str:
 
 def _add_approver(r: SimpleNamespace) -> str:
     if r.groups:
-        whom = "another user" if r.user == "NAME" else r.user
+        whom = "another user" if r.user == "NAME" else r.user  # "NAME" is the placeholder for no particular user
         return f"have {whom} log in as a member of the group {' or '.join(r.groups)}, with the {r.role} role"
     add = f"`pistage user add {shlex.quote(r.user)}` if the user is new, then " if r.is_new else ""
     words = ["pistage", "member", "add", r.user, "--role", r.role, "--project", r.project]
@@ -133,7 +133,8 @@ def _link_pusher(r: SimpleNamespace) -> str:
     return f"the owner of {r.login} can link it in the console, or a cluster administrator can run `{command}`"
 
 
-#: The hint of each code. A field inside a command must go through `shlex.quote`.
+#: The hint of each code. `r` has the remedy's fields as attributes.
+#: A field inside a command must go through `shlex.quote`.
 _HINTS: Final[Mapping[RemedyCode, Callable[[SimpleNamespace], str]]] = {
     RemedyCode.ADD_AGENT: lambda _: "`pistage agent token` prints the command that adds an agent",
     RemedyCode.ADD_SECRET: _add_secret,

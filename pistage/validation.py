@@ -2,6 +2,10 @@
 
 msgspec checks the types, and this module adds what msgspec lacks: validators for single fields, mapping keys in error
 paths, a record of which keys were supplied, and patterns whose `$` does not match before a final newline.
+
+A *reader* is a function that takes a raw value and returns the validated one, or raises. `_reader` builds one for each
+type annotation (*hint*) by combining the readers of its parts. For example, the reader of `list[int]` applies that of
+`int` to each item, and adds the item's index to the path of an error.
 """
 
 from __future__ import annotations
@@ -99,6 +103,8 @@ class ModelField(Frozen):
 
 
 class _Validating(KeywordOnly, type):
+    """Metaclass of `Model`. It validates the constructor's arguments, after translating field names to input keys."""
+
     def __call__(cls: Any, **named: Any) -> Any:
         keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
         return cls.model_validate({keys.get(name, name): value for name, value in named.items()})
@@ -137,6 +143,7 @@ class Model(Frozen, metaclass=_Validating, dict=True):
     def model_copy(self, *, update: Mapping[str, Any] | None = None) -> Self:
         """Return a copy with the changes in `update`, which are not validated."""
         made = replace(self, **(update or {}))
+        # A frozen object refuses assignments, so fill the cache of the `cached_property` directly.
         vars(made)["model_fields_set"] = self.model_fields_set | set(update or ())
         return made
 
@@ -160,11 +167,11 @@ class Model(Frozen, metaclass=_Validating, dict=True):
                 return type(value)(map(dumped, value))
             return {key: dumped(one) for key, one in value.items()} if isinstance(value, dict) else value
 
-        given = self.model_fields_set if exclude_unset else self.__struct_fields__
+        candidates = self.model_fields_set if exclude_unset else self.__struct_fields__
         kept = {}
         for name, value in asdict(self).items():
             is_excluded = name in exclude or (exclude_none and value is None)
-            if name in given and not is_excluded:
+            if name in candidates and not is_excluded:
                 kept[name] = dumped(value)
         return json.loads(json.dumps(kept, default=_jsonable)) if mode == "json" else kept
 
@@ -189,17 +196,20 @@ def validated_json(kind: type[T], text: str | bytes) -> T:
 
 @cache
 def _reader(hint: Any, is_lax: bool) -> _Reader:
+    """Build the reader for a type annotation. With `is_lax`, it also accepts numbers and booleans as strings."""
     origin = get_origin(hint)
     parts = get_args(hint)
     if hint in (Any, object):
-        return lambda given: given
+        return lambda raw: raw
     if origin is Annotated:
-        steps = [one.convert for one in parts if isinstance(one, BeforeValidator)] + [_reader(parts[0], is_lax)]
+        steps = [one.convert for one in parts if isinstance(one, BeforeValidator)]
+        steps.append(_reader(parts[0], is_lax))
         steps += [partial(_constrained, one) for one in parts if isinstance(one, Meta)]
-        return partial(_read_in_steps, steps + [one.convert for one in parts if isinstance(one, AfterValidator)])
+        steps += [one.convert for one in parts if isinstance(one, AfterValidator)]
+        return partial(_read_in_steps, steps)
     if origin in (Union, UnionType) and len(parts) == 2 and parts[1] is NoneType:
         read = _reader(parts[0], is_lax)
-        return lambda given: None if given is None else read(given)
+        return lambda raw: None if raw is None else read(raw)
     if origin in (list, tuple, Sequence):
         return partial(_read_list, tuple if origin is tuple else list, _reader(parts[0], is_lax))
     if origin in (dict, Mapping):
@@ -213,62 +223,65 @@ def _read_in_steps(steps: Sequence[_Reader], value: Any) -> Any:
     return value
 
 
-def _read_at(part: Any, read: _Reader, given: object) -> Any:
+def _read_at(part: Any, read: _Reader, raw: object) -> Any:
+    """Read a nested value, and prefix the path of any error with `part`, which is its key or index."""
     try:
-        return read(given)
+        return read(raw)
     except InvalidValueError as error:
         raise InvalidValueError(error.problem, (part, *error.path), error.known) from None
     except (ValueError, OverflowError) as error:
         raise InvalidValueError(str(error), (part,)) from None
 
 
-def _read_list(make: _Reader, read: _Reader, given: object) -> Any:
-    if not isinstance(given, list | tuple | set | frozenset):
+def _read_list(make: _Reader, read: _Reader, raw: object) -> Any:
+    if not isinstance(raw, list | tuple | set | frozenset):
         raise InvalidValueError("expected a list")
-    return make([_read_at(number, read, one) for number, one in enumerate(given)])
+    return make([_read_at(number, read, one) for number, one in enumerate(raw)])
 
 
-def _read_mapping(read_key: _Reader, read: _Reader, given: object) -> Any:
-    if not isinstance(given, Mapping):
+def _read_mapping(read_key: _Reader, read: _Reader, raw: object) -> Any:
+    if not isinstance(raw, Mapping):
         raise InvalidValueError("expected a mapping")
-    return {_read_at(key, read_key, key): _read_at(key, read, one) for key, one in given.items()}
+    return {_read_at(key, read_key, key): _read_at(key, read, one) for key, one in raw.items()}
 
 
-def _read_model(kind: Any, given: object) -> Any:
-    if isinstance(given, kind):
-        return given
-    if not isinstance(given, Mapping):
+def _read_model(kind: Any, raw: object) -> Any:
+    if isinstance(raw, kind):
+        return raw
+    if not isinstance(raw, Mapping):
         raise InvalidValueError("expected a mapping")
     known = kind.__struct_encode_fields__
     values = {}
     if kind.__struct_config__.forbid_unknown_fields:
-        for key in given:
+        for key in raw:
             if key not in known:
                 raise InvalidValueError("there is no such key", (str(key),), known)
     for name, keys, read, is_required in _readers_of(kind):
-        key = next((one for one in keys if one in given), None)
+        key = next((one for one in keys if one in raw), None)
         if key is not None:
-            values[name] = _read_at(key, read, given[key])
+            values[name] = _read_at(key, read, raw[key])
         elif is_required:
             raise InvalidValueError("this key is required", keys[:1])
-    made = KeywordOnly.__call__(kind, **values)
+    made = KeywordOnly.__call__(kind, **values)  # bypasses `_Validating.__call__`, which would validate again
     vars(made)["model_fields_set"] = set(values)
     return made
 
 
-def _read_plain(hint: Any, is_lax: bool, given: Any) -> Any:
+def _read_plain(hint: Any, is_lax: bool, raw: Any) -> Any:
     if hint is Path:
-        return given if isinstance(given, Path) else Path(_read_plain(str, False, given))
+        return raw if isinstance(raw, Path) else Path(_read_plain(str, False, raw))
     if is_lax and hint in (bool, int, float):
-        given = _from_text(hint, given)
+        raw = _from_text(hint, raw)
     # Convert subclasses of `int` and `float` to plain numbers, because msgspec rejects them.
-    if not isinstance(given, bool):
-        given = int(given) if isinstance(given, int) else float(given) if isinstance(given, float) else given
+    if isinstance(raw, int) and not isinstance(raw, bool):
+        raw = int(raw)
+    elif isinstance(raw, float):
+        raw = float(raw)
     # Msgspec 0.20 cannot handle an integer that is too large for a float.
-    if hint is float and isinstance(given, int) and abs(given) > sys.float_info.max:
+    if hint is float and isinstance(raw, int) and abs(raw) > sys.float_info.max:
         raise InvalidValueError("expected a finite number")
     try:
-        value = msgspec.convert(given, hint)
+        value = msgspec.convert(raw, hint)
     except msgspec.ValidationError as error:
         raise InvalidValueError(_expectation(hint, str(error))) from None
     if hint is float and not math.isfinite(value):
@@ -276,18 +289,19 @@ def _read_plain(hint: Any, is_lax: bool, given: Any) -> Any:
     return value
 
 
-def _from_text(hint: type, given: Any) -> Any:
+def _from_text(hint: type, raw: Any) -> Any:
     """Parse the value of a CLI option or environment variable as a boolean or number.
 
     Return it unchanged if that fails.
     """
     if hint is bool:
-        return _TRUTH.get(str(given).lower(), given) if isinstance(given, str | int) else given
-    if isinstance(given, str | int) and str(given).isascii():
+        return _TRUTH.get(str(raw).lower(), raw) if isinstance(raw, str | int) else raw
+    if isinstance(raw, str | int) and str(raw).isascii():
         with suppress(ValueError, OverflowError):
-            return hint(re.sub(r"(?<=\d)\.0+\s*$", "", given) if isinstance(given, str) else given)
-    is_whole_float = isinstance(given, float) and given.is_integer()
-    return int(given) if hint is int and is_whole_float else given
+            # Remove a fraction of zeros, so that "3.0" is a valid integer.
+            return hint(re.sub(r"(?<=\d)\.0+\s*$", "", raw) if isinstance(raw, str) else raw)
+    is_whole_float = isinstance(raw, float) and raw.is_integer()
+    return int(raw) if hint is int and is_whole_float else raw
 
 
 def _expectation(hint: Any, message: str) -> str:
@@ -306,6 +320,7 @@ def _choices_of(hint: Any) -> Collection[object]:
 
 
 def _constrained(limits: Meta, value: Any) -> Any:
+    """Check a value against the bounds, lengths and pattern of `limits`, and return it."""
     if value is None:
         return value
     for name, words in _BOUNDS.items():
@@ -323,6 +338,7 @@ def _constrained(limits: Meta, value: Any) -> Any:
     has_text_limits = least or most or limits.pattern
     if isinstance(value, str) and has_text_limits and _SURROGATE.search(value):
         raise InvalidValueError("expected text, not half of a surrogate pair")
+    # A final `$` becomes `\Z`, because `$` would also match before a trailing newline.
     if limits.pattern is not None and not re.search(re.sub(r"\$$", r"\\Z", limits.pattern), value):
         raise InvalidValueError(f"expected a string that matches {limits.pattern}")
     return value
@@ -359,6 +375,7 @@ def _fields_of(kind: Any) -> Mapping[str, ModelField]:
 
 
 def _notes_of(hint: Any) -> tuple[object, ...]:
+    """Return the `Annotated` metadata of a type, including that of `X` in `X | None`."""
     origin = get_origin(hint)
     parts = get_args(hint)
     if origin is Annotated:

@@ -56,6 +56,8 @@ Hidden: TypeAlias = Annotated[_T, _HIDDEN]
 
 
 def _comparisons(key: Callable[[Any], Any], *, is_ordered: bool) -> dict[str, Any]:
+    """Build methods such as `__eq__` and `__hash__`, by name, that compare objects of one class by `key` alone."""
+
     def by(compare: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
         return lambda self, other: compare(key(self), key(other)) if type(other) is type(self) else NotImplemented
 
@@ -77,8 +79,8 @@ class KeywordOnly(StructMeta):
         made = super().__new__(mcs, name, bases, namespace, **options)
         if ignored:
             key = operator.attrgetter(*(one for one in made.__struct_fields__ if one not in ignored))
-            for called, method in _comparisons(key, is_ordered=options.get("order", False)).items():
-                setattr(made, called, method)
+            for method_name, method in _comparisons(key, is_ordered=options.get("order", False)).items():
+                setattr(made, method_name, method)
         return made
 
 

@@ -61,7 +61,7 @@ class NodeState:
         self.writes = Writes(self.log.last_index)
         self.now = 0  # ticks since the start
         self.heard_tick = -self.settings.election_ticks  # the tick of the last message from a leader
-        self.election_tick = 0
+        self.election_tick = 0  # the tick at which the election timer expires
         self.votes: set[str] = set()
         self.campaign_seq = 0  # `seq` of the write that persists this node's own vote
         self.is_transfer_campaign = False
@@ -69,9 +69,12 @@ class NodeState:
         self.forwarded = ForwardedReads()
         self.fetching: str | None = None  # the node from which a snapshot is being fetched
         self._fatal: a.Fatal | None = None
+        # The actions of the current event, which `_finish` returns: disk writes, other actions, and the messages that
+        # must wait for the disk.
         self._writes_out: list[a.Action] = []
         self._out: list[a.Action] = []
         self._promises: list[m.Message] = []
+        # What the previous `write` recorded, and the changes to the log since then.
         self._written = HardState(term=self.term, vote=self.vote)
         self._truncate_from: int | None = None
         self._new_entries: list[Entry] = []
@@ -264,9 +267,9 @@ class ReadRounds:
 
     def __init__(self) -> None:
         self.newest = 0  # the current round; a response to an older one proves nothing (etcd #20418)
-        self.index = 0
-        self.confirming: list[WaitingRead] = []
-        self.waiting: list[WaitingRead] = []
+        self.index = 0  # the commit index when that round began, which its reads must wait for
+        self.confirming: list[WaitingRead] = []  # the reads of the current round
+        self.waiting: list[WaitingRead] = []  # the reads for the next round
 
 
 class ForwardedReads:
@@ -278,8 +281,8 @@ class ForwardedReads:
     __slots__ = ("_due", "tokens")
 
     def __init__(self) -> None:
-        self.tokens: dict[int, int] = {}
-        self._due: deque[tuple[int, int]] = deque()
+        self.tokens: dict[int, int] = {}  # the id of the client's request, by ticket
+        self._due: deque[tuple[int, int]] = deque()  # (deadline tick, ticket), earliest first
 
     def add(self, ticket: int, token: int, due_tick: int) -> None:
         """Remember a read that was forwarded to the leader, until the response arrives or the deadline `due_tick`

@@ -37,7 +37,8 @@ def _could_lead_soon(node: NodeState, leadership: Leadership, target: str) -> bo
 def transfer_to_best_follower(node: NodeState, leadership: Leadership) -> None:
     """Hand over leadership by ordering the most up-to-date voter to start an election at once (`TimeoutNow`).
 
-    The cluster then does not have to wait for an election timeout.
+    The cluster then does not have to wait for an election timeout. This is for a leader that has been removed from the
+    voters, so that every voter is one of its followers.
     """
     reached = [(leadership.followers[voter].match, voter) for voter in node.log.config.voters]
     _, target = max(reached)

@@ -115,7 +115,8 @@ class BundleRoot(Frozen):
         """Serialize this top-level index of an artifact or cache, so that it can be stored as a single block."""
         lists = [[[one.digest, one.length] for one in blocks] for blocks in (self.contents, self.entries)]
         rest = [_bytes(self.top), self.outer_links, self.keeps_times]
-        while rest and not rest[-1]:  # so that a root without them keeps its released digest
+        # Omit empty optional fields at the end, so that a root without them has the same digest as in earlier releases.
+        while rest and not rest[-1]:
             rest.pop()
         packed = pack_value([_VERSION, *lists, self.files, self.size, *rest])
         if len(packed) > BLOCK_BYTES_MAX:
@@ -137,10 +138,11 @@ def unpack_root(packed: bytes) -> BundleRoot:
     """
     match _value(packed):
         case [int(version), list(contents), list(entries), int(files), int(size), *rest] if version == _VERSION:
+            # `rest` has the optional fields `top`, `outer_links` and `keeps_times`, in that order.
             top = _text(rest[0]) if rest and isinstance(rest[0], bytes) else ""
             if top and not is_clean(top):
                 raise _damaged()
-            links = rest[1] if rest[1:] and isinstance(rest[1], bytes) else b""
+            links = rest[1] if len(rest) > 1 and isinstance(rest[1], bytes) else b""
             return BundleRoot(
                 contents=_blocks(contents),
                 entries=_blocks(entries),
@@ -161,6 +163,7 @@ def pack_entries(entries: Sequence[BundleEntry]) -> Iterator[bytes]:
 
 
 def _packed(rows: list[list[Any]]) -> Iterator[bytes]:
+    """Serialize rows as one block, or halve them until each part fits in a block."""
     packed = pack_value(rows)
     if len(packed) <= BLOCK_BYTES_MAX:
         yield packed
@@ -183,7 +186,9 @@ def unpack_entries(blocks: Iterable[bytes]) -> list[BundleEntry]:
         if len(entries) > limits.BUNDLE_FILES_MAX:
             raise _damaged()
     paths = {entry.path for entry in entries}
-    if len(paths) < len(entries) or (paths and not is_clean("/".join(paths))):
+    has_duplicates = len(paths) < len(entries)
+    # Joining the paths checks the components of all of them in one call.
+    if has_duplicates or (paths and not is_clean("/".join(paths))):
         raise _damaged()
     if _has_entry_below_a_leaf(entries):
         raise _damaged()

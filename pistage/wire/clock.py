@@ -2,6 +2,9 @@
 
 Masters and agents compare their machines' clocks (`core.clocks`) and set the result here. Timestamps in the Raft log,
 in step logs and in the API are therefore consistent, even if a machine's clock is wrong or is being set.
+
+A correction is stored as a *base*: the time at which this machine booted. The base plus the time since boot gives the
+current time, whatever happens to the machine's clock. That clock is used as long as it is within `CLOCK_OFF_MS` of it.
 """
 
 from __future__ import annotations
@@ -20,12 +23,12 @@ _followed_ms: int | None = None  # the machine's boot time, as an agent derived 
 
 def now_ms() -> int:
     """Return the current time in UTC milliseconds. Use this for all timestamps."""
-    shown_ms = machine_ms()
+    uncorrected_ms = machine_ms()
     base_ms = _followed_ms if _agreed_base_ms is None else _agreed_base_ms
     if base_ms is None:
-        return shown_ms
-    better_ms = base_ms + boottime_ms()
-    return shown_ms if abs(shown_ms - better_ms) <= limits.CLOCK_OFF_MS else better_ms
+        return uncorrected_ms
+    corrected_ms = base_ms + boottime_ms()
+    return uncorrected_ms if abs(uncorrected_ms - corrected_ms) <= limits.CLOCK_OFF_MS else corrected_ms
 
 
 def machine_ms() -> int:

@@ -98,7 +98,7 @@ def _unzstd(raw: bytes | memoryview, bytes_max: int) -> bytes:
     zstd = _module()
     if zstd is None:
         raise _missing(Code.INVALID)
-    kept = _of_this_thread()
+    contexts = _of_this_thread()
     try:
         # zstd allocates the size that the frame header declares. Our frames always declare one, and -1 means that it is
         # missing.
@@ -107,10 +107,10 @@ def _unzstd(raw: bytes | memoryview, bytes_max: int) -> bytes:
             raise _too_long(bytes_max)
         if length < 0:
             raise _damaged("it does not declare its length")
-        data: bytes = kept.decompressor.decompress(raw, allow_extra_data=False)
+        data: bytes = contexts.decompressor.decompress(raw, allow_extra_data=False)
     except zstd.ZstdError as error:
         raise _damaged(str(error)) from None
-    if not data and bytes(raw) != kept.nothing:  # zstandard does not check the rest of an empty frame
+    if not data and bytes(raw) != contexts.nothing:  # zstandard does not check the rest of an empty frame
         raise _damaged("it is truncated or has trailing bytes")
     return data
 
@@ -124,7 +124,7 @@ class _Contexts(threading.local):
             raise _missing(Code.USAGE)
         self.compressor: zstandard.ZstdCompressor = zstd.ZstdCompressor(level=_ZSTD_LEVEL, write_checksum=True)
         self.decompressor: zstandard.ZstdDecompressor = zstd.ZstdDecompressor()
-        self.nothing: bytes = self.compressor.compress(b"")
+        self.nothing: bytes = self.compressor.compress(b"")  # the frame for empty data
 
 
 @cache

@@ -23,7 +23,7 @@ class AcceptedDelivery(Frozen):
     at: Instant
     webhook_id: str
     event: str | None
-    keys: tuple[str, ...]
+    keys: tuple[str, ...]  # deduplication keys, which keep a resent request from starting a second run
     payload: str = ""
     refusal: dict[str, Any] | None = None  # problem+json
     proof: str = ""

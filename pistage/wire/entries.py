@@ -49,4 +49,6 @@ def unpack_entry(payload: bytes) -> tuple[Command, AuditEntry | None]:
     kind = plain.get("kind") if isinstance(plain, dict) else None
     known = _COMMANDS.get(kind) if isinstance(kind, str) else None
     command: Command = codec.from_plain(known or Command, plain)
-    return command, codec.from_plain(AuditEntry, plain[_AUDITED]) if _AUDITED in plain else None
+    if _AUDITED not in plain:
+        return command, None
+    return command, codec.from_plain(AuditEntry, plain[_AUDITED])

@@ -25,7 +25,10 @@ class GitRemote(Frozen):
     @property
     def authorization(self) -> str:
         """Return the value of the `Authorization` header, or "" if there are no credentials."""
-        return f"Basic {b64encode(f'{self.username}:{self.password}'.encode()).decode()}" if self.password else ""
+        if not self.password:
+            return ""
+        credentials = f"{self.username}:{self.password}".encode()
+        return f"Basic {b64encode(credentials).decode()}"
 
     @property
     def lfs_url(self) -> str:

@@ -54,9 +54,13 @@ def proof_of(digest: str, invitation: str) -> str:
 
 def parse_join_token(line: str) -> Invitation:
     """Parse a join token. Raise `PistageError` (`usage`) if it is malformed."""
-    text = strip_invisible("".join(line.split())).strip("'\"").removeprefix(_PREFIX)
+    # A pasted token may have gained line breaks, invisible characters or quotes.
+    without_whitespace = "".join(line.split())
+    text = strip_invisible(without_whitespace).strip("'\"").removeprefix(_PREFIX)
+    padding = "=" * (-len(text) % 4)  # `Invitation.line` removes the padding of base64
     try:
-        match json.loads(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))):
+        match json.loads(base64.urlsafe_b64decode(text + padding)):
+            # The token is [masters, authority, secret], where `masters` is a list of at least one string.
             case [[str(), *_] as masters, str(authority), str(secret)] if all(isinstance(one, str) for one in masters):
                 return Invitation(masters=tuple(masters), authority=authority, secret=secret)
     except ValueError:  # includes UnicodeDecodeError and binascii.Error

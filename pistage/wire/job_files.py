@@ -1,4 +1,8 @@
-"""Detects conflicts between the files of matrix jobs, which the list form of `files` merges into one workspace."""
+"""Detects conflicts between the files of matrix jobs, which the list form of `files` merges into one workspace.
+
+Two jobs conflict if they have different contents at the same path. A counterpart is a job with the same matrix values
+as the receiving job. Its files win, so other jobs cannot conflict at a path that a counterpart has.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ ReadBlock = Callable[[str], Awaitable[bytes]]
 
 
 async def find_conflict(received: Sequence[StoredFiles], read_index: ReadIndex, read_block: ReadBlock) -> str | None:
-    """Return an error message if jobs of one matrix have different contents at a path, and no counterpart decides."""
+    """Return an error message for the first conflict between jobs of one matrix, or None if there is none."""
     for source in dict.fromkeys(one.source for one in received if one.job):
         jobs = [one for one in received if one.source == source]
         if found := await _compare(jobs, read_index, read_block):
@@ -24,9 +28,10 @@ async def find_conflict(received: Sequence[StoredFiles], read_index: ReadIndex, 
 
 
 async def _compare(jobs: Sequence[StoredFiles], read_index: ReadIndex, read_block: ReadBlock) -> str | None:
-    first: dict[str, tuple[StoredFiles, BundleEntry]] = {}
+    """Compare the jobs' file lists first. Contents are downloaded only for files whose kind, size and target match."""
+    first: dict[str, tuple[StoredFiles, BundleEntry]] = {}  # by path: the first job that has it, and its entry
     undecided: dict[StoredFiles, set[str]] = {}  # the paths at which only the contents can differ
-    for job in sorted(jobs, key=lambda one: not one.is_counterpart):
+    for job in sorted(jobs, key=lambda one: not one.is_counterpart):  # counterparts first
         root, entries = await read_index(job.bundle)
         for entry in entries:
             path = posixpath.join(root.top, entry.path)
@@ -50,7 +55,10 @@ async def _compare(jobs: Sequence[StoredFiles], read_index: ReadIndex, read_bloc
 async def _fetch_digests(
     bundle: str, paths: Container[str], read_index: ReadIndex, read_block: ReadBlock
 ) -> dict[str, bytes]:
-    """Hash some files of a bundle, downloading only the blocks that hold them."""
+    """Hash some files of a bundle, downloading only the blocks that hold them.
+
+    The contents of all files are concatenated in the order of the entries, and then cut into blocks.
+    """
     root, entries = await read_index(bundle)
     digests = {}
     blocks = list(reversed(root.contents))
@@ -63,7 +71,8 @@ async def _fetch_digests(
         while left and blocks:
             length = min(left, blocks[-1].length - offset)
             if path in paths:
-                content = content or await read_block(blocks[-1].name)
+                if not content:
+                    content = await read_block(blocks[-1].name)
                 digest.update(content[offset : offset + length])
             left = left - length
             offset = offset + length

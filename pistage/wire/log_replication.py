@@ -143,16 +143,18 @@ class Fetch(Frozen, kw_only=False):
 CopyQuestion = Survey | Inventory | Copy | Fetch
 CopyAnswer = Extents | Copied | Fetched
 
+# A class's position in this tuple is its `kind` on the wire.
 _QUESTIONS: Final[tuple[type[Any], ...]] = (Survey, Inventory, Copy, Fetch)
 _RECORDS: Final[tuple[type[Any], ...]] = (*_QUESTIONS, Fetched, Extent, RecordBatch, Fit)
-_VALUES: Final = {kind: attrgetter(*kind.__struct_fields__) for kind in _RECORDS}
+# For each class, a function that returns the fields of an instance as a tuple, in the order of their declaration.
+_FIELD_VALUES_OF: Final = {kind: attrgetter(*kind.__struct_fields__) for kind in _RECORDS}
 
 
 def pack_copy_question(group_id: str, question: CopyQuestion) -> bytes:
     """Serialize a log replication request as an HTTP body."""
-    values = list(_VALUES[type(question)](question))
+    values = list(_FIELD_VALUES_OF[type(question)](question))
     if isinstance(question, Copy):
-        values[1] = [_VALUES[RecordBatch](batch) for batch in question.batches]
+        values = [question.term, [_FIELD_VALUES_OF[RecordBatch](batch) for batch in question.batches]]
     return pack_value([_QUESTIONS.index(type(question)), group_id, *values])
 
 
@@ -170,18 +172,18 @@ def unpack_copy_question(raw: bytes) -> tuple[str, CopyQuestion]:
             return group_id, Copy(term, tuple(_batch(batch) for batch in batches))
         case [3, str(group_id), int(term), str(run_id), int(start), bytes(before)]:
             return group_id, Fetch(term, run_id, start, before)
-    raise _no_message()
+    raise _invalid_message()
 
 
 def pack_copy_answer(answer: CopyAnswer) -> bytes:
     """Serialize a log replication response as an HTTP body."""
     match answer:
         case Extents(extents=extents):
-            return pack_value([_VALUES[Extent](extent) for extent in extents])
+            return pack_value([_FIELD_VALUES_OF[Extent](extent) for extent in extents])
         case Copied(fits=fits):
-            return pack_value([_VALUES[Fit](fit) for fit in fits])
+            return pack_value([_FIELD_VALUES_OF[Fit](fit) for fit in fits])
         case Fetched(fit=fit, records=records, data=data, stubs=stubs):
-            return pack_value([_VALUES[Fit](fit), records, data, stubs])
+            return pack_value([_FIELD_VALUES_OF[Fit](fit), records, data, stubs])
 
 
 def unpack_copy_answer(question: CopyQuestion, raw: bytes) -> CopyAnswer:
@@ -196,19 +198,19 @@ def unpack_copy_answer(question: CopyQuestion, raw: bytes) -> CopyAnswer:
             return Copied(tuple(_fit(fit) for fit in fits))
         case Fetch(), [fit, bytes(records), bytes(data), [*stubs]]:
             return Fetched(_fit(fit), records, data, _stubs(stubs))
-    raise _no_message()
+    raise _invalid_message()
 
 
 def _batch(plain: Any) -> RecordBatch:
     match plain:
         case [str(run_id), int(start), bytes(before), bytes(records), bytes(data), [*stubs]] if start >= 0:
             return RecordBatch(run_id, start, before, records, data, _stubs(stubs))
-    raise _no_message()
+    raise _invalid_message()
 
 
 def _stubs(plain: list[Any]) -> tuple[tuple[str, bytes], ...]:
     if not all(isinstance(one, list) and list(map(type, one)) == [str, bytes] for one in plain):
-        raise _no_message()
+        raise _invalid_message()
     return tuple((attempt_id, stub) for attempt_id, stub in plain)
 
 
@@ -216,15 +218,15 @@ def _extent(plain: Any) -> Extent:
     match plain:
         case [str(run_id), int(count), int(term)]:
             return Extent(run_id, count, term)
-    raise _no_message()
+    raise _invalid_message()
 
 
 def _fit(plain: Any) -> Fit:
     match plain:
         case [bool(is_taken), int(count)]:
             return Fit(is_taken, count)
-    raise _no_message()
+    raise _invalid_message()
 
 
-def _no_message() -> PistageError:
+def _invalid_message() -> PistageError:
     return PistageError(Code.INVALID, "not a valid log replication message")

@@ -54,15 +54,18 @@ class Histogram:
         """
         key = tuple(map(_shortened, labels))
         buckets = self._metric.buckets
-        if _bounded(key, self._seen_s) != key:
+        is_over_limit = _bounded(key, self._seen_s) != key
+        if is_over_limit:
             oldest, seen_s = next(iter(self._seen_s.items()))
             if seen_s <= now_s - _IDLE_S:
                 del self._seen_s[oldest], self._counts[oldest], self._sums[oldest]
         key = _bounded(key, self._seen_s)
-        if set(key) != {OTHER}:
+        is_overflow_series = set(key) == {OTHER}
+        if not is_overflow_series:  # that series is never evicted, and does not count towards the limit
             self._seen_s.pop(key, None)
             self._seen_s[key] = now_s
-        self._counts.setdefault(key, [0] * (len(buckets) + 1))[bisect_left(buckets, value)] += 1
+        counts = self._counts.setdefault(key, [0] * (len(buckets) + 1))  # the last bucket is +Inf
+        counts[bisect_left(buckets, value)] += 1
         self._sums[key] = self._sums.get(key, 0) + value
 
     def lines(self, name: str) -> Iterator[str]:
@@ -109,13 +112,16 @@ def _sample_lines(name: str, metric: Metric, samples: Samples) -> Iterable[str]:
     if isinstance(samples, Histogram):
         return samples.lines(name)
     sums: dict[LabelValues, float] = {}
-    for labels, value in [((), samples)] if isinstance(samples, int | float) else samples:
+    if isinstance(samples, int | float):
+        samples = [((), samples)]  # one sample without labels
+    for labels, value in samples:
         key = _bounded(labels, sums)
         sums[key] = sums.get(key, 0) + value
     return [_line(name, _pairs(metric, key), value) for key, value in sums.items()]
 
 
 def _bounded(labels: LabelValues, known: Collection[LabelValues]) -> LabelValues:
+    """Return the key of the series for `labels`. If it would be one series too many, all its labels are `OTHER`."""
     key = tuple(map(_shortened, labels))
     return key if key in known or len(known) < LABEL_SETS_MAX else (OTHER,) * len(key)
 

@@ -53,7 +53,8 @@ def pack_with_bytes(values: Sequence[Any], data: bytes) -> bytes:
     """
     head = pack_value(list(values))
     count = bytes([head[0] + 1])  # an array of up to 15 items starts with 0x90 plus its length
-    return b"".join((count, memoryview(head)[1:], b"\xc6", len(data).to_bytes(4, "big"), data))
+    data_header = b"\xc6" + len(data).to_bytes(4, "big")  # msgpack's "bin 32": a marker and the length
+    return b"".join((count, memoryview(head)[1:], data_header, data))
 
 
 def unpack_value(raw: bytes) -> Any:

@@ -64,7 +64,8 @@ def unpack_hello(raw: bytes) -> PeerHello:
 
 
 _CLOCK: Final = "clock"
-_CLOCK_PREFIX: Final = (pack_value([_CLOCK, 0])[:-1])[1:]
+# A clock message is a list that starts with "clock". These bytes follow the one byte with the length of that list.
+_CLOCK_PREFIX: Final = pack_value(_CLOCK)
 
 
 def pack_clock_question(sent_ms: int) -> bytes:
@@ -148,7 +149,7 @@ def _entry_in(index: Any, term: Any, kind: Any, payload: Any) -> Entry:
     _refuse_wrong_types((index, term, payload), (int, int, bytes))
     entry = Entry(index=index, term=term, kind=EntryKind(kind), payload=payload)
     if entry.kind is EntryKind.CONFIG:
-        Membership.decode(payload)
+        Membership.decode(payload)  # called only because it raises for a malformed payload
     return entry
 
 
@@ -159,6 +160,7 @@ def _refuse_wrong_types(values: Sequence[Any], types: Sequence[type[Any]]) -> No
 
 
 def _refuse_gaps(message: Append) -> None:
+    """Check that the entries have consecutive indexes, and terms that never decrease or exceed the sender's."""
     index, term = message.prev_index, message.prev_term
     for entry in message.entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:

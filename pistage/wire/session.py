@@ -35,6 +35,7 @@ RELAY_HEADER: Final = "Pistage-Relay"
 STARTING: Final = "the agent is starting"
 #: The reason that an agent gives for declining work when it is about to exit. Any other reason is temporary.
 STOPPING: Final = "the agent is stopping"
+_LOG_BYTES_LIMIT: Final = 1 << 53  # offsets and lengths in a log must be below this
 
 
 # --- agent -> master -------------------------------------------------------------------------------------
@@ -247,7 +248,10 @@ class Assign(Tagged, tag="assign"):
 
     @property
     def numbered_volumes(self) -> Iterator[tuple[int, Volume]]:
-        """Yield each volume with the number that identifies it in the run. Each item of a call has its own."""
+        """Yield each volume with the number that identifies it in the run.
+
+        Each item of a call has its own volumes. With two volumes, item 0 gets 0 and 1, and item 1 gets 2 and 3.
+        """
         return enumerate(self.volumes, self.task.item * len(self.volumes))
 
     @property
@@ -503,13 +507,13 @@ def unpack_message(raw: bytes) -> ToMaster | ToAgent:
 def _assign_in(fields: dict[str, Any]) -> Assign | UnknownAssign:
     try:
         assign: Assign = codec.from_plain(Assign, fields)
-        part = next(_left_out(fields, codec.to_plain(Assign, assign)), None)
+        part = next(_unknown_fields(fields, codec.to_plain(Assign, assign)), None)
     except PistageError as error:  # for example, a new value in a known field
         part = error.message
     return assign if part is None else UnknownAssign(attempt_id=fields["attempt_id"], fence=fields["fence"], part=part)
 
 
-def _left_out(sent: Any, read: Any) -> Iterator[str]:
+def _unknown_fields(sent: Any, read: Any) -> Iterator[str]:
     """Yield the names of the fields in a received message that this version of Pistage does not know.
 
     `sent` is the raw message, and `read` is the same message after decoding, which drops unknown fields. The two are
@@ -518,25 +522,34 @@ def _left_out(sent: Any, read: Any) -> Iterator[str]:
     if isinstance(sent, dict):
         for name, value in sent.items():
             if name in read:
-                yield from _left_out(value, read[name])
+                yield from _unknown_fields(value, read[name])
             elif value:
                 yield name
     elif isinstance(sent, list):
         for one, other in zip(sent, read, strict=True):
-            yield from _left_out(one, other)
+            yield from _unknown_fields(one, other)
 
 
 def _checked(message: OutputFrame | OutputGap) -> OutputFrame | OutputGap:
-    # Accept only values that the log index and readers' date types can represent. `type` is used because True would
-    # pass as 1.
-    step = message.step
-    numbers = (message.stream, message.offset, message.at)
-    is_step = step.isascii() and step.isdigit() and step[0] != "0" and len(step) <= len(str(limits.PLAN_STEPS_MAX))
-    is_step = is_step and int(step) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX
-    is_placed = 0 <= message.offset < 1 << 53 and 0 <= message.at <= INSTANT_MAX and message.stream in {1, 2}
-    is_placed = is_placed and all(type(number) is int for number in numbers)
-    if isinstance(message, OutputGap):
-        is_placed = is_placed and 0 <= message.length < 1 << 53
-    if not (is_step and is_placed):
+    """Return the message if the log index and the date types of readers can represent its values, or else raise."""
+    if not (_is_step_id(message.step) and _has_numbers_in_range(message)):
         raise PistageError(Code.INVALID, "invalid log frame: its step, stream, offset or time is out of range")
     return message
+
+
+def _is_step_id(text: str) -> bool:
+    """Return whether `text` is a decimal number without leading zeros that can identify a step or a service."""
+    if not (text.isascii() and text.isdigit()) or text[0] == "0":
+        return False
+    if len(text) > len(str(limits.PLAN_STEPS_MAX)):
+        return False
+    return int(text) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX
+
+
+def _has_numbers_in_range(message: OutputFrame | OutputGap) -> bool:
+    numbers = (message.stream, message.offset, message.at)
+    if not all(type(number) is int for number in numbers):  # `isinstance` would accept True as 1
+        return False
+    if isinstance(message, OutputGap) and not 0 <= message.length < _LOG_BYTES_LIMIT:
+        return False
+    return 0 <= message.offset < _LOG_BYTES_LIMIT and 0 <= message.at <= INSTANT_MAX and message.stream in {1, 2}

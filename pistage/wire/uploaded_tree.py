@@ -35,6 +35,7 @@ LISTING_BYTES_MAX: Final = 64 * 1024 * 1024
 _GIT: Final = "git/"
 _DEPTHS_MAX: Final = 100  # the agent may start a process for each
 
+# A Git object id in hex, either SHA-1 or SHA-256, or "".
 _ObjectId = Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{40}|[0-9a-f]{64}|)\Z")]
 
 
@@ -46,7 +47,10 @@ class UploadedHistory(Frozen):
 
 
 class UploadedRepository(Frozen):
-    """The main repository or a submodule. `histories` begins with the shortest; `commit` is "" before the first one."""
+    """The main repository or a submodule.
+
+    `histories` begins with the shortest history. `commit` is "" if the repository has no commits yet.
+    """
 
     prefix: bytes  # empty, or a submodule's path with a trailing slash
     commit: _ObjectId
@@ -74,7 +78,8 @@ def unpack_manifest(packed: bytes) -> TreeManifest:
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         raise damaged_tree("its manifest is malformed") from None
     for repository in manifest.repositories:
-        if len(repository.commit) not in {0, 64 if repository.is_sha256 else 40}:
+        id_chars = 64 if repository.is_sha256 else 40
+        if repository.commit and len(repository.commit) != id_chars:
             raise damaged_tree("a commit id does not match its repository's hash algorithm")
     return manifest
 

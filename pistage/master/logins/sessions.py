@@ -60,7 +60,7 @@ class Logins:
         self._peers = peers
         self._now_ms = now_ms
         self._token = (token or "").encode("utf-8", "surrogateescape")
-        self._used: dict[str, None] = {}  # digests whose use has not been reported yet
+        self._used: dict[str, None] = {}  # an ordered set of the digests whose use has not been reported yet
         self.cookie = COOKIE + replica.identity.group_id[-_COOKIE_CHARS:]
 
     def is_token(self, text: str) -> bool:
@@ -162,7 +162,7 @@ class Logins:
             if tokens:
                 await self._replica.propose(RefreshTokens(used=tokens))
             logins = tuple(digest for digest in used if digest not in known_tokens)
-            if logins or await self._has_ended():
+            if logins or await self._has_expired_sessions():
                 await self._replica.propose(
                     RefreshLogins(used=logins, idle_ms=limits.LOGIN_IDLE_MS, age_ms=limits.LOGIN_AGE_MS)
                 )
@@ -173,7 +173,7 @@ class Logins:
         for digest in used:
             self._used.pop(digest, None)
 
-    async def _has_ended(self) -> bool:
+    async def _has_expired_sessions(self) -> bool:
         async with self._replica.reader.single() as snapshot:
             return await invitation_queries.has_ended_logins(snapshot, self._replica.now_ms())
 

@@ -29,9 +29,9 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
     if engine.socket_path is None or not platforms.IS_LINUX:
         return False
     try:
-        known = await engine.inspect(container) or {}
-        pid = int(known["State"]["Pid"])
-        if not pid:
+        inspected = await engine.inspect(container) or {}
+        pid = int(inspected["State"]["Pid"])
+        if not pid:  # the engine reports 0 for a container that is not running
             return True
         descriptor = _pidfd_open(pid)
     except ProcessLookupError:
@@ -41,7 +41,7 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
     try:
         if not _is_of(pid, container):
             return False
-        kills = _kills_of(pid)
+        oom_counter = _kills_of(pid)
         ended = asyncio.Event()
         loop = asyncio.get_running_loop()
         loop.add_reader(descriptor, ended.set)
@@ -49,7 +49,7 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
             await ended.wait()
         finally:
             loop.remove_reader(descriptor)
-        if has_killed_for_memory(kills):
+        if has_killed_for_memory(oom_counter):
             note_kill()
     finally:
         os.close(descriptor)
@@ -59,8 +59,10 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
 def has_seen_kill(engine: Engine, known: Mapping[str, Any]) -> bool:
     """Return whether the engine or a visible cgroup reports an OOM kill in a container, given its inspect data."""
     pid = known["State"].get("Pid")
-    is_visible = pid and engine.socket_path is not None and _is_of(pid, known["Id"])
-    return bool(known["State"].get("OOMKilled") or (is_visible and has_killed_for_memory(_kills_of(pid))))
+    is_visible = bool(pid) and engine.socket_path is not None and _is_of(pid, known["Id"])
+    if known["State"].get("OOMKilled"):
+        return True
+    return is_visible and has_killed_for_memory(_kills_of(pid))
 
 
 def _pidfd_open(pid: int) -> int:

@@ -71,8 +71,8 @@ class DockerEngineContainer:
         """Create the engine's volumes. Those that end with the attempt get its `labels`."""
         objects = self._resources.objects
         await objects.make_volume(self.name, "local", labels)
-        if cache := await self._resources.layers.acquire(self._assign, self._notes):
-            self._data = self._resources.layer_volume(cache)
+        if layer_cache := await self._resources.layers.acquire(self._assign, self._notes):
+            self._data = self._resources.layer_volume(layer_cache)
             labels = {"pistage.layers": self._resources.agent_id}
         await objects.make_volume(self._data, "local", labels)
 

@@ -146,7 +146,7 @@ async def _unbroken(
                 furthest = advance()
             if patience.is_over():
                 raise PistageError(
-                    Code.UNAVAILABLE, f"{what} was interrupted: {error or type(error).__name__}", hint="try again"
+                    Code.UNAVAILABLE, f"{what} was interrupted: {str(error) or type(error).__name__}", hint="try again"
                 ) from None
             await patience.pause()
 

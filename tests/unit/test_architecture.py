@@ -464,6 +464,18 @@ def test_no_function_exceeds_the_line_limit() -> None:
     )
 
 
+def test_no_exception_is_tested_for_an_empty_message_with_or() -> None:
+    """An exception is always true, so `error or "timed out"` prints nothing for a timeout. Use `str(error)`."""
+    assert_none(
+        f"{name_of(file)}:{node.lineno}"
+        for file in FILES
+        for handler in nodes_of(file)
+        if isinstance(handler, ast.ExceptHandler) and handler.name
+        for node in ast.walk(handler)
+        if isinstance(node, ast.BoolOp) and isinstance(node.op, ast.Or) and ast.unparse(node.values[0]) == handler.name
+    )
+
+
 def test_no_regex_repeats_a_group_possessively() -> None:
     """`(?:ab|c)*+` ends too early in Python before 3.11.5, including Debian's; `(?>(?:ab|c)*)` is equivalent."""
     assert_none(

@@ -98,7 +98,7 @@ class MasterCalls:
                         continue
                     return await self._ask(master, method, path, body, answer_s)
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                reason = f"{master} does not answer: {error or type(error).__name__}"
+                reason = f"{master} does not answer: {str(error) or type(error).__name__}"
             except PistageError as refusal:
                 if refusal.code not in TRANSIENT_CODES:
                     raise

@@ -64,7 +64,8 @@ class Heartbeats:
                 await self._replica.confirm_leadership()
         except (PistageError, TimeoutError) as error:
             log.info(
-                "heartbeats not acknowledged: %s", error or "a quorum did not confirm this master's leadership in time"
+                "heartbeats not acknowledged: %s",
+                str(error) or "a quorum did not confirm this master's leadership in time",
             )
             return False
         # The confirmation also succeeds on a follower, but only the leader itself may renew leases.

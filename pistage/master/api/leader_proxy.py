@@ -86,7 +86,7 @@ async def _answer_without_waiting(context: Masters, request: web.Request, handle
             async with running(raise_once_deposed(context, url)):
                 answer = await _send(context, request, url, b"")
         except (*_NO_ANSWER, PistageError) as error:
-            log.info("the leader at %s is not responding: %s", url, error or type(error).__name__)
+            log.info("the leader at %s is not responding: %s", url, str(error) or type(error).__name__)
         else:
             return await _relay(request, answer, url)
     return await handler(request)
@@ -243,7 +243,7 @@ async def forward(context: Masters, request: web.Request, url: str, body: bytes)
 
 
 def _unreachable(url: str, error: Exception) -> PistageError:
-    log.info("the leader at %s is not responding: %s", url, error or type(error).__name__)
+    log.info("the leader at %s is not responding: %s", url, str(error) or type(error).__name__)
     return no_leader(f"the leader at {url} does not answer")
 
 
@@ -303,7 +303,7 @@ async def _relay(request: web.Request, answer: aiohttp.ClientResponse, url: str)
             # The client already has part of the response. Closing the connection signals that it is incomplete.
             request.protocol.force_close()
             raise ConnectionError(
-                f"the leader at {url} aborted its response: {error or type(error).__name__}"
+                f"the leader at {url} aborted its response: {str(error) or type(error).__name__}"
             ) from None
         await response.write_eof()
     return response

@@ -64,4 +64,4 @@ class HttpBlockTransport:
                     raise http.error_in(content)
                 return content
         except (*UNREACHABLE, TimeoutError) as error:
-            raise PistageError(Code.UNAVAILABLE, f"{url}: {error or type(error).__name__}") from None
+            raise PistageError(Code.UNAVAILABLE, f"{url}: {str(error) or type(error).__name__}") from None

@@ -147,7 +147,7 @@ class Logins:
             try:
                 await self.report()
             except (PistageError, aiohttp.ClientError, TimeoutError) as error:
-                log.info("reporting login usage failed; will retry: %s", error or type(error).__name__)
+                log.info("reporting login usage failed; will retry: %s", str(error) or type(error).__name__)
 
     async def report(self) -> None:
         """Report to the leader which login sessions and API tokens were used since the last report.

@@ -202,7 +202,7 @@ class HttpReplicationTransport:
                 if response.status != 200:
                     raise http.error_in(body)
         except UNREACHABLE as error:
-            raise PistageError(Code.UNAVAILABLE, f"{url}: {error or type(error).__name__}") from None
+            raise PistageError(Code.UNAVAILABLE, f"{url}: {str(error) or type(error).__name__}") from None
         return unpack_copy_answer(question, body)
 
 

@@ -94,7 +94,7 @@ def ignore_progress(phase: str, done: int, total: int) -> None:
 
 
 def etag_of(part_hashes: Iterable[str]) -> str:
-    """Return the ETag of a resumable snapshot, parameters the hexadecimal SHA-256 of each MiB."""
+    """Return the ETag of a resumable snapshot, given the hexadecimal SHA-256 of each MiB."""
     digest = hashlib.sha256("".join(part_hashes).encode())
     return f'"{digest.hexdigest()}"'
 

@@ -92,12 +92,12 @@ async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]
         inner: set[str] = set()
         last = {commit}
         for _ in range(depth - 1):
-            if not last or not last.issubset(parents):
+            if not last or not last <= parents.keys():
                 break
             inner |= last
             last = {parent for one in last for parent in parents[one]} - inner
         is_history_exhausted = len(parents) < count
-        if last.issubset(parents) or is_history_exhausted:
+        if last <= parents.keys() or is_history_exhausted:
             # Parents are missing for the last generation, except for root commits, and where the source lacks them.
             boundary = {one for one in last if parents.get(one)} | (cut & (inner | last))
             commits = tuple(sorted(inner | last))

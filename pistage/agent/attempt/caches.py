@@ -369,7 +369,7 @@ class _Places(LinkedTree):
         """Raise ExecutionError if a cache that was saved without a mount would overwrite or delete its files."""
         left_out = self._left_out()
         mounts_and_parents = {part for target in self._mounts.targets for part in way_to(target)}
-        for entry in self._as_they_are(entries):
+        for entry in self._with_real_paths(entries):
             hides_mount = entry.path in mounts_and_parents and entry.kind is not FileKind.DIRECTORY
             if hides_mount or left_out.takes(entry.path):
                 raise ExecutionError(FailureClass.FAILURE, f"/{display_path(entry.path)} would replace a mount")

@@ -28,7 +28,7 @@ _SAFE_FIELDS: Final = frozenset(
     {("event",), ("commit",), ("short_commit",)}
     | {(_PULL_REQUEST, one) for one in ("number", "is_fork", "is_merged", "is_draft", "base_commit")}
 )
-#: The fields of `.git` that have no PISTAGE_GIT_* environment variable.
+#: The free-text fields of `.git` that have no PISTAGE_GIT_* environment variable.
 _WITHOUT_VARIABLES: Final = frozenset({("commit_url",), *((_PULL_REQUEST, one) for one in ("author", "url", "labels"))})
 #: The fields of a pull request that can change while its commit and its base branch stay the same.
 _CHANGING: Final = frozenset({"title", "is_draft", "labels", "base_commit"})

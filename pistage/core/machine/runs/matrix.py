@@ -2,8 +2,8 @@
 
 The matrix task stays pending while its jobs run, so its dependents wait. A job's result affects only its matrix.
 
-The matrix and its jobs are rows of `task`. Only a matrix has `legs_max`, its `max_parallel`. Only a job has `leg_of`,
-the position of its matrix.
+The matrix and its jobs are rows of `task`. A matrix has `legs_max`, its `max_parallel`; so does a call, which also has
+`call_kind`. Only a job has `leg_of`, the position of its matrix.
 """
 
 from __future__ import annotations

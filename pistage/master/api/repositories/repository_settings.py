@@ -79,7 +79,8 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
     async def _repair(self, known: StoredRepository, settings: Repository) -> AddedHook | None:
         """Store the settings, create and test the repository's webhook again, and return its status.
 
-        A GitHub App, which has an `install_url`, cannot have its webhook replaced, so its status is only reported.
+        A GitHub App's own webhook (`hook_url`) cannot be replaced, so its status is only reported. Raises PistageError
+        `conflict` for an App that Pistage created without a webhook.
         """
         hooks = self.hook_setup
         forge = await hooks.remotes.load_forge(known.project, settings.forge)

@@ -1,4 +1,8 @@
-"""The configuration keys of masters and agents, with their types, defaults, validation and descriptions."""
+"""The configuration keys of masters and agents, with their types, defaults, validation and descriptions.
+
+A key is declared as `Annotated[type, …]`. A `BeforeValidator` converts the raw value before the type check, and an
+`AfterValidator` checks or normalizes it afterwards. `Meta` sets bounds, and a plain string is the description.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +100,9 @@ def _checked_base_url(value: str) -> str:
 
 
 def _checked_public_url(value: str) -> str:
-    return _checked_base_url(value).removesuffix("/") if value else value
+    if not value:  # not set
+        return value
+    return _checked_base_url(value).removesuffix("/")
 
 
 def _checked_provider_url(value: str) -> str:
@@ -114,14 +120,17 @@ def _checked_mirrors(value: dict[str, str]) -> dict[str, str]:
 
 
 def _checked_repository(value: str) -> str:
+    """Check and normalize an image repository, such as `registry.example.org/ci-scratch`. "" means not set."""
+    if not value:
+        return value
     host, _, path = value.removesuffix("/").partition("/")
     # As in image names, the first part is a registry's host only if it has a dot or a port, or is `localhost`.
-    if re.search(r"[.:]|^localhost$", host) and ":" not in path and re.fullmatch(NAME_AND_TAG, path):
-        with suppress(PistageError):
+    is_registry = re.search(r"[.:]|^localhost$", host) is not None
+    has_tag = ":" in path
+    if is_registry and not has_tag and re.fullmatch(NAME_AND_TAG, path):
+        with suppress(PistageError):  # an invalid host gets the error below
             return f"{registry_host(host)}/{path}"
-    if value:
-        raise ValueError("expected HOST/PATH without a scheme or a tag, such as registry.example.org/ci-scratch")
-    return value
+    raise ValueError("expected HOST/PATH without a scheme or a tag, such as registry.example.org/ci-scratch")
 
 
 def _checked_subnet(value: str) -> str:
@@ -159,7 +168,8 @@ def _with_home_expanded(value: tuple[str, ...]) -> tuple[str, ...]:
 FilePath = Annotated[Path, AfterValidator(expand_home)]
 DataPath = Annotated[Path, AfterValidator(absolute_path)]
 Strings = Annotated[tuple[str, ...], BeforeValidator(as_list)]
-Words = Annotated[tuple[str, ...], BeforeValidator(_as_words)]
+Words = Annotated[tuple[str, ...], BeforeValidator(_as_words)]  # a command line; a string is split as by a shell
+#: File extensions, with or without the dot, such as `.py` or `mjs`.
 Endings = Annotated[tuple[Annotated[str, Meta(pattern=r"^\.?[A-Za-z0-9]{1,10}$")], ...], BeforeValidator(as_list)]
 Labels = Annotated[dict[str, str], BeforeValidator(_as_mapping)]
 Bytes = Annotated[int, BeforeValidator(_as_bytes), Meta(ge=0)]
@@ -633,7 +643,9 @@ def as_written(kind: type, key: str, value: object) -> object:
 
 def _unit(kind: type, key: str) -> Literal["size", "duration", ""]:
     """Return whether the setting `key` of the class `kind` is a size, a duration or neither (""), by its converter."""
-    notes = kind.model_fields[key].notes if isinstance(kind, type(Model)) and key in kind.model_fields else ()
+    if not isinstance(kind, type(Model)) or key not in kind.model_fields:  # `type(Model)` is the models' metaclass
+        return ""
+    notes = kind.model_fields[key].notes  # the metadata of the field's `Annotated`
     if BeforeValidator(_as_bytes) in notes:
         return "size"
     if BeforeValidator(_as_seconds) in notes:
@@ -642,7 +654,8 @@ def _unit(kind: type, key: str) -> Literal["size", "duration", ""]:
 
 
 def _refusal(kind: type[Model], error: InvalidValueError, origins: Mapping[str, str]) -> PistageError:
-    key = str(error.path[0]) if error.path else ""
+    """Build the usage error for an invalid setting. It names the key's path, the value's origin and the problem."""
+    key = str(error.path[0]) if error.path else ""  # the top-level key, such as `sso` for `sso.issuer`
     described = kind.model_fields[key].description if key in kind.model_fields else None
     wanted = {"size": "expected a size such as 512Mi", "duration": "expected a duration such as 90s or 1h30m"}
     message = wanted.get(_unit(kind, key)) or error.problem

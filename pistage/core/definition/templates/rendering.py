@@ -141,12 +141,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
     With `is_strict`, a parameter without a value is an error. Without `is_strict`, as in lint, the template's result is
     marked as unknown. If the template is in the top-level file, the parameter is recorded in `needed`, since a run must
     supply it. If the template is in an action, a warning is reported.
+
+    Each public method for rendering is named after what it renders: `node`, `map`, `scalar`, `settings`, `code`.
     """
 
     is_strict: bool
-    may_share: bool = True  # see `PlanBudget`
+    may_share: bool = True  # the plan may store the steps' shared parameters once per task; passed to `PlanBudget`
     fuel: Fuel = field(default_factory=Fuel)
-    needed: dict[str, None] = field(default_factory=dict)
+    needed: dict[str, None] = field(default_factory=dict)  # an ordered set of parameter names
     keeps_parameters: bool = False  # the supplied parameters will be stored unchanged
     is_manual: bool = False  # a person starts the run, so inputs with `required: manual` need a value
     secrets: SecretNames = field(default_factory=SecretNames)
@@ -158,8 +160,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     skips_by_git: bool = False  # a condition or a matrix that reads the Git context may skip steps
     skips_unchanged: bool = False  # `changed` skips a task
     conditions: dict[object, ScalarNode] = field(default_factory=dict)  # the root file's values of `when`, by position
-    takes_text: bool = False  # a later start can give the file free text
-    assumes_text: bool = False  # in lint: check the file as if a start had given it free text
+    takes_text: bool = False  # the file has inputs that accept free text
+    assumes_text: bool = False  # in lint: check the file as if those inputs had untrusted values
     matrix: LiteralMatrix = field(default_factory=LiteralMatrix)
     _reads_time: dict[int, bool] = field(default_factory=dict)  # keyed by the identity of a file's root node
     _templates: dict[str, Template] = field(default_factory=dict)
@@ -225,7 +227,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def settings(self, node: MapNode, scope: Scope, report: DocumentReport) -> MapNode:
         """Render the settings of a file, task or step."""
         env = node.get("env")
-        if isinstance(env, MapNode) and (self.git or self.upstream):
+        may_have_input_text = self.git or self.upstream
+        if isinstance(env, MapNode) and may_have_input_text:
             for name, item in env.entries.items():
                 if chooses_code(name):
                     self.refuse_input_text(item, scope, report, f"as ${shortened(name, 40)}")
@@ -271,11 +274,13 @@ class Renderer(Mutable, kw_only=False, dict=True):
         An action may insert such text if the text is shell-quoted or is a command argument, since an action's
         parameters can hold any string. Other untrusted values are checked for shell syntax by `ScriptChecks`.
         """
-        if node is not None:
-            check = self.scripts.check if self.is_strict else self.scripts.warn
-            check(node, scope, report, after if are_words else None)
+        if node is None:
+            return
+        check = self.scripts.check if self.is_strict else self.scripts.warn
+        words_before = after if are_words else None  # None marks `node` as a script
+        check(node, scope, report, words_before)
         is_arguments_of_action = report.is_of_action and are_words and isinstance(node, ListNode)
-        if node is None or is_arguments_of_action:
+        if is_arguments_of_action:
             return
         for at, path in self._free_texts(node, scope, trusts_quoting=report.is_of_action):
             name = shortened(".".join(path))
@@ -292,6 +297,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(at, "free-text", *problem_of_text(name, place))
 
     def _input_texts(self, node: Node, scope: Scope) -> Iterator[tuple[ScalarNode, str]]:
+        """Yield each template in `node` that reads a free-text input, with the name of that input."""
         if not self.git and not self.upstream:
             return
         for one in walk_nodes(node):
@@ -301,6 +307,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _free_texts(
         self, node: Node, scope: Scope, *, trusts_quoting: bool = False
     ) -> Iterator[tuple[ScalarNode, tuple[str, ...]]]:
+        """Yield each template in `node` that reads text from the commit's author, with the path of that value."""
         if self.git is None:
             return
         for one in walk_nodes(node):
@@ -320,7 +327,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
         try:
             template = self._template(node.text)
             special = self._special_text(node, template, scope, report, may_have)
-            return special or replace(node, text=render(template, scope.values, self.fuel), is_skipped=scope.is_skipped)
+            if special:
+                return special
+            text = render(template, scope.values, self.fuel)
+            return replace(node, text=text, is_skipped=scope.is_skipped)
         except TemplateError as error:
             return self._unknown_text(node, scope, report, error)
 
@@ -329,8 +339,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
     ) -> tuple[Value, bool]:
         """Render the templates in a parameter's YAML value, and return the pair (value, is_known).
 
-        `is_known` is false if the value cannot be computed yet. A string that consists of one expression, such as `{{
-        .x }}`, yields that expression's value with its type, for example a list.
+        `is_known` is false after an error, or if the value cannot be computed yet. The value is then a placeholder.
+        A string that consists of one expression, such as `{{ .x }}`, yields that expression's value with its type, for
+        example a list.
         """
         match node:
             case ScalarNode(kind=ScalarKind.TEXT) if is_template(node.text):
@@ -339,7 +350,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 return scalar_value(node.text, node.kind), True
             case ListNode():
                 items = [self.value(item, scope, report, may_have) for item in node.items]
-                return self._packed([value for value, _ in items], all(known for _, known in items), node, report)
+                is_known = all(known for _, known in items)
+                return self._packed([value for value, _ in items], is_known, node, report)
             case MapNode() if FROM_SECRET in node.entries:
                 return self._stored_secret(node, report, may_have)
             case MapNode():
@@ -350,6 +362,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def _packed(
         self, structure: list[Value] | dict[str, Value], is_known: bool, node: Node, report: DocumentReport
     ) -> tuple[Value, bool]:
+        """Return (value, is_known) for a list or mapping, which is wrapped if it has a secret or late item."""
         try:
             return packed(structure, self.fuel), is_known
         except TemplateError as error:
@@ -362,10 +375,10 @@ class Renderer(Mutable, kw_only=False, dict=True):
             message = f"'{FROM_SECRET}' must be the only key, and must name a secret"
             report.error(node, "bad-secret", message, f"write {{{FROM_SECRET}: NAME}}")
             return "", False
-        is_expected = SpecialValues.SECRET in may_have
-        if not is_expected:
+        if SpecialValues.SECRET not in may_have:
             report.error(node, "secret-value", "a secret is not allowed here", "use it in 'with' or 'settings'")
-        return found, is_expected
+            return found, False
+        return found, True
 
     def condition(self, source: ScalarNode, scope: Scope, report: DocumentReport) -> Value:
         """Evaluate a `when` condition that is written without `{{ }}`, such as `.branch == 'main'`.
@@ -373,6 +386,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         The result is True after an error, or if the value is not known yet.
         """
         wrapped = replace(source, text="{{" + source.text + "}}")
+        # Parse it first, only to reword one kind of syntax error. `_lone_value` reports all other errors.
         try:
             self._template(wrapped.text)
         except TemplateError as error:
@@ -406,7 +420,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     ) -> dict[str, ScopedParameter]:
         """Render the templates in a `with` mapping, and return the parameters that it sets, by name.
 
-        Null values are skipped.
+        Null values are skipped. `origin` and `is_binding` are stored in each `ScopedParameter`.
         """
         found: dict[str, ScopedParameter] = {}
         self._refuse_own_git(node, report)
@@ -452,7 +466,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     ) -> Scope:
         """Return the `given` parameters, extended with the default values from a file's `with` mapping, `node`.
 
-        The template of a default value can read the given parameters and the defaults that precede it.
+        The template of a default value can read the given parameters and the defaults that precede it. `inputs` is the
+        file's `inputs` node, which serves only as the position of an error.
         """
         entries = dict(given.entries)
         if self.git is not None:
@@ -460,7 +475,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 self.refuse_git_parameter(inputs or NOT_IN_THE_DOCUMENT, report)
             self._refuse_own_git(node, report)
             entries[GIT] = self.git
-        scope = replace(given, entries=entries)
+        scope = replace(given, entries=entries)  # shares `entries`, so it sees each default that the loop adds
         written = {} if node is None else node.entries
         for name, item in written.items():
             if name not in entries and not is_null(item) and len(entries) <= limits.PARAMETERS_MAX:
@@ -476,8 +491,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
         """
         if id(root) not in self._reads_time:
             self._reads_time[id(root)] = reads_schedule(root)
-        self.is_dated |= self._reads_time[id(root)]
-        if _is_parameter(SCHEDULE, with_, given) or not self._reads_time[id(root)]:
+        is_read = self._reads_time[id(root)]
+        self.is_dated |= is_read
+        if _is_parameter(SCHEDULE, with_, given) or not is_read:
             return given
         return given.with_entries({SCHEDULE: schedule_parameter(self.time, is_latest=self.is_latest)})
 
@@ -512,7 +528,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
     def segments_of(self, condition: str) -> Sequence[Segment]:
         """Parse a `when` condition, written with or without `{{ }}`, into its expressions and literal text.
 
-        Return () if its syntax is invalid.
+        Any other template can be passed too. Return () if its syntax is invalid.
         """
         try:
             return self._template(_in_braces(condition)).segments
@@ -585,13 +601,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         Return None if the template uses neither kind. The caller then renders it normally.
         """
         names = template.names | template.optional
-        problems: list[tuple[str, str]] = []
-        if self.git is not None and GIT in names:
-            problems += unknown_git_fields(template.segments)
-        if SCHEDULE in names and has_time(scope):
-            problems += problems_of_schedule(template.segments)
-        if AFTER in names and has_upstream(scope):
-            problems += problems_of_upstream(template.segments)
+        problems = self._problems_of_built_ins(template, names, scope)
         if problems:
             for problem, hint in problems:
                 report.error(node, "unknown-fact", problem, hint)
@@ -617,6 +627,17 @@ class Renderer(Mutable, kw_only=False, dict=True):
             return _unknown(node)
         return None
 
+    def _problems_of_built_ins(self, template: Template, names: frozenset[str], scope: Scope) -> list[tuple[str, str]]:
+        """Return a message and a hint for each invalid use of `.git`, `.schedule` or `.after` in `template`."""
+        problems: list[tuple[str, str]] = []
+        if self.git is not None and GIT in names:
+            problems += unknown_git_fields(template.segments)
+        if SCHEDULE in names and has_time(scope):
+            problems += problems_of_schedule(template.segments)
+        if AFTER in names and has_upstream(scope):
+            problems += problems_of_upstream(template.segments)
+        return problems
+
     def _late_text(
         self, node: ScalarNode, template: Template, late: frozenset[str], scope: Scope, report: DocumentReport
     ) -> ScalarNode:
@@ -624,9 +645,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
         Return a copy of `node` that stores the template together with the current values of its other parameters, so
         that the template can be evaluated later. After an error, return a placeholder node that is marked as unknown.
+
+        `late` has the names of the runtime values that the template reads: built-in ones (`LATE_NAMES`), and parameters
+        that are themselves runtime expressions. `scope.late` lists the outputs and matrix variables that exist.
         """
         unknown = _unknown(node)
-        problems = list(problems_of(template, scope.late)) if scope.late is not None and late & LATE_NAMES else []
+        problems: list[tuple[str, str]] = []
+        if scope.late is not None and late & LATE_NAMES:
+            problems = list(problems_of(template, scope.late))
         missing = template.names - late - scope.entries.keys()
         if missing:
             for message, hint in problems:  # they may be the cause, as when `.needs.a-b` subtracts the parameter `b`
@@ -643,11 +669,11 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if problems or any(scope.entries[name].is_unknown for name in used):
             return unknown
         values = {name: scope.entries[name].value for name in used}
-        inner = {name: value.late for name, value in values.items() if isinstance(value, RuntimeString)}
-        given = {name: value for name, value in values.items() if name not in inner}
-        if GIT in given and has_git_context(scope):
-            given[GIT] = git_fields_read_by(template.segments, given[GIT])
-        return replace(node, text=runtime_string(node.text, inner, given))
+        late_parameters = {name: value.late for name, value in values.items() if isinstance(value, RuntimeString)}
+        known_parameters = {name: value for name, value in values.items() if name not in late_parameters}
+        if GIT in known_parameters and has_git_context(scope):
+            known_parameters[GIT] = git_fields_read_by(template.segments, known_parameters[GIT])
+        return replace(node, text=runtime_string(node.text, late_parameters, known_parameters))
 
     def _secret_text(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport
@@ -696,28 +722,28 @@ class Renderer(Mutable, kw_only=False, dict=True):
         Return `unknown`, the placeholder for the unrendered template.
 
         A missing parameter is not an error in a skipped step, nor in lint if a run could still supply it.
+
+        If every parameter exists, and only a part of one is missing, such as a key, the message is `reason`.
         """
         if scope.is_skipped or any(scope.entries[name].is_unknown for name in names if name in scope.entries):
             return unknown
         missing = sorted(names - scope.entries.keys())
-        foreign = hint_for_template(node.text) if missing else None
-        if scope.is_root and not self.is_strict and all(map(scope.may_take, missing)):
+        other_tool_hint = hint_for_template(node.text) if missing else None
+        may_run_supply_them = scope.is_root and not self.is_strict and all(map(scope.may_take, missing))
+        if may_run_supply_them:
             self.needed.update(dict.fromkeys(missing))
-            if foreign is not None and "${{" not in node.text:  # `check_texts` already reported `${{ … }}`
+            if other_tool_hint is not None and "${{" not in node.text:  # `check_texts` already reported `${{ … }}`
                 message = f"'{shortened(node.text, 60)}' uses a variable of another CI tool"
-                report.warn(node, "foreign-name", message, foreign)
+                report.warn(node, "foreign-name", message, other_tool_hint)
             return unknown
-        subject = f"the parameter '{missing[0]}' has no value" if missing else reason
-        if len(missing) > 1:
+        if not missing:
+            subject = reason
+        elif len(missing) == 1:
+            subject = f"the parameter '{missing[0]}' has no value"
+        else:
             subject = f"the parameters {_listed(missing)} have no values"
         known = f"; the known parameters are {_listed(sorted(scope.entries))}" if scope.entries else ""
-        hint = _hint_for_missing(missing, scope)
-        if missing and missing[0][:1].isupper():
-            hint = f"{hint}; for literal braces write {{% raw %}}…{{% endraw %}}"
-        if missing and (near := closest_match(missing[0], scope.entries)) is not None:
-            hint = f"did you mean '{near}'? otherwise {hint}"
-        if foreign is not None:
-            hint = foreign
+        hint = _hint_with_guesses(missing, scope) if other_tool_hint is None else other_tool_hint
         note = report.error if self.is_strict else report.warn
         note(node, "missing-parameter", f"{subject}{known}", hint)
         return unknown
@@ -768,6 +794,17 @@ def _in_braces(condition: str) -> str:
     return condition if is_template(condition) else "{{" + condition + "}}"
 
 
+def _hint_with_guesses(missing: Sequence[str], scope: Scope) -> str:
+    """Return the hint for the missing parameters, extended with guesses at what the author meant by the first one."""
+    hint = _hint_for_missing(missing, scope)
+    if not missing:
+        return hint
+    if missing[0][:1].isupper():  # probably a Go template for another program, such as `{{.Id}}`
+        hint = f"{hint}; for literal braces write {{% raw %}}…{{% endraw %}}"
+    near = closest_match(missing[0], scope.entries)
+    return hint if near is None else f"did you mean '{near}'? otherwise {hint}"
+
+
 def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     """Return a hint on how to provide the missing parameters."""
     if GIT in missing:
@@ -780,8 +817,12 @@ def _hint_for_missing(missing: Sequence[str], scope: Scope) -> str:
     if undeclared:
         return f"declare '{shortened(undeclared[0], 40)}' in 'inputs', or derive it from inputs in 'with'"
     name = shortened(missing[0], 40) if missing else ""  # empty if only a part of a supplied value is missing
-    how = "pass it to the run" if scope.is_root else "pass it in the 'with' beside 'dep' or 'call'"
-    how += f": --with {name}=…" if scope.is_root and name else ""
+    if scope.is_root:
+        how = "pass it to the run"
+        if name:
+            how += f": --with {name}=…"
+    else:
+        how = "pass it in the 'with' beside 'dep' or 'call'"
     if scope.declared is not None:
         return f"{how}, or give the input a 'default', or make it 'required'"
     return f"{how}, or set it in 'with'" if scope.is_root else how

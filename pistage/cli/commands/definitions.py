@@ -79,18 +79,19 @@ def lint_verb(
     reports = []
     for file in files:
         checked = _lint_file(file, look_up, choice, is_alone=len(files) == 1)
-        reports.append(_report(file, checked))
+        report = _report(file, checked)
         if actions is None:
-            reports[-1]["findings"] += approver_warnings(config, checked.approvers)
+            report["findings"] += approver_warnings(config, checked.approvers)
+        reports.append(report)
     if fmt == "table":
         for report in reports:
             _print_lint(report)
-    if fmt == "name":
+    elif fmt == "name":
         for report in reports:
             for finding in report["findings"]:
                 stdio.print_message(findings.line(finding, report["file"]))
             terminal.echo(terminal.one_line(str(report["name"] or "")))
-    elif fmt != "table":
+    else:
         stdio.print_value(_plain(reports), fmt=fmt)
     return _INVALID_EXIT_CODE if any(findings.has_error(report["findings"]) for report in reports) else 0
 
@@ -104,11 +105,7 @@ def _files_of_tree() -> tuple[str, ...]:
 
 
 def _commit_with(file: str) -> Commit | None:
-    """Return the local working tree's state, described as a commit, if `file` is a pipeline file in the tree's
-    .pistage/ directory.
-
-    Otherwise return None.
-    """
+    """Describe the working tree that contains `file` as a commit. Return None if `file` is not in its .pistage/."""
     tree = tree_of(file)
     if tree is None:
         return None
@@ -141,6 +138,7 @@ def _lint_file(file: str, actions: Actions, choice: EventChoice, *, is_alone: bo
         return Lint(findings=(finding,), is_read=False)
     if commit is None:
         return checked
+    # A file in .pistage/ is also planned for each event that triggers it.
     from pistage.cli.local.working_tree import reason_to_leave_out
     from pistage.core.definition.planner.event_checks import event_warnings
 
@@ -176,11 +174,11 @@ def _print_lint(report: Mapping[str, Any]) -> None:
     if findings.has_error(report["findings"]):
         return
     parameters = report["parameters_needed"]
-    images = [str(path) for path in report["images_missing"]]
+    step_paths = [str(path) for path in report["images_missing"]]  # of the steps that name no image
     summary = f"{report['file']}: {report['name'] or '(no name)'}: ok"
     summary += f"; needs parameters {', '.join(parameters)}" if parameters else ""
-    if images:
-        which = f" for {', '.join(images)}" if any(images) else ""
+    if step_paths:
+        which = f" for {', '.join(step_paths)}" if any(step_paths) else ""
         summary += f"; no image is named{which}: {_WITHOUT_IMAGE}"
     stdio.print_message(summary)
 
@@ -240,13 +238,14 @@ def plan_verb(
         from pistage.cli.local.working_tree import body_of
         from pistage.cli.working_tree_runs import chosen_files
 
-        files = chosen_files(*tree, config, has_options=bool(parameters or start_node), choice=choice)
-        more = pipeline_files.inputs_of(parameters, start_node)
+        top, path = tree  # `path` is None if no FILE was given
+        files = chosen_files(top, path, config, has_options=bool(parameters or start_node), choice=choice)
+        inputs = pipeline_files.inputs_of(parameters, start_node)
         results = {
-            file: _plan(file, body_of(commit) | more, files.config, actions, fmt, commit=commit)
+            file: _plan(file, body_of(commit) | inputs, files.config, actions, fmt, commit=commit)
             for file, commit in files.commits.items()
         }
-    if fmt in _DATA_FORMATS:
+    if fmt in _DATA_FORMATS:  # `_plan` has already printed the other formats
         listed = [{"file": file, **one} for file, one in results.items()]
         stdio.print_value(listed if target is None else next(iter(results.values())), fmt=fmt)
     return _INVALID_EXIT_CODE if any(one["plan"] is None for one in results.values()) else 0
@@ -307,7 +306,7 @@ def _plan_locally(
 
     look_up = pipeline_files.local_actions(actions)
     text = body.get("definition")
-    if text is None:
+    if text is None:  # the target is an action, not a file
         if (action := look_up(body["action"])) is None:
             near = suggest_action(look_up, body["action"])
             hint = f"did you mean {near!r}?" if near else "see --actions"
@@ -323,28 +322,32 @@ def _plan_locally(
         commit=commit,
         now_ms=time.time_ns() // 1_000_000,
     )
-    planned = planned if commit is None else skip_steps_without_secrets(planned, ())
+    if commit is not None:
+        planned = skip_steps_without_secrets(planned, known=())  # without a cluster, no secret is available
     plan: dict[str, Any] = json.loads(codec.to_json(Plan, plan_for_display(planned.plan)))
     return plan, findings.plain(planned.findings)
 
 
 def _plan_lines(plan: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the lines that show a plan. `plan` is the JSON form of `Plan` in `core.plans.plan`."""
     dialect = " (pipeline JSON)" if plan["dialect"] == "pipeline" else ""
     yield terminal.styled(terminal.one_line(plan["name"]), bold=True) + dialect
     if plan.get("concurrency"):
         yield f"  {_concurrency_line(plan['concurrency'])}, overflow {plan['concurrency']['overflow']}"
     if plan.get("run_timeout_s"):
         yield f"  run_timeout {stdio.duration(plan['run_timeout_s'])}"
-    for kind in ("networks", "volumes"):
-        for item in plan.get(kind) or []:
-            yield f"  {kind[:-1]} {terminal.one_line(item['name'])} ({item['driver']})"
+    for network in plan.get("networks") or []:
+        yield f"  network {terminal.one_line(network['name'])} ({network['driver']})"
+    for volume in plan.get("volumes") or []:
+        yield f"  volume {terminal.one_line(volume['name'])} ({volume['driver']})"
+    # A pin is the exact version of something that the plan uses: another repository's file, or an action.
     for pin in plan.get("pins") or []:
-        if pin.get("commit"):
+        if pin.get("commit"):  # only a file has a commit
             yield f"  file {terminal.one_line(pin['name'])} (commit {pin['commit']})"
             continue
         version = f"version {pin['version']}" if pin["version"] else "from --actions"
-        kind = "predefined" if pin["is_predefined"] else version
-        yield f"  action {terminal.one_line(pin['name'])} ({kind}, sha256 {pin['sha256'][:12]})"
+        origin = "predefined" if pin["is_predefined"] else version
+        yield f"  action {terminal.one_line(pin['name'])} ({origin}, sha256 {pin['sha256'][:12]})"
     tree = TaskTree(plan["tasks"])
     for top in tree.uncalled:
         for indent, task in tree.walk(top["name"]):
@@ -368,21 +371,27 @@ def _task_heading(task: Mapping[str, Any], needs: Sequence[str]) -> str:
 def _task_lines(task: Mapping[str, Any]) -> Iterator[str]:
     """Yield the lines below a task's heading.
 
-    A task with `variants` has a separate plan for each matrix job. Their services and steps are shown instead of its
-    own.
+    A task with `variants` has a separate plan for each matrix job. The jobs' services and steps are then shown instead
+    of the task's.
     """
-    variants = task.get("variants") or []
-    if not variants:
-        for service in task.get("services") or []:
-            yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
+    if task.get("variants"):
+        yield from _matrix_job_lines(task)
+        return
+    for service in task.get("services") or []:
+        yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
     yield from (f"  {terminal.one_line(line)}" for line in _value_lines(task))
-    for job in variants:
+    contexts_by_id = {context["id"]: context for context in task["contexts"]}
+    yield from _node_lines(task["body"], contexts_by_id, "  ")
+
+
+def _matrix_job_lines(task: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the settings of a task with `variants`, and then the lines of each matrix job."""
+    yield from (f"  {terminal.one_line(line)}" for line in _value_lines(task))
+    for job in task["variants"]:
         job_values = job["matrix"]["include"][1:-1]  # a JSON list, without its brackets
         yield f"  for {terminal.one_line(job_values)}"
         # Leave out what was already shown for the task as a whole.
         yield from (f"  {line}" for line in _task_lines({**job, "matrix": None, "approval": None, "outputs": None}))
-    if not variants:
-        yield from _node_lines(task["body"], {context["id"]: context for context in task["contexts"]}, "  ")
 
 
 def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
@@ -397,7 +406,7 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
     for name, text in matrix.get("lists") or []:
         yield f"for each {name} in {text}{_AT_RUN_TIME if name in late_lists else ''}"
     for key in ("include", "exclude"):
-        if matrix.get(key, "[]") != "[]":
+        if matrix.get(key, "[]") != "[]":  # the value is JSON text, not a list
             yield f"{key} {matrix[key]}"
     if approval := task.get("approval"):
         by = " or ".join(approval["by"]) or "a user with the runner role"
@@ -413,12 +422,17 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         declaration = "" if output["declared"] == "{}" else f" {output['declared']}"
         yield f"output {output['name']}{declaration}"
     yield from artifacts_and_caches.lines_of_task(task)
-    for one in late:
-        # Skip the conditions of agent constraints (ids "a1", ...), because they only repeat the conditions of steps.
-        if one["kind"] in {"env", "when"} and not one["at"].startswith("a"):
-            where = f" of step {one['at']}" if one["at"] else ""
-            named = f"{one['name']} = " if one["name"] else ""
-            yield f"{one['kind']} {named}{one['text']['template']}{where}{_AT_RUN_TIME}"
+    for expression in late:
+        if expression["kind"] not in {"env", "when"}:
+            continue
+        # This is the id of a step, the id of an agent constraint ("a1", "a2", ...), or "" for the task itself.
+        owner_id = expression["at"]
+        is_of_agent_constraint = owner_id.startswith("a")
+        if is_of_agent_constraint:
+            continue  # its condition only repeats the condition of a step
+        where = f" of step {owner_id}" if owner_id else ""
+        named = f"{expression['name']} = " if expression["name"] else ""
+        yield f"{expression['kind']} {named}{expression['text']['template']}{where}{_AT_RUN_TIME}"
 
 
 def _node_lines(node: Mapping[str, Any], contexts: Mapping[str, Any], indent: str) -> Iterator[str]:
@@ -459,6 +473,7 @@ def _terms(work: Mapping[str, Any]) -> str:
     if work.get("shell"):
         terms.append(" ".join(work["shell"]))
     retry_limits = (work.get("retry") or {}).get("limits") or {}
+    # A step has a number of `retries`. A task has a `retry` policy, with a limit for each class of failure.
     retries = work.get("retries") or retry_limits.get("failure")
     if retries:
         terms.append(f"retry {retries}")
@@ -466,6 +481,7 @@ def _terms(work: Mapping[str, Any]) -> str:
 
 
 def _command(step: Mapping[str, Any]) -> Sequence[str]:
+    """Return the lines that show what a step runs: a script, a program, an image build or a container's command."""
     if step.get("script") is not None:
         return [f"$ {line}" for line in terminal.clean(step["script"]).splitlines()]
     if (program := step.get("program")) is not None:
@@ -511,6 +527,7 @@ def _concurrency_line(concurrency: Mapping[str, Any]) -> str:
 
 
 def _wait_line(wait: Any) -> str:
+    """Describe what a task waits for: a point in time, a probe, runs of other pipelines, or only a duration."""
     if wait["until"] is not None:
         return f"waits until {datetime.fromtimestamp(wait['until'] // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
     awaited = f"its probe, every {stdio.duration(wait['every_s'])}" if wait["every_s"] else ", ".join(wait["runs"])

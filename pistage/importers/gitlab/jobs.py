@@ -47,6 +47,7 @@ from pistage.importers.matrix_rows import MatrixRows
 from pistage.value import Mutable, field, replace
 
 _PULL_POLICIES: Final = {"always": "always", "if-not-present": "missing", "never": "never"}
+#: Keys that apply to all jobs if they are at the top level of the file, as they do under `default`.
 _OF_ALL_JOBS: Final = ("image", "services", "cache", "before_script", "after_script")
 _HINTS: Final = {
     "trigger": "convert that pipeline, and write dep: ./FILE",
@@ -55,15 +56,17 @@ _HINTS: Final = {
     "id_tokens": "write 'id_tokens', and let its audience trust Pistage",
     "resource_group": "write 'concurrency' with this group in the task, or 'deploys'",
 }
+#: The reason shown for dropping a setting that cancels superseded jobs, such as `interruptible`.
 CANCELS: Final = "a new commit cancels the older runs of its pull request"
-#: The task's `when` for each `when` of a job. "" means that the task needs none.
+#: Maps a GitLab job's `when` to the task's `when`. On both sides, "" means that there is no `when`.
 _STATES: Final = {"": "", "on_success": "", "manual": "", "on_failure": "failure", "always": "always"}
 #: Tags that select no particular machine, and so become no agent label.
 _ANY_RUNNER: Final = re.compile(r"docker|linux|shared|gitlab-org|saas-linux-\w+-amd64")
 _UNITS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1, "w": 604_800, "mo": 2_592_000, "y": 31_536_000}
-#: Variables that connect a job to its `dind` service.
+#: Variables that connect a job to its `dind` (Docker-in-Docker) service.
 _OF_DIND: Final = re.compile(r"DOCKER_(?:HOST|TLS_CERTDIR|TLS_VERIFY|CERT_PATH|DRIVER)")
 _DIND_HOSTS: Final = ("docker", "dind", "docker-dind", "thedockerhost", "localhost", "127.0.0.1")
+#: The Pistage expression for each GitLab variable that names the container registry.
 OF_REGISTRY: Final = {"CI_REGISTRY": ".registry", "CI_REGISTRY_IMAGE": ".registry ~ '/' ~ (.git.repository | lower)"}
 
 
@@ -88,14 +91,14 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
     """
     conversion = variables.conversion
     job = GitLabJob(origin=name, name=name, node=as_mapping(None), variables=variables)
-    rules: list[JobRule] = []
+    rules: list[JobRule] = []  # stays empty if the job cannot be converted at all
     with conversion.attempt(job.task, root.keys[name], name):
         node = job.node = _with_defaults(as_mapping(root.get(name)), root)
         if re.search("windows|macos", " ".join(as_texts(node.get("tags")))):
             conversion.drop(root.keys[name], f"the job '{shortened(name)}', by its tags: agents run on Linux")
             return []
         _set_stage_and_variables(job, root)
-        rules = [JobRule()]
+        rules = [JobRule()]  # the fallback if the job's own rules cannot be converted
         with conversion.attempt(job.task, node, "parallel"):
             _set_matrix(job)
         with conversion.attempt(job.task, node.keys.get("rules", node), "rules" if node.get("rules") else "only"):
@@ -108,7 +111,7 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
             _set_outputs(job)
     jobs = [replace(job, task=deepcopy(job.task), exports={}, rule=rule) for rule in rules]
     for number, (one, rule) in enumerate(zip(jobs, rules, strict=True)):
-        if number:
+        if number > 0:  # the first task keeps the job's name, and the others get a suffix
             one.name = f"{name} (manual)" if rule.when == "manual" and len(jobs) == 2 else f"{name} ({number + 1})"
             one.variables = one.variables.overridden({"CI_JOB_NAME": name})
         with conversion.attempt(one.task, job.node, "rules" if job.node.get("rules") else "when"):
@@ -127,7 +130,8 @@ def convert_job(job: GitLabJob) -> None:
         conversion.todo(task, node, "'pages': GitLab Pages is not supported: add a step that uploads the site")
     with conversion.attempt(task, node.keys.get("variables", node), "variables"):
         _set_variables(job)
-    rules: dict[str, KeyRule] = {
+    key_rules: dict[str, KeyRule] = {
+        # None marks a key that is converted elsewhere, and a string is the reason for dropping a key.
         **dict.fromkeys(("stage", "variables", "inherit", "parallel", "needs", "dependencies", "before_script")),
         **dict.fromkeys(("rules", "only", "except", "when", "allow_failure")),
         "image": partial(_set_image, job),
@@ -146,8 +150,8 @@ def convert_job(job: GitLabJob) -> None:
         "coverage": "it only shows a number; 'reports' reads coverage here",
     }
     if node.get("environment"):
-        rules["resource_group"] = "'deploys' lets one task run at a time"
-    conversion.apply(node, rules, task, _HINTS)
+        key_rules["resource_group"] = "'deploys' lets one task run at a time"
+    conversion.apply(node, key_rules, task, _HINTS)
     steps = task.get("steps", ())
     if task.get("when") in {"always", "failure"} and job.rule.condition != "true":
         # A task's `when` is either a status or a condition, so the condition moves to its step.
@@ -212,14 +216,16 @@ def _set_rule(job: GitLabJob, rule: JobRule) -> None:
     """Convert one outcome of a job's rules to the task's `when`, `approve`, `may_fail` and `changed`."""
     conversion = job.variables.conversion
     job.variables = job.variables.overridden(dict(rule.variables))
-    own = as_text(job.node.get("when"))
-    when = rule.when or own
+    job_when = as_text(job.node.get("when"))
+    when = rule.when or job_when
     if when not in _STATES:
         raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
     allowed = job.node.get("allow_failure")
     if isinstance(allowed, MapNode):
         raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
-    may_fail = rule.allow_failure == "true" if rule.allow_failure else as_boolean(allowed, default=own == "manual")
+    is_manual_job = job_when == "manual"
+    # The rule's `allow_failure` overrides the job's. It is the text from the file, or "" if the rule has none.
+    may_fail = (rule.allow_failure == "true") if rule.allow_failure else as_boolean(allowed, default=is_manual_job)
     job.is_optional = when == "manual" and may_fail
     if job.is_optional:
         message = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
@@ -229,15 +235,16 @@ def _set_rule(job: GitLabJob, rule: JobRule) -> None:
         conversion.change(
             job.node, f"'{shortened(job.name)}' can never run, because none of its rules can match: {hint}"
         )
-    if rule.condition == "false":
         job.task["when"] = False
     elif _STATES[when]:
         job.task["when"] = _STATES[when]  # `convert_job` moves any condition to the step
     else:
         job.task["when"] = None if rule.condition == "true" else rule.condition
-    job.task |= {"approve": {"self": True} if when == "manual" else None, "may_fail": may_fail or None}
+    job.task["approve"] = {"self": True} if when == "manual" else None
+    job.task["may_fail"] = may_fail or None
     files = changed_files(rule, conversion)
-    job.task["changed"] = {"files": files, "unless": rule.unless} if files and rule.unless != "false" else files
+    has_exemption = rule.unless != "false"  # under some condition, the job runs even if none of the files changed
+    job.task["changed"] = {"files": files, "unless": rule.unless} if files and has_exemption else files
 
 
 def _set_outputs(job: GitLabJob) -> None:
@@ -255,7 +262,7 @@ def _set_matrix(job: GitLabJob) -> None:
     node = job.node.get("parallel")
     if node is None:
         return
-    rows: list[dict[str, str]] = []
+    rows: list[dict[str, str]] = []  # the variables of each matrix job
     items = as_items(as_mapping(node, "matrix").get("matrix")) if isinstance(node, MapNode) else ()
     for item in items:
         lists = {name: as_texts(values) for name, values in as_mapping(item).entries.items()}
@@ -268,12 +275,13 @@ def _set_matrix(job: GitLabJob) -> None:
         raise NotConvertedError("it must be a number, or a matrix of plain values")
     written = job.variables.written
     matrix = MatrixRows(rows)
+    # A matrix variable that overrides one of the job's variables must do so in every row.
     overridden = {name for name in matrix.names if name in written}
     if any(overridden.difference(row) for row in rows):
         raise NotConvertedError("a variable is in some items of the matrix only: give it a value in each")
     job.variables = replace(job.variables.overridden(rows[0]), matrix=frozenset(matrix.names))
     job.task["matrix"] = matrix.written()
-    job.task["env"] = {name: f"{{{{ .matrix.{name} }}}}" for name in matrix.names}
+    job.task["env"] = {name: f"{{{{ .matrix.{name} }}}}" for name in matrix.names}  # OS: "{{ .matrix.OS }}"
 
 
 def _set_variables(job: GitLabJob) -> None:
@@ -282,12 +290,15 @@ def _set_variables(job: GitLabJob) -> None:
     A value that refers to variables that only exist at run time needs a shell, so it goes to `job.exports`.
     """
     checkout: Draft = {}
+    # `given` has Pistage expressions for values that the run decides, such as inputs. `written` has the file's text.
     given = {name: one for name, one in job.variables.given.items() if name not in job.variables.matrix}
     job.task.setdefault("env", {}).update({name: f"{{{{ {one} }}}}" for name, one in given.items()})
     for name in (name for name in job.variables.written if name not in (*job.variables.matrix, *given)):
         if _OF_DIND.fullmatch(name) and not _has_remote_engine(job):
             continue
-        value = job.variables.constant(f"${{{name}}}" if name.isidentifier() else job.variables.written[name])
+        # Expand the reference `${NAME}`, or the variable's text if its name cannot be used in a reference.
+        unexpanded = f"${{{name}}}" if name.isidentifier() else job.variables.written[name]
+        value = job.variables.constant(unexpanded)  # None if it is only known at run time
         if name == "GIT_DEPTH" and re.fullmatch("[0-9]{1,6}", value or ""):
             checkout["depth"] = int(value or "")
         elif name == "GIT_SUBMODULE_STRATEGY":
@@ -297,18 +308,23 @@ def _set_variables(job: GitLabJob) -> None:
         elif value is not None:
             job.task["env"][name] = escaped(value)
         else:
-            parts = job.variables.parts(job.variables.written[name], (name,))
-            word = ""
-            for plain, variable in parts:
-                word += re.sub(r'[\\$`"]', r"\\\g<0>", plain)  # escaped for the shell's double quotes
-                if variable:
-                    word += f"${{{variable}}}"
-            job.exports[name] = f'export {name}="{word}"'
+            job.exports[name] = _export_command(job.variables, name)
     needs_checkout = job.variables.written.get("GIT_STRATEGY") not in {"none", "empty"}
     job.task["checkout"] = checkout if needs_checkout else False
 
 
+def _export_command(variables: JobVariables, name: str) -> str:
+    """Return the shell command that sets the variable `name`, such as `export PATH="/opt/bin:${PATH}"`."""
+    word = ""
+    for plain, variable in variables.parts(variables.written[name], chain=(name,)):
+        word += re.sub(r'[\\$`"]', r"\\\g<0>", plain)  # escaped for the shell's double quotes
+        if variable:
+            word += f"${{{variable}}}"
+    return f'export {name}="{word}"'
+
+
 def _add_script(job: GitLabJob, node: Node) -> None:
+    """Convert `script` to a step. A job that does nothing but run kaniko, an image builder, gets a `build` step."""
     before = as_texts(job.node.get("before_script"))
     lines = as_texts(node)
     is_alone = not (job.node.get("after_script") or job.node.get("cache") or job.task.get("outputs"))
@@ -354,10 +370,15 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
                 job.node, f"{problem}, and {effect}: if the project set it, write it in 'env' or 'secrets'"
             )
             conversion.variables[variable] = None
-    first = len(exports)
-    last = first + len(before)
-    parts = {"variables": commands[:first], "before_script": commands[first:last], name: commands[last:]}
-    step["run"] = {key: "\n".join(some).strip("\n") for key, some in parts.items() if some}  # see `share_repeated`
+    # Keep the three parts of the script apart, so that `share_repeated` can find those that several tasks repeat.
+    exports_end = len(exports)
+    before_end = exports_end + len(before)
+    parts = {
+        "variables": commands[:exports_end],
+        "before_script": commands[exports_end:before_end],
+        name: commands[before_end:],
+    }
+    step["run"] = {key: "\n".join(part).strip("\n") for key, part in parts.items() if part}
     _check_programs(job, "\n".join(commands))
 
 
@@ -391,6 +412,7 @@ def _has_remote_engine(job: GitLabJob) -> bool:
         return False
     address = job.variables.constant("$DOCKER_HOST") or ""
     services = [texts_in(one) for one in as_items(job.node.get("services"))]
+    # The words include the image names and the aliases of the `dind` services.
     words = re.split(r"[\s,:]", " ".join(one for one in services if "dind" in one))
     # GitLab gives a service two host names from its image, with each `/` replaced by `-` and by `__`.
     hosts = {*_DIND_HOSTS, *(word.replace("/", slash) for word in words for slash in ("-", "__"))}
@@ -424,7 +446,8 @@ def _pull_of(image: Node | None) -> str:
 def _add_services(job: GitLabJob, node: Node) -> None:
     for item in as_items(node):
         known = ("name", "alias", "command", "variables", "pull_policy")
-        if re.search(r"\bdind\b", as_text(item.get("name") if isinstance(item, MapNode) else item)):
+        written_image = as_text(item.get("name") if isinstance(item, MapNode) else item)
+        if re.search(r"\bdind\b", written_image):  # it becomes `docker: true` instead of a service
             job.task["docker"] = None if _has_remote_engine(job) else True
             if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
                 job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
@@ -462,6 +485,7 @@ def _add_services(job: GitLabJob, node: Node) -> None:
 
 
 def _set_cache(job: GitLabJob, node: Node) -> None:
+    """Merge a job's caches into one cache of its first step, which has all their paths and their joined keys."""
     caches = [as_mapping(one, "paths", "key", "policy", "when", "fallback_keys") for one in as_items(node)]
     paths = [job.variables.template(path) for one in caches for path in as_texts(one.get("paths"))]
     if not paths or not job.task.get("steps"):
@@ -486,14 +510,14 @@ def _set_artifacts(job: GitLabJob, node: Node) -> None:
     mapping = as_mapping(node, "paths", "exclude", "when", "expire_in", "reports", "name", "expose_as")
     keep = as_text(mapping.get("expire_in"))
     when = as_text(mapping.get("when")).removeprefix("on_")
-    files: Draft = {
+    settings: Draft = {
         key: [job.variables.template(one) for one in as_texts(mapping.get(key))] for key in ("paths", "exclude")
     }
-    files["when"] = when.removesuffix("success")  # the default becomes "", and empty options are omitted
-    files["keep"] = _duration(keep) if keep else ""
-    files["missing"] = "ignore"
-    options = {key: value for key, value in files.items() if value}
-    job.task["artifacts"] = {"files": options} if files["paths"] else {}
+    settings["when"] = when.removesuffix("success")  # "success" is the default, so it becomes "" and is omitted below
+    settings["keep"] = _duration(keep) if keep else ""
+    settings["missing"] = "ignore"
+    artifact = {key: value for key, value in settings.items() if value}
+    job.task["artifacts"] = {"files": artifact} if settings["paths"] else {}  # one artifact, named "files"
     for kind, report in as_mapping(mapping.get("reports")).entries.items():
         if kind == "dotenv":
             _add_outputs_step(job, [job.variables.template(file) for file in as_texts(report)])

@@ -37,6 +37,7 @@ _DISK_HEADINGS: Final = {
     "snapshots": "SNAPSHOTS",
     "other": "OTHER",
 }
+#: One master's report on itself and the cluster. `node` is that master's id, and `leader` the id of its leader, if any.
 Cluster = dict[str, Any]
 
 
@@ -56,6 +57,7 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     if isinstance(answers.get(first["node"]), PistageError):
         first = await client.fetch_cluster(asks_each=True, with_disk_usage=with_disk_usage)
         answers |= {one["id"]: one["own"] | {"node": one["id"]} for one in first["masters"] if one.get("own")}
+    # Prefer the report of the master that `first` names as leader, if it responded and still considers itself leader.
     leader = answers.get(first["leader"] or "")
     view = leader if isinstance(leader, dict) and leader["node"] == leader.get("leader") else first
     furthest_index = max([_applied(view), *map(_applied, answers.values())])
@@ -64,10 +66,11 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     alive = sum(master["error"] is None and not master["is_disk_full"] for master in voters)
     status = {key: view.get(key) for key in ("cluster_id", "leader", "leader_url", "term", "version", "restore")}
     status["runs_to_compact"] = view.get("runs_to_compact")
-    if "backup_at" in view:
+    if "backup_at" in view:  # a missing key means "not reported", whereas None means "no backup yet"
         status["backup_at"] = view["backup_at"]
     # `may_fail` is the number of live voters beyond a quorum. If it is negative, that many voters must come back.
-    return status | {"voters": len(voters), "may_fail": alive - len(voters) // 2 - 1, "masters": masters}
+    quorum = len(voters) // 2 + 1
+    return status | {"voters": len(voters), "may_fail": alive - quorum, "masters": masters}
 
 
 def _master(member: Mapping[str, Any], own_report: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
@@ -77,6 +80,7 @@ def _master(member: Mapping[str, Any], own_report: Cluster | PistageError | None
     reported, or the error if it did not respond, or None if it has no URL. Values in `own_report` take precedence over
     `member`. Lag is measured against the Raft log index `furthest`.
     """
+    # `reported` is empty unless this very master responded. Another one may have taken over its URL.
     reported: Mapping[str, Any] = (
         own_report if isinstance(own_report, dict) and own_report["node"] == member["id"] else {}
     )
@@ -181,7 +185,11 @@ def _url_or_id(master: Mapping[str, Any]) -> str:
 
 
 def outgoing_lines(status: Mapping[str, Any]) -> Iterator[tuple[str, bool]]:
-    """Yield a line for each outgoing worker or failing destination, and whether the line is a warning."""
+    """Yield lines about the outgoing workers and the last backup, each with whether it is a warning.
+
+    An outgoing worker is a part of a master that contacts other systems, such as `notifications` or `archive`. It gets
+    one line per failing destination, or a single line if nothing fails.
+    """
     workers: dict[str, list[str]] = {}
     for master in status["masters"]:
         for worker, failing in (master["outgoing"] or {}).items():
@@ -265,16 +273,21 @@ def _disk(master: Mapping[str, Any]) -> str:
 def _fetch_all(
     client: Client, urls: Mapping[str, str], *, with_disk_usage: bool = False
 ) -> dict[str, Cluster | PistageError]:
-    """Request the cluster status from all URLs concurrently, and return each master's response or error."""
+    """Request the cluster status from all URLs concurrently, and return each master's response or error.
+
+    The result has the same keys as `urls`. A master that does not respond in time keeps its initial timeout error.
+    """
     answers: dict[str, Cluster | PistageError] = dict.fromkeys(
         urls, PistageError(Code.UNAVAILABLE, "no answer in time")
     )
     deadline = time.monotonic() + _PATIENCE_S
     fetch = functools.partial(_fetch, with_disk_usage=with_disk_usage)
     with Workers(client) as workers:
-        for worker in [workers.start(functools.partial(fetch, name, url)) for name, url in urls.items()]:
-            for told in workers.told_until(worker, timeout_s=deadline - time.monotonic()):
-                name, answer = cast("tuple[str, Cluster | PistageError]", told)
+        started = [workers.start(functools.partial(fetch, name, url)) for name, url in urls.items()]
+        for worker in started:
+            # Until `worker` has finished, collect what any worker sends with `tell` in `_fetch`.
+            for result in workers.told_until(worker, timeout_s=deadline - time.monotonic()):
+                name, answer = cast("tuple[str, Cluster | PistageError]", result)
                 answers[name] = answer
     return answers
 
@@ -288,6 +301,7 @@ async def _fetch(name: str, url: str, client: Client, tell: SendResult, *, with_
 
 
 def _fetch_all_at(urls: Sequence[str], token: str | None, authorities: str) -> dict[str, Cluster | PistageError]:
+    """Return each master's response or error by URL. `authorities` gives the CA certificates to trust."""
     if not urls:  # a single master has no peers
         return {}
     return _fetch_all(Client(urls, token, network=SocketNetwork(authorities)), {url: url for url in urls})

@@ -39,10 +39,10 @@ if TYPE_CHECKING:
     from pistage.client import Why
 
 _NO_OBSTACLE = "suitable, the task is waiting for its turn"
-_RUNS_MAX: Final = 10
-_LISTED_RUNS: Final = 500
-_LISTED_OWN_RUNS: Final = 100
-_GIT_S: Final = 60.0
+_RUNS_MAX: Final = 10  # runs of a commit that are explained
+_LISTED_RUNS: Final = 500  # runs of a commit that are fetched to choose from
+_LISTED_OWN_RUNS: Final = 100  # runs of the caller that are searched for remote runs
+_GIT_TIMEOUT_S: Final = 60.0
 
 
 @click.command(
@@ -82,13 +82,13 @@ def _current_head() -> tuple[str, str]:
 
     from pistage.git.user_git import run_git_in_tree
 
-    words = ("rev-list", "-1", "--ignore-missing", "HEAD", "--")
+    words = ("rev-list", "-1", "--ignore-missing", "HEAD", "--")  # prints nothing if there is no commit yet
     top = find_tree_root(Path())
-    commit = b"" if top is None else asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).strip()
+    commit = b"" if top is None else asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_TIMEOUT_S)).strip()
     if top is None or not commit:
         hint = "name a run, as in pistage why 'CI#12'; pistage ps lists them"
         raise PistageError(Code.USAGE, "no RUN was given, and this is not a Git working tree with a commit", hint=hint)
-    branch = asyncio.run(run_git_in_tree(top, "branch", "--show-current", timeout_s=_GIT_S))
+    branch = asyncio.run(run_git_in_tree(top, "branch", "--show-current", timeout_s=_GIT_TIMEOUT_S))
     return commit.decode(), branch.decode(errors="replace").strip()
 
 
@@ -125,8 +125,8 @@ async def _fetch_remote_runs(client: Client, commit: str, branch: str) -> list[A
 
 def _with_remote_runs(runs: list[Any], remote_runs: list[Any]) -> list[Any]:
     """Replace the runs of each pipeline file with its remote run, if that is newer than all of them."""
-    by_age = sorted([*runs, *remote_runs], key=lambda run: run["id"])
-    newest = {run["git"]["file"]: run for run in by_age}
+    oldest_first = sorted([*runs, *remote_runs], key=lambda run: run["id"])  # ids sort by creation time
+    newest = {run["git"]["file"]: run for run in oldest_first}
     replacing = {file: run for file, run in newest.items() if run["git"].get("remote")}
     return [*replacing.values(), *(run for run in runs if run["git"]["file"] not in replacing)]
 
@@ -162,6 +162,7 @@ async def _fetch_log(client: Client, run_id: str, selection: Selection) -> dict[
 
 
 def _lines(explanation: Why, *, is_of_task: bool) -> Iterator[str]:
+    """Yield the lines that explain one run. `is_of_task` is true if the user asked about a single task."""
     title = terminal.one_line(references.title_of(explanation))
     again = (
         f", a retry of {explanation['name']}#{explanation['retry_of_number']}"
@@ -176,7 +177,7 @@ def _lines(explanation: Why, *, is_of_task: bool) -> Iterator[str]:
     yield from map(with_project, findings.warning_lines(explanation))
     yield from (f"  {line}" for line in problem_lines({"items": explanation.get("contradictions", [])}))
     tree = TaskTree(explanation["tasks"])
-    for top in tree.uncalled:
+    for top in tree.uncalled:  # tasks that a `call` added are listed under their caller
         for indent, task in tree.walk(top["name"]):
             yield from (indent + line for line in _task_lines(task, title))
     if any(map(_was_retried_by_default, explanation["tasks"])):
@@ -217,14 +218,25 @@ def _state(task: Any) -> str:
     if running:
         return _state_on_agent(task, running)
     if waiting:
-        # The time that has elapsed since a future deadline is negative.
-        overdue_s = stdio.elapsed_s({"started_at": waiting["until"]}) if waiting.get("until") else None
-        gives_up = f", times out in {stdio.duration(-overdue_s)}" if overdue_s is not None else ""
-        since_s = stdio.elapsed_s({"started_at": waiting["since"]}) or 0.0  # negative during retry backoff
-        return (f"queued for {stdio.duration(since_s)}" if since_s >= 0 else "queued") + gives_up
+        return _state_in_queue(waiting)
     if task["state"] == "queued":
         return "queued: the reason is not known yet; try again"
     return format_state(task["state"], "", task.get("reason") or "")
+
+
+def _state_in_queue(waiting: Any) -> str:
+    """Describe a task's wait for an agent, such as "queued for 5s, times out in 55s"."""
+    seconds_left = _seconds_until(waiting["until"]) if waiting.get("until") else None
+    gives_up = f", times out in {stdio.duration(seconds_left)}" if seconds_left is not None else ""
+    waited_s = stdio.elapsed_s({"started_at": waiting["since"]}) or 0.0
+    if waited_s < 0:  # during retry backoff, the wait starts in the future
+        return "queued" + gives_up
+    return f"queued for {stdio.duration(waited_s)}" + gives_up
+
+
+def _seconds_until(timestamp: str) -> float | None:
+    elapsed_s = stdio.elapsed_s({"started_at": timestamp})  # negative for a time in the future
+    return None if elapsed_s is None else -elapsed_s
 
 
 def _state_on_agent(task: Any, running: Any) -> str:
@@ -257,7 +269,7 @@ def _wait_reasons(task: Any) -> Iterator[str]:
     waiting = task.get("waiting")
     if not waiting:
         return
-    yield from waiting["holds"]
+    yield from waiting["holds"]  # the general reasons, as text; unrelated to `task["holds"]`, the paused steps
     if turn := waiting.get("turn"):
         behind = f", behind tasks of {turn['behind']}" if turn.get("behind") else ""
         yield f"queue position {turn['place']} of {turn['count']}{behind}"
@@ -267,6 +279,7 @@ def _wait_reasons(task: Any) -> Iterator[str]:
         agents_by_reasons.setdefault(", ".join(agent["reasons"]) or _NO_OBSTACLE, []).append(name)
     for reasons, agents in agents_by_reasons.items():
         yield f"{', '.join(agents)}: {reasons}"
+    # `agents` has only the agents that accept tasks of this project. `other_agents` says why the rest do not.
     if others := waiting.get("other_agents"):
         yield others
     elif not waiting["agents"]:
@@ -274,9 +287,10 @@ def _wait_reasons(task: Any) -> Iterator[str]:
             yield waiting["brief"]
         else:
             yield "no agent has registered"
-    if waiting["agents"] and not waiting["is_placeable"]:
-        yield "no existing agent can ever run this task"
-    if waiting["agents"]:  # without any, the first line has the same advice
+    if waiting["agents"]:
+        if not waiting["is_placeable"]:
+            yield "no existing agent can ever run this task"
+        # Without agents, these hints are left out, because the first line has the same advice.
         yield from (one["hint"] for one in waiting.get("remedies", ()))
 
 
@@ -289,10 +303,10 @@ def _history(task: Any) -> Iterator[str]:
     for attempt in task["attempts"]:
         if attempt.get("finished_at"):
             where = attempt.get("agent_name") or attempt["agent_id"]
-            elapsed = stdio.elapsed_of(attempt).replace("-", "")
+            elapsed = stdio.elapsed_of(attempt).replace("-", "")  # an attempt that never started has "-"
             state = state_of_attempt(attempt)
             about = format_state(state, elapsed, attempt.get("reason") or "")
-            memory = attempt.get("memory_bytes_then")
+            memory = attempt.get("memory_bytes_then")  # the memory that the next attempt got
             more = f"; retried with {stdio.size(memory)} of memory" if memory else ""
             yield f"attempt {attempt['number']} on {where}: {about}{more}"
     if cancelled := task.get("cancelled"):

@@ -6,6 +6,7 @@ override the action's own. Settings of the caller's task and file apply where th
 Terms in this module:
 
 - `use` is the `CallSite` of the file being expanded: one use of a pipeline or action, with what its caller passes.
+  `use.is_root` means that the file's tasks become tasks of the run. It is false for a file that a `dep` inlines.
 - A "group" is a task as it is written in that file. `task` builds the task of the plan, into which the groups of called
   actions are inlined.
 - A "context" is a container of the plan. The "exit" of a step or group is the container that the next step inherits.
@@ -85,7 +86,7 @@ from pistage.core.plans.plan import Node as PlanNode
 from pistage.core.plans.runtime_expressions import LateValue, Matrix
 from pistage.core.plans.tools import with_own_variables
 from pistage.core.plans.variants import step_name_for
-from pistage.core.values.nodes import MapNode, Node, ScalarNode, shortened, walk_nodes
+from pistage.core.values.nodes import MapNode, Node, ScalarNode, SourcePosition, shortened, walk_nodes
 from pistage.core.values.text import with_newlines
 from pistage.value import Frozen, Mutable, field, replace
 
@@ -134,11 +135,13 @@ class Expander(Mutable, kw_only=False):
     used: dict[str, UsedParameters] = field(default_factory=dict)  # parameters read by each action encountered
     action_uses: list[ActionUse] = field(default_factory=list)
     actions_with_images: set[str] = field(default_factory=set)  # actions that take no image from a caller
+    # For each volume and network, the `CallSite.chain` of the first file that declares it.
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
     storage_users: StorageUsers = field(default_factory=StorageUsers)
 
     def check_shared_storage(self, use: CallSite) -> None:
         """Warn about volumes and networks that the actions of the file `use` share by accident."""
+        # Sharing is intended if this file declares the volume or network, or if it is external.
         intended = {one for one, chain in self.declared_in.items() if chain == use.chain}
         intended |= {("volume", name) for name, one in self.volumes.items() if one.is_external}
         self.storage_users.check(
@@ -172,6 +175,7 @@ class Expander(Mutable, kw_only=False):
         task.todos += group.todos
         is_called_directly = len(use.chain) == use.call.depth + 1  # by a `dep` in a task of the run
         if task.takes_matrix and is_called_directly:
+            # This action is the only step of the run's task, so the action's matrix becomes the matrix of that task.
             names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
             task.matrix = matrix_of(group, use.scope, report, self.renderer)
             scope = self.renderer.matrix.bound(replace(use.scope, late=names))
@@ -195,15 +199,13 @@ class Expander(Mutable, kw_only=False):
             task.add_constraints(own.constraints, use.conditions)
             task.has_docker |= own.fields_of(Task).get("has_docker", False)
         self._ask_for_approval(use, group, task)
-        for key, name in (("deploys", group.deploys), ("retires", group.retires)):
-            if name is not None and use.skip_reason is None:  # an action's environment also applies to its caller
-                environment = deploys_field(
-                    report, self.renderer.node(name, use.scope, report, SpecialValues.LATE), key
-                )
-                task.add_environment(environment, *(use.caller or (report, group.node)), is_retirement=key == "retires")
-            else:
-                check_unused_text(report, name, key)
-        settings = own.over(use.far)
+        self._add_environments(use, group, task)
+        return self._expand_steps(use, group, task, own.over(use.far), verdict)
+
+    def _expand_steps(
+        self, use: CallSite, group: TaskSource, task: TaskBuilder, settings: SharedSettings, verdict: ConditionResult
+    ) -> ExpandedTask:
+        """Expand the steps of `group` in order, passing each step's container on to the next step."""
         # The timeout and retries of a task of the run apply to the whole task, so its steps do not inherit them.
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
         images = first_images = self._images_of(use, group)
@@ -211,13 +213,24 @@ class Expander(Mutable, kw_only=False):
         children: list[PlanNode] = []
         for step in group.steps:
             node, exit_ = self._step(use, step, StepSurroundings(base, images, previous, task))
-            if exit_.context != NO_CONTAINER.context:
+            if exit_.context != NO_CONTAINER.context:  # a `build` or `publish` step leaves no container
                 previous = exit_
-                images = InheritedImages()
+                images = InheritedImages()  # later steps inherit that container instead of an image
             if node is not None:
                 children.append(node)
         exit_ = previous or (NO_CONTAINER if children else PreviousContainer(context=UNKNOWN))
         return ExpandedTask(tuple(children), exit_, settings, verdict, first_images.fallback)
+
+    def _add_environments(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
+        """Record the environments that `group` deploys to or retires. Those of an action also apply to its caller."""
+        report = use.definition.report
+        for key, name in (("deploys", group.deploys), ("retires", group.retires)):
+            if name is not None and use.skip_reason is None:
+                rendered = self.renderer.node(name, use.scope, report, SpecialValues.LATE)
+                environment = deploys_field(report, rendered, key)
+                task.add_environment(environment, *_error_location(use, group), is_retirement=key == "retires")
+            else:
+                check_unused_text(report, name, key)
 
     def _ask_for_approval(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> None:
         """Make the task being built wait for a manual approval if `group`, the task as written in the file, has an
@@ -232,7 +245,7 @@ class Expander(Mutable, kw_only=False):
             lambda message: self.renderer.node(message, use.scope, report, SpecialValues.LATE | SpecialValues.TEXT),
         )
         if use.is_root or use.skip_reason is None:
-            task.add_approval(approval, *(use.caller or (report, group.node)))
+            task.add_approval(approval, *_error_location(use, group))
 
     def _images_of(self, use: CallSite, group: TaskSource) -> InheritedImages:
         """Return the container images that the first step of the task `group` inherits.
@@ -241,6 +254,7 @@ class Expander(Mutable, kw_only=False):
         file's.
         """
         groups = use.definition.groups
+        # If every task has its own image, the file's image is never used. Check it once, with the first task.
         if group.name == groups[0].name and all(one.image is not None for one in groups):
             check_unused_text(use.definition.report, use.definition.image, "image")
         for node in (group.image, use.definition.image):
@@ -259,6 +273,7 @@ class Expander(Mutable, kw_only=False):
     def _step(
         self, use: CallSite, step: StepSource, surroundings: StepSurroundings
     ) -> tuple[PlanNode | None, PreviousContainer]:
+        """Return the step's node of the plan and its exit. The node is None if the step's action cannot be loaded."""
         if step.dep is not None:
             return self._dep(use, step, surroundings)
         return self._run(use, step, surroundings)
@@ -287,6 +302,7 @@ class Expander(Mutable, kw_only=False):
             task.add_services(settings.services, report, step.node)
             task.add_constraints(own.constraints, _with_condition(use.conditions, verdict))
         reactions = use.reactions.over(self._reactions(step, scope, use))
+        # `exported` has all parameters of the step. `inherited` has those of the file, without the step's `with`.
         exported = task.exported(scope, use.scope) if use.is_root else scope
         inherited = task.exported(use.scope, use.scope) if use.is_root else use.scope
         planned = Step(
@@ -304,7 +320,8 @@ class Expander(Mutable, kw_only=False):
             when=verdict.when or When.SUCCESS,
             skip_reason=use.skip_reason or verdict.skip_reason,
             is_async=step.is_async or (use.is_root and use.definition.is_async),
-            retries=(settings.tries or 0) if reactions.retries is None else reactions.retries,
+            retries=(settings.tries or 0) if reactions.retries is None else reactions.retries,  # `on` overrides `retry`
+            # Without `may_share`, the plan must stay readable by old masters, so it keeps the default failure classes.
             retried=settings.retried if reactions.retries is None and self.budget.may_share else RETRIED_DEFAULT,
             reentry=reactions.reentry or (),
             failed=reactions.failed or (),
@@ -318,13 +335,29 @@ class Expander(Mutable, kw_only=False):
             compat=step.shell.compat,
             **settings.fields_of(Step),
         )
+        planned = self._finish_step(planned, use, step, task, verdict, exported=exported, inherited=inherited)
+        return planned, NO_CONTAINER if build or publish else PreviousContainer(context=context)
+
+    def _finish_step(
+        self,
+        planned: Step,
+        use: CallSite,
+        step: StepSource,
+        task: TaskBuilder,
+        verdict: ConditionResult,
+        *,
+        exported: Scope,
+        inherited: Scope,
+    ) -> Step:
+        """Check a newly built step, bring it into the form that the plan stores, and charge it to the plan's budget."""
+        report = use.definition.report
         check_requirements(planned, report, step.node)
         planned = planned if planned.name else replace(planned, name=default_name(planned))
         planned = task.sharing(planned, self.renderer.parameters(inherited, report, step.node), report, step.node)
         planned = self.renderer.hide_secrets(planned, exported)
         planned = task.add_late_values(planned, _with_condition(use.conditions, verdict))
         self.budget.spend_step(planned, report, step.node)
-        return planned, NO_CONTAINER if build or publish else PreviousContainer(context=context)
+        return planned
 
     def _scope_of_step(self, use: CallSite, step: StepSource, verdict: ConditionResult) -> Scope:
         """Return the file's parameters, extended by the step's own `with`."""
@@ -371,7 +404,7 @@ class Expander(Mutable, kw_only=False):
     ) -> str:
         """Return the id of the step's container: a new one, or the previous step's if this step has no image."""
         if step.publish is not None:
-            return surroundings.task.new_context("", SharedSettings())
+            return surroundings.task.new_context("", SharedSettings())  # a `publish` step has no image
         report = use.definition.report
         if image is None and step.node.get("settings") is not None and not _has_command(step):
             message = "a step with only 'settings' runs a plugin image, but it has no image"
@@ -390,6 +423,7 @@ class Expander(Mutable, kw_only=False):
             return inherited_context(surroundings.previous, step.node, report)
         if step.node.get("from") is not None:
             self._refuse_from(step, report)
+        # The step has neither an image nor a container to continue in, so it gets a default image.
         if program is not None:
             language = self.library.languages.get(program.language)
             image = "" if language is None else language.image
@@ -408,16 +442,17 @@ class Expander(Mutable, kw_only=False):
         return with_newlines("\n".join(lines or ()))
 
     def _words(self, step: StepSource, key: str, scope: Scope, use: CallSite) -> tuple[str, ...] | None:
+        """Render the step's `entrypoint` or `command` as a list of arguments. Return None if `key` is not set."""
         node = step.node.get(key)
         if node is None:
             return None
-        after: list[str] = []
+        entrypoint_words: list[str] = []  # what precedes `command` on the command line, for the injection check
         if key == "command":
             check_command(node, use.definition.report)
             entrypoint = step.node.get("entrypoint")
             if entrypoint is not None:
-                after = [one.text for one in walk_nodes(entrypoint) if isinstance(one, ScalarNode)]
-        rendered = self.renderer.code(node, scope, use.definition.report, are_words=True, after=after)
+                entrypoint_words = [one.text for one in walk_nodes(entrypoint) if isinstance(one, ScalarNode)]
+        rendered = self.renderer.code(node, scope, use.definition.report, are_words=True, after=entrypoint_words)
         return command_line_field(use.definition.report, rendered, key)
 
     def _settings_of(self, step: StepSource, scope: Scope, use: CallSite) -> SharedSettings:
@@ -476,13 +511,14 @@ class Expander(Mutable, kw_only=False):
         injected_before = len(injected)
         use = self.settled(use)
         definition = use.definition
-        first = task.next_number
+        first_step = task.next_number
         groups = {group.name: self.group(use, group, task) for group in definition.groups}
-        steps = range(first, task.next_number)
+        steps = range(first_step, task.next_number)
         if has_own_images(definition, self.actions_with_images):
             self.actions_with_images.add(use.chain[-1])
             use = replace(use, images=replace(use.images, fallback=None))
-        # The caller also breaks the action's isolation if one of its values became code while the action was expanded.
+        # `given` describes something from the caller that could expose the action's secrets, or is "" if there is none.
+        # That includes a value of the caller that became code while the action was expanded.
         newly_injected = injected[injected_before:]
         code = f"shell syntax or an image in '{shortened(newly_injected[0].name, 40)}'" if newly_injected else ""
         given = use.given_by_caller or code
@@ -502,7 +538,10 @@ class Expander(Mutable, kw_only=False):
         definition: Definition | None,
         verdict: ConditionResult,
     ) -> CallSite | None:
-        """Render the parameters, settings and image that `step` passes to the action that it calls."""
+        """Render the parameters, settings and image that `step` passes to the action that it calls.
+
+        If the action could not be loaded, `definition` and the result are None. The step's keys are still checked.
+        """
         report = use.definition.report
         scope = replace(use.scope, is_skipped=use.scope.is_skipped or verdict.skip_reason is not None)
         assert step.dep is not None, "a step without a dep was expanded as one"
@@ -515,9 +554,9 @@ class Expander(Mutable, kw_only=False):
         if definition is None:
             return None
         inner_scope = self.scope_of_callee(use, step, scope, definition, binding)
-        own = decide_when(definition.when, inner_scope, self.renderer, definition.report)
-        skip_reason = use.skip_reason or verdict.skip_reason or own.skip_reason
-        conditions = _with_condition(_with_condition(use.conditions, verdict), own)
+        action_verdict = decide_when(definition.when, inner_scope, self.renderer, definition.report)
+        skip_reason = use.skip_reason or verdict.skip_reason or action_verdict.skip_reason
+        conditions = _with_condition(_with_condition(use.conditions, verdict), action_verdict)
         effects = definition.node.get("effects") if surroundings.task.has_reuse and not skip_reason else None
         if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
             surroundings.task.actions_with_effects.append(definition.name)
@@ -533,7 +572,7 @@ class Expander(Mutable, kw_only=False):
             entry=self._entry(step, surroundings.previous, report),
             skip_reason=skip_reason,
             conditions=conditions,
-            when=own.when,
+            when=action_verdict.when,
             is_file=self.library.is_file(name),
             caller=use.caller or (report, step.node),
             call=use.call,
@@ -542,6 +581,7 @@ class Expander(Mutable, kw_only=False):
     def arguments(self, use: CallSite, step: StepSource, scope: Scope, origin: str) -> dict[str, ScopedParameter]:
         """Render the `with` beside `dep` or `call`."""
         binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
+        # The step is in the submitted file (`chain` is empty), or in a repository's file that `call` added to the run.
         is_in_own_file = use.is_root and (use.is_file or not use.chain)
         return self._from_caller(binding, step.with_) if is_in_own_file else binding
 
@@ -577,7 +617,10 @@ class Expander(Mutable, kw_only=False):
         return self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
 
     def _from_caller(self, binding: Mapping[str, ScopedParameter], with_: MapNode | None) -> dict[str, ScopedParameter]:
-        """Mark the values that the root file passes to an action as untrusted, except its accepted constants."""
+        """Mark the values that the root file passes to an action as untrusted.
+
+        If the root file is a registered action that an admin has accepted, its values without templates stay trusted.
+        """
         written = with_.entries if with_ is not None and self.library.is_root_accepted() else {}
         constants = {key for key, item in written.items() if not has_template(item)}
         return {
@@ -609,9 +652,10 @@ class Expander(Mutable, kw_only=False):
         If the step calls the action `action`, every unused parameter is reported. Otherwise only probable typos of a
         used name are reported, because the step's command may read variables that the pipeline file never mentions.
         """
-        for name, near in used.unused(with_.entries):
+        for name, near in used.unused(with_.entries):  # `near` is a used name that resembles `name`, if there is one
             if near is not None or action:
                 whose = f" in the action '{shortened(action, 40)}'" if action else " in the step"
+                # A "slip" is a probable mistake, which is an error in a newly submitted file.
                 is_slip = near or is_guard(report, name, with_.entries[name])
                 report_unused(with_.keys[name], name, near, report.slip if is_slip else report.warn, whose)
 
@@ -649,6 +693,11 @@ def matrix_of(
     if matrix is None:
         return None, lists
     return replace(matrix, max_parallel=group.max_parallel, fail_fast=group.fail_fast), lists
+
+
+def _error_location(use: CallSite, group: TaskSource) -> tuple[DocumentReport, SourcePosition]:
+    """Return where to report an error about `group`: at the `dep` step that led to it, or else at the task itself."""
+    return use.caller or (use.definition.report, group.node)
 
 
 def _workspace_of(

@@ -33,8 +33,8 @@ _IDLE_BANDS_MAX = 1_000
 _STALE_MAX = 4_096
 #: A task with one of these features leaves data on its agent, which later runs can use there.
 _FEATURES_WITH_LOCAL_DATA = frozenset((Feature.CHECKOUT, Feature.FILES, Feature.BUILD))
-_OPEN = ConcurrencyGate()
-_BEGUN = ConcurrencyGate(is_begun=True)
+_OPEN = ConcurrencyGate()  # no concurrency group holds the tasks back, but limits of their queue or project can
+_BEGUN = ConcurrencyGate(is_begun=True)  # the tasks' runs have started, so no limit on runs holds them back
 
 
 class QueuedTask(Mutable, kw_only=False, eq=False):
@@ -61,7 +61,7 @@ class TentativePlacement(Mutable, kw_only=False):
 
     task: WaitingTask | None
     held: Reservation
-    gang: tuple[str, str] | None
+    gang: tuple[str, str] | None  # the run id and the name of the task's gang, if it has one
 
 
 class View:
@@ -73,24 +73,26 @@ class View:
         self.queues: dict[str, QueueSettings] = {}
         self.bands: dict[BandKey, Band] = {}
         self.gates = RunLimits()
-        self.held = QuotaBlockedShapes()
+        self.held = QuotaBlockedShapes()  # the shapes that their project's quota holds back
         self.due: dict[Shape, None] = {}  # groups of similar tasks in which a task may be placeable
         self.joined: list[WaitingLine] = []  # waiting lines that gained tasks since the last pass
         self.keeping_due = 0  # when to check for starving tasks again
         self.wants_history: dict[str, None] = {}  # runs in which hints could matter; answer with `remember`
         self._history: dict[str, Sequence[RunHints]] = {}  # by unfinished run
         self._waiting: dict[str, dict[int, QueuedTask]] = {}  # by run id, then by position
-        self._count = 0
+        self._count = 0  # the tasks in `_waiting`
+        # The lines by the concurrency group of their runs, and by that of their tasks, as ordered sets.
         self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
         self._lines_of_task_group: dict[str, dict[WaitingLine, None]] = {}
-        # Run -> co-location group -> the agent with its networks and volumes, or "" if it has none.
+        # Run id -> gang name -> the id of the agent with the gang's networks and volumes, or "" if no agent has them.
         self._gangs: dict[str, dict[str, str]] = {}
         self._gangs_to_be: dict[tuple[str, str], str] = {}  # like `_gangs`, for placements that are not committed yet
         self._volumes: dict[str, dict[str, str]] = {}  # run -> attempt with volumes -> its agent
-        self._attempts: dict[str, Reservation] = {}
+        self._attempts: dict[str, Reservation] = {}  # the resources of each committed placement, by attempt id
         self._tentative: dict[TaskId, TentativePlacement] = {}
-        self._begun: set[str] = set()  # runs whose start is committed
-        self._bands_max = _IDLE_BANDS_MAX
+        # The runs whose start is committed. `gates.begun` also has the runs that a tentative placement has started.
+        self._begun: set[str] = set()
+        self._bands_max = _IDLE_BANDS_MAX  # with this many bands, `_band` deletes the empty ones
         self._later: list[tuple[int, str, int]] = []  # heap of (ready_at, run id, position)
         self._expiring: list[tuple[int, str, int]] = []  # heap of (expires_at, run id, position)
         self._now = 0
@@ -106,7 +108,8 @@ class View:
 
     def entry(self, task: TaskId) -> QueuedTask | None:
         """Return the scheduler's record of a queued task, or None if the task is not queued."""
-        return self._waiting.get(task[0], {}).get(task[1])
+        run_id, position = task
+        return self._waiting.get(run_id, {}).get(position)
 
     def gang_agent(self, task: WaitingTask) -> str | None:
         """Return the agent that a task must run on because it shares networks or volumes with other tasks.
@@ -115,7 +118,8 @@ class View:
         """
         if task.gang is None:
             return None
-        agent = self.fleet.agents.get(self._gangs.get(task.run_id, {}).get(task.gang, ""))
+        agent_id = self._gangs.get(task.run_id, {}).get(task.gang, "")
+        agent = self.fleet.agents.get(agent_id)
         if agent is not None and agent.pins_tasks:
             return agent.info.id
         return self._gangs_to_be.get((task.run_id, task.gang))
@@ -176,7 +180,7 @@ class View:
                 self._begun.add(run_id)
                 self.gates.parked.pop(run_id, None)
                 self._hold_run_slot(run_id, queue, group, project)
-                if change.is_apart:
+                if change.is_apart:  # an untrusted or backfill run, which leaves its slot free for ordinary runs
                     self.gates.apart.add(run_id)
                     self._note_free_run_slot(queue, group, project)
             case ch.RunParked(run_id=run_id):
@@ -220,16 +224,16 @@ class View:
         Delayed tasks whose start time (`ready_at`) has come become available for scheduling.
         """
         self._now = max(self._now, now)
-        while self._later and self._later[0][0] <= now:
+        while _is_first_due(self._later, now):
             _, run_id, position = heappop(self._later)
             entry = self.entry((run_id, position))
             if entry is not None and entry.line is None and entry.task.ready_at <= now:
-                self._enqueue(entry)
+                self._enter_line(entry)
         expired = []
-        while self._expiring and self._expiring[0][0] <= now:
+        while _is_first_due(self._expiring, now):
             at, run_id, position = heappop(self._expiring)
             entry = self.entry((run_id, position))
-            if entry is not None and entry.task.expires_at == at:
+            if entry is not None and entry.task.expires_at == at:  # otherwise the task has left or has a new timeout
                 expired.append((run_id, position))
         for shape in self.shapes.which_may_fit(self.fleet):
             self.unblock(shape)
@@ -247,7 +251,8 @@ class View:
     @property
     def next_at(self) -> int | None:
         """Return the time at which the next task becomes ready or times out, or None."""
-        return min((heap[0][0] for heap in (self._later, self._expiring) if heap), default=None)
+        firsts = (heap[0] for heap in (self._later, self._expiring) if heap)
+        return min((at for at, _, _ in firsts), default=None)
 
     def place(self, entry: QueuedTask, agent: AgentLoad, now: int) -> None:
         """Record in the scheduler's model that a task was assigned to an agent, and reserve its resources there.
@@ -277,9 +282,10 @@ class View:
         if tentative is None:
             return
         self._free(tentative.held)
-        if task[0] not in self._begun:
+        run_id, _ = task
+        if run_id not in self._begun:
             # Release the run's slot even if it has other uncommitted placements: those are likely to be rejected too.
-            self._release_run_slot(task[0])
+            self._release_run_slot(run_id)
         gang = tentative.gang
         if gang in self._gangs_to_be and not any(other.gang == gang for other in self._tentative.values()):
             del self._gangs_to_be[gang]
@@ -302,7 +308,11 @@ class View:
 
     # --- tasks ----------------------------------------------------------------------------------------------------
 
+    # A queued task is in `_waiting`: see `_queue` and `_remove`. Once it is ready to start, it is also in a line: see
+    # `_enter_line` and `_leave_line`.
+
     def _queue(self, task: WaitingTask) -> None:
+        """Add or replace a queued task. If it is tentatively placed, only update what `give_back` would queue again."""
         if (tentative := self._tentative.get(task.id)) is not None:
             tentative.task = task
             return
@@ -318,7 +328,7 @@ class View:
         if task.ready_at > self._now:
             heappush(self._later, (task.ready_at, *task.id))
         else:
-            self._enqueue(entry)
+            self._enter_line(entry)
 
     def _compact_expirations(self) -> None:
         """Free memory by rebuilding the heap of queue timeouts once it holds too many stale entries.
@@ -335,29 +345,31 @@ class View:
             heapify(self._expiring)
 
     def _unqueue(self, task: TaskId) -> None:
+        """Remove a queued task for good, so that even `give_back` does not queue it again."""
         if (tentative := self._tentative.get(task)) is not None:
             tentative.task = None
         self._remove(task)
 
     def _remove(self, task: TaskId) -> None:
-        tasks = self._waiting.get(task[0], {})
-        entry = tasks.pop(task[1], None)
+        run_id, position = task
+        tasks = self._waiting.get(run_id, {})
+        entry = tasks.pop(position, None)
         if entry is None:
             return
         if not tasks:
-            del self._waiting[task[0]]
+            del self._waiting[run_id]
         self._count -= 1
-        self._dequeue(entry)
+        self._leave_line(entry)
         self.fleet.unkeep(task)
 
     def _reprioritise(self, run_id: str, priority: int) -> None:
         for entry in list(self._waiting.get(run_id, {}).values()):
             self._queue(replace(entry.task, priority=priority))
-        for task, tentative in self._tentative.items():
-            if task[0] == run_id and tentative.task is not None:
+        for (task_run_id, _), tentative in self._tentative.items():
+            if task_run_id == run_id and tentative.task is not None:
                 tentative.task = replace(tentative.task, priority=priority)
 
-    def _enqueue(self, entry: QueuedTask) -> None:
+    def _enter_line(self, entry: QueuedTask) -> None:
         """Put a ready task into the line for its band, shape and gate, and create that line if necessary."""
         task = entry.task
         band = self._band(task)
@@ -395,7 +407,8 @@ class View:
                 self.due[line.shape] = None
                 self.joined.append(line)
 
-    def _dequeue(self, entry: QueuedTask) -> None:
+    def _leave_line(self, entry: QueuedTask) -> None:
+        """Take a task out of its line. If that leaves the line empty, delete it from every index."""
         line = entry.line
         entry.line = None
         if line is None:
@@ -433,16 +446,18 @@ class View:
         changed.
         """
         for entry in [entry for entry in entries if entry.line is not None]:
-            self._dequeue(entry)
-            self._enqueue(entry)
+            self._leave_line(entry)
+            self._enter_line(entry)
 
     def _band(self, task: WaitingTask) -> Band:
+        """Return a task's band, which is created if necessary. An empty band ages only from the task's `ready_at`."""
         key = _band_key(task)
         band = self.bands.get(key)
         if band is None:
             if len(self.bands) >= self._bands_max:
-                for idle in [key for key, band in self.bands.items() if not band.lines]:
-                    del self.bands[idle]
+                idle_keys = [other_key for other_key, other in self.bands.items() if not other.lines]
+                for idle_key in idle_keys:
+                    del self.bands[idle_key]
                 self._bands_max = max(_IDLE_BANDS_MAX, 2 * len(self.bands))
             queue = self.queues.get(task.queue) or QueueSettings(name=task.queue)
             project = self.fleet.project_of(task.project)
@@ -461,7 +476,9 @@ class View:
             return _OPEN
         if task.run_id in self.gates.begun:
             return _BEGUN
-        return _OPEN if task.run_id in self.gates.parked else ConcurrencyGate(task.group, task.group_limit)
+        if task.run_id in self.gates.parked:  # a run that only waits, as for an approval, has kept its group's slot
+            return _OPEN
+        return ConcurrencyGate(task.group, task.group_limit)
 
     # --- runs -----------------------------------------------------------------------------------------------------
 
@@ -475,21 +492,25 @@ class View:
         if held is None:
             return
         self._requeue(self._waiting.get(run_id, {}).values())
-        self._note_free_run_slot(*held)
+        queue, group, project = held
+        self._note_free_run_slot(queue, group, project)
 
-    def _note_free_run_slot(self, queue: str, group: str | None, name: str) -> None:
+    def _note_free_run_slot(self, queue: str, group: str | None, project_name: str) -> None:
+        """Make the next pass try the tasks that may have waited for a run slot in this queue, group or project."""
         waiting = list(self._lines_of_group.get(group, {})) if group is not None else []
         settings = self.queues.get(queue)
         if settings is not None and settings.limit is not None:
             waiting += self._lines_in(settings)
-        project = self.fleet.project_of(name)
+        project = self.fleet.project_of(project_name)
         if project.quota.runs is not None:
             waiting += self._lines_of(project)
         self._note_due_if_open(waiting)
 
     def _end_run(self, run_id: str) -> None:
         if held := self.gates.parked.pop(run_id, None):
-            self.gates.hold(run_id, *held)  # so that its group is released too
+            # A parked run still has a slot in its group. Count the run as active again, so that the release below frees
+            # that slot too. `held` is its queue, group and project.
+            self.gates.hold(run_id, *held)
         self._begun.discard(run_id)
         self._release_run_slot(run_id)
         self._gangs.pop(run_id, None)
@@ -518,7 +539,7 @@ class View:
         self._attempts[change.attempt_id] = held
         self.gates.slots.take(task, change.slot)
         if (agent := self.fleet.agents.get(change.agent_id)) is not None and agent.once is not None:
-            agent.once = "spent"
+            agent.once = "spent"  # a single-task agent has now had its task
         if change.has_volumes:
             self._volumes.setdefault(change.run_id, {})[change.attempt_id] = change.agent_id
         if change.gang is not None:
@@ -568,16 +589,19 @@ class View:
         if before.limits_runs != change.quota.limits_runs:
             waiting = (entry for tasks in self._waiting.values() for entry in tasks.values())
             self._requeue([entry for entry in waiting if entry.task.project == change.name])
-        self.held.keep(project, None)
+        self.held.keep(project, None)  # cancels any reservation of quota for a starving task
         self.held.note_growth(project)
         self._note_due_if_open(self._lines_of(project))
 
     def _change_stored(self, project: ProjectLoad, change: ch.StorageUseChanged) -> None:
         """Update a project's storage use, and retry its tasks if trusted or untrusted runs are no longer blocked."""
-        full_for = [one for one in (False, True) if project.is_full_for(is_untrusted=one)]
+        blocked_trusted = project.is_full_for(is_untrusted=False)
+        blocked_untrusted = project.is_full_for(is_untrusted=True)
         project.stored_bytes = change.stored_bytes
         project.untrusted_bytes = change.untrusted_bytes
-        if any(not project.is_full_for(is_untrusted=one) for one in full_for):
+        frees_trusted = blocked_trusted and not project.is_full_for(is_untrusted=False)
+        frees_untrusted = blocked_untrusted and not project.is_full_for(is_untrusted=True)
+        if frees_trusted or frees_untrusted:
             self._note_due_if_open(self._lines_of(project))
 
     def _lines_of(self, project: ProjectLoad) -> list[WaitingLine]:
@@ -612,6 +636,14 @@ class View:
                     gangs.append((run_id, name))
         for gang in gangs:
             self._move_gang(gang)
+
+
+def _is_first_due(heap: list[tuple[int, str, int]], now: int) -> bool:
+    """Return whether the earliest time in a heap of (time, run id, position) has come."""
+    if not heap:
+        return False
+    at, _, _ = heap[0]
+    return at <= now
 
 
 def _band_key(task: WaitingTask) -> BandKey:

@@ -52,22 +52,27 @@ queue_timeout_ms cpus_milli memory_bytes gpus attempts failures legs_max fails_f
 reuse_state spec
 """.split()  # noqa: SIM905 - as above
 _TASK_COLUMNS.append("slot")
+# The inner SELECT names the parameters as the columns of a row `run`, so that `IDENTITY_OF_ACTION` can read them.
 _INSERT_RUN = f"""
 INSERT INTO run ({", ".join(_RUN_COLUMNS)}, identity)
 SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name in _RUN_COLUMNS)}) AS run
 """
 _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
-# Links the run ?3 to the repository ?1, which `IDENTITY_IN_DOUBT` also reads, here and in the next statement.
+# Links the run ?3 to the repository ?1. `IDENTITY_IN_DOUBT` also reads ?1. It is NULL, so that the run keeps its
+# `identity`, unless the repository's identity is in doubt.
 _MARK_RUN = f"""
 UPDATE run SET repository_id = ?1, needs_approval = ?2, identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?3
 """
+# Updates `identity` in the same way for the remote run ?2, without linking the run to the repository ?1.
 _MARK_REMOTE_RUN = f"UPDATE run SET identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?2"
+# Raises a pipeline's counter of runs by :count. A new counter starts at :counted_from, which is 0 until a restore.
 _TAKE_NUMBERS = """
 INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :counted_from + :count)
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
 RETURNING last_number, short_name
 """
-# Sets the counters of a working tree's pipeline ?3 and of its short name ?4 to ?1, and links the former to the latter.
+# Sets two counters to ?1: that of a working tree's pipeline ?3, such as `TREE/CI`, and that of its short name ?4, such
+# as `CI`. The IIF stores the short name only in the row of ?3.
 _SHARE_NUMBERS = """
 UPDATE pipeline SET last_number = ?1, short_name = IIF(name = ?3, ?4, short_name)
 WHERE project = ?2 AND name IN (?3, ?4)
@@ -144,6 +149,7 @@ def _make_once(
     known = load_idempotent_result(tx, command)
     if known is not None:
         return known, False
+    # Only a manual run of a commit names the repository that it was read from. For all other runs, this is "".
     read_from = command.repository_id if isinstance(command, c.SubmitRun) else ""
     if read_from and read_from != repository_id_of(tx.db, command.project, plans[0].git):
         raise PistageError(Code.CONFLICT, "the repository was removed just now", hint="see pistage repo ls")
@@ -206,37 +212,19 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     group is full.
     """
     if runs and origin.repository_id is None:  # runs of commits are never batched, so the first run is representative
-        origin = replace(origin, repository_id=repository_id_of(tx.db, origin.project, runs[0][1].plan.git))
+        _, first_draft = runs[0]
+        origin = replace(origin, repository_id=repository_id_of(tx.db, origin.project, first_draft.plan.git))
     origin, runs = admit(tx, origin, runs)
     made = _numbered(tx, origin.project, runs)
-    run_rows = [_run_row(origin, tx.at, *one) for one in made]
+    run_rows = [_run_row(origin, tx.at, run_id, number, draft) for run_id, number, draft in made]
     task_rows = [row for run_id, _, draft in made for row in _task_rows(tx.at, run_id, draft)]
     tx.db.executemany(_INSERT_RUN, run_rows)
     if origin.repository_id is not None:
-        tx.db.executemany(_MARK_RUN, [(origin.repository_id, origin.needs_approval or None, one[0]) for one in made])
+        needs_approval = origin.needs_approval or None  # the column holds 1 or NULL
+        tx.db.executemany(_MARK_RUN, [(origin.repository_id, needs_approval, run_id) for run_id, _, _ in made])
     tx.db.executemany(_INSERT_TASK, task_rows)
     for run_id, number, draft in made:
-        for task in draft.queued:
-            if draft.plan.tasks[task.position].concurrency is None:
-                tx.changes.append(TaskQueued(_waiting(origin, tx.at, run_id, draft, task)))
-            else:
-                announce(tx, run_id, task.position)
-        calls.link(tx, run_id, enumerate(draft.plan.tasks[: len(draft.tasks)]))
-        tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
-        for kind, fields in draft.events:
-            tx.record_text(run_id, kind, fields)
-        commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
-        task_results.note_run(tx, run_id, draft.plan)
-        schedule_results.note_run(tx, run_id, draft.plan)
-        deployments.note_run(tx, run_id, draft.plan)
-        tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
-        if draft.state.is_terminal:
-            tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
-            schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
-            notices.run_ended(tx, run_id)
-        elif draft.plan.fingerprints and (stale := deployments.tie_tests_to_kept(tx, run_id, draft.plan)):
-            cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
-            states.settle(tx, run_id)
+        _publish_run(tx, origin, run_id, number, draft)
     if made:
         _, last_number, last_draft = made[-1]
         newest = f"{last_draft.name}#{last_number}"
@@ -245,16 +233,47 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
     return [(run_id, number) for run_id, number, _ in made]
 
 
+def _publish_run(tx: Transaction, origin: Origin, run_id: str, number: int, draft: Draft) -> None:
+    """Hand the queued tasks of a run that was just inserted to the scheduler, and record the run and its events."""
+    for task in draft.queued:
+        if draft.plan.tasks[task.position].concurrency is None:
+            tx.changes.append(TaskQueued(_waiting(origin, tx.at, run_id, draft, task)))
+        else:  # the draft lacks the task's slot in its concurrency group, which `announce` reads from the database
+            announce(tx, run_id, task.position)
+    tasks_with_rows = draft.plan.tasks[: len(draft.tasks)]  # all but the templates
+    calls.link(tx, run_id, enumerate(tasks_with_rows))
+    tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
+    for kind, fields in draft.events:
+        tx.record_text(run_id, kind, fields)
+    commit_statuses.claim(tx, origin.project, run_id, draft.plan.git)
+    task_results.note_run(tx, run_id, draft.plan)
+    schedule_results.note_run(tx, run_id, draft.plan)
+    deployments.note_run(tx, run_id, draft.plan)
+    tx.has_due_tasks = tx.has_due_tasks or draft.has_due_tasks
+    if draft.state.is_terminal:  # the plan was refused, or all its tasks are skipped
+        tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
+        schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
+        notices.run_ended(tx, run_id)
+    elif draft.plan.fingerprints:
+        # The run may rely on a deployment of an earlier run. If that has been replaced since, its tests must not run.
+        stale_tests = deployments.tie_tests_to_kept(tx, run_id, draft.plan)
+        if stale_tests:
+            cancellation.cancel_unstarted(tx, stale_tests, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
+            states.settle(tx, run_id)
+
+
 def admit(
     tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
 ) -> tuple[Origin, Sequence[tuple[str, Draft]]]:
     """Apply the project's current rules to new runs or to a retry, and return their origin and the runs to create.
 
-    An untrusted run is isolated and loses what is closed to it. Raise PistageError `conflict` if a concurrency group is
-    full.
+    An untrusted run is attributed to its external contributor, and may not use private files. If that contributor may
+    have written the pipeline file, `_confined` restricts the run further. Raise PistageError `conflict` if a
+    concurrency group is full.
     """
     if runs and origin.is_untrusted:  # untrusted runs are never batched
-        stranger = untrusted.contributor_key(tx, is_untrusted=True, known=origin.stranger, run_id=runs[0][0])
+        only_run_id, _ = runs[0]
+        stranger = untrusted.contributor_key(tx, is_untrusted=True, known=origin.stranger, run_id=only_run_id)
         origin = replace(origin, stranger=stranger)
         runs = [(run_id, _without_private_files(tx, draft)) for run_id, draft in runs]
     if origin.has_text_of_stranger:
@@ -295,10 +314,12 @@ def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: 
     """
     asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
     last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
+    # Without `tree`, a pipeline has a short name only if an earlier run of a working tree has stored one.
     if tree:
         short_name = name.removeprefix(f"{tree}/")
     if short_name:
-        last = max(last, tx.db.execute(_TAKE_NUMBERS, asked | {"name": short_name}).fetchone()[0])
+        last_of_short_name, _ = tx.db.execute(_TAKE_NUMBERS, asked | {"name": short_name}).fetchone()
+        last = max(last, last_of_short_name)
         tx.db.execute(_SHARE_NUMBERS, (last, project, name, short_name))
     return int(last)
 
@@ -308,7 +329,8 @@ def _numbered(tx: Transaction, project: str, runs: Sequence[tuple[str, Draft]]) 
     next_of: dict[str, int] = {}
     trees = {draft.name: draft.plan.git.tree for _, draft in runs if draft.plan.git is not None}
     for name, count in Counter(draft.name for _, draft in runs).items():
-        next_of[name] = take_numbers(tx, project, name, count, tree=trees.get(name, "")) - count + 1
+        last_number = take_numbers(tx, project, name, count, tree=trees.get(name, ""))
+        next_of[name] = last_number - count + 1
     numbered = []
     for run_id, draft in runs:
         numbered.append((run_id, next_of[draft.name], draft))
@@ -336,7 +358,7 @@ class Draft(Frozen, kw_only=False):
     tasks: tuple[tuple[State, tuple[object, ...]], ...]  # each task's state and row, without run id and times
     events: tuple[tuple[str, str], ...]  # kinds and fields of the events after run_submitted
     queued: tuple[_Queued, ...]
-    has_due_tasks: bool
+    has_due_tasks: bool  # a task is ready, but waits for the leader to evaluate it (see `_needs_leader`)
     notes: tuple[str, ...] = ()  # shown to users
     reason: str = ""  # why the run fails as soon as it is created
 
@@ -360,27 +382,31 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
     """Return a new run's values for `_RUN_COLUMNS`, in that order."""
     plan = draft.plan
     trigger = origin.trigger
-    head = (run_id, origin.project, plan.name, number, origin.owner)
-    started_by = (codec.to_json(Trigger, trigger), origin.schedule_id, trigger.nominal)
-    group = (groups.stored_group(origin.group_space, draft.concurrency), _limit_of(draft.concurrency))
     finished_at, output_bytes = (at, 0) if draft.state.is_terminal else (None, None)
-    trust = (1 if origin.is_untrusted else None, origin.stranger)
     notes = codec.canonical_json(draft.notes) if draft.notes else "[]"
     return (
-        *head,
-        *started_by,
+        run_id,
+        origin.project,
+        plan.name,
+        number,
+        origin.owner,
+        codec.to_json(Trigger, trigger),  # started_by
+        origin.schedule_id,
+        trigger.nominal,
         draft.state,
         draft.reason,
         origin.priority_of(plan),
         plan.queue,
-        *group,
+        groups.stored_group(origin.group_space, draft.concurrency),  # concurrency
+        _limit_of(draft.concurrency),  # concurrency_limit
         notes,
         0,  # is_pinned
         "",  # output_dropped_reason
         at,  # created_at
         finished_at,
         output_bytes,
-        *trust,
+        1 if origin.is_untrusted else None,
+        origin.stranger,
         *_git_columns(plan.git),
         draft.head,  # plan
         origin.source,
@@ -393,7 +419,7 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
 
 def _task_rows(at: int, run_id: str, draft: Draft) -> Iterator[tuple[object, ...]]:
     for state, row in draft.tasks:
-        ready_at = at if state is State.QUEUED else 0
+        ready_at = at if state is State.QUEUED else 0  # 0 until the task is queued
         finished_at = at if state.is_terminal else None
         yield (run_id, ready_at, finished_at, *row)
 
@@ -439,21 +465,23 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
     Any number of runs can be created from the result, but only in the same transaction.
     """
-    whole = plan
+    whole = plan  # with the template tasks, which the draft keeps although they get no rows
     plan = _without_templates(whole)
-    # `needs` is None for the rules of command version 1. They are also used if no task has `when: failure`.
-    is_plain = all(task.when is not When.FAILURE for task in plan.tasks) or command_version(tx.db) == versions.FIRST
-    states = {task.name: State.PENDING for task in plan.tasks}
-    needs = None if is_plain else {task.name: task.needs for task in plan.tasks}
-    moved = {move.name: move for move in _first_moves(plan, states, needs)}
-    ready = {name for name, move in moved.items() if move.to is State.QUEUED}
+    # With `needs` set to None, `transitions_of` applies the simpler rules of command version 1. Later versions use them
+    # too, unless a task has `when: failure`.
+    has_failure_task = any(task.when is When.FAILURE for task in plan.tasks)
+    uses_first_rules = not has_failure_task or command_version(tx.db) == versions.FIRST
+    needs = None if uses_first_rules else {task.name: task.needs for task in plan.tasks}
+    task_states = {task.name: State.PENDING for task in plan.tasks}
+    all_moves = {move.name: move for move in _first_moves(plan, task_states, needs)}
+    ready = {name for name, move in all_moves.items() if move.to is State.QUEUED}
     # A ready task that needs the leader is not queued. It stays pending, and is marked as due for the leader.
     due = {task.name for task in plan.tasks if task.name in ready and _needs_leader(task)}
-    moved = {name: move for name, move in moved.items() if name not in due}
+    moved = {name: move for name, move in all_moves.items() if name not in due}
     for move in moved.values():
         check_transition(f"task {move.name!r}", State.PENDING, move.to)
-    state = State.FAILED if plan.refusal else run_state(State.QUEUED, states.values())
-    reason = stored_reason(tx, plan.refusal and ReasonCode.REFUSED.of(message=plan.refusal))
+    state = State.FAILED if plan.refusal else run_state(State.QUEUED, task_states.values())
+    reason = stored_reason(tx, ReasonCode.REFUSED.of(message=plan.refusal) if plan.refusal else "")
     reasons = {name: stored_reason(tx, move.reason) for name, move in moved.items()}
     if state is State.SUCCEEDED and plan.must_run_steps:
         state = State.FAILED
@@ -509,7 +537,8 @@ def add_tasks(tx: Transaction, run_id: str, first: int, tasks: Sequence[tuple[Ta
         reason = stored_reason(tx, ReasonCode.SKIPPED.of(message=task.skip_reason) if move else "")
         _, row = _task_row(position, task, move, demand, reason, is_due=False)
         finished_at = None if move is None else tx.at
-        tx.db.execute(_INSERT_TASK, (run_id, 0, finished_at, *row))
+        ready_at = 0  # until the task is queued
+        tx.db.execute(_INSERT_TASK, (run_id, ready_at, finished_at, *row))
     calls.link(tx, run_id, enumerate((task for task, _ in tasks), first))
 
 
@@ -549,7 +578,7 @@ def _first_moves(
             waiting.append(PendingTask(position, task.name, own_needs, task.when))
     yield from transitions_of(waiting, states, excused, needs)
     for position, task in enumerate(plan.tasks):
-        if task.called_by and (states[task.called_by], states[task.name]) == (State.SKIPPED, State.PENDING):
+        if task.called_by and states[task.called_by] == State.SKIPPED and states[task.name] == State.PENDING:
             states[task.name] = State.SKIPPED
             yield Transition(
                 position, task.name, State.SKIPPED, ReasonCode.CALL_ENDED.of(task=task.called_by, state=State.SKIPPED)
@@ -571,22 +600,46 @@ def _task_row(
 ) -> tuple[State, tuple[object, ...]]:
     """Return a new task's state, and its values for `_TASK_COLUMNS` from `position` on."""
     state = State.PENDING if move is None else move.to
-    needs = codec.canonical_json(task.needs)
     is_skip_planned = int(task.skip_reason is not None)
-    resources = task.resources
-    wanted = (resources.cpus_milli or 0, resources.memory_bytes or 0, resources.gpus)
-    head = (position, task.name, state, reason, needs, task.when, is_skip_planned, task.gang)
     has_volumes = int(any(mount.kind == "volume" for one in task.containers for mount in one.mounts))
     late_state, reuse_state = _leader_states(task, is_due=is_due)
     matrix = task.matrix
-    of_legs = (None, None) if matrix is None else (matrix.max_parallel or limits.LEGS_MAX, int(matrix.fail_fast))
-    no_attempts = (0, "{}")  # the columns attempts and failures
-    end = (*no_attempts, *of_legs, 1 if task.may_fail else None, late_state, reuse_state, codec.to_json(Task, task))
-    return state, (*head, has_volumes, demand, _timeout_ms(task), *wanted, *end, slot_column(task))
+    legs_max = None if matrix is None else (matrix.max_parallel or limits.LEGS_MAX)
+    fails_fast = None if matrix is None else int(matrix.fail_fast)
+    row = (
+        position,
+        task.name,
+        state,
+        reason,
+        codec.canonical_json(task.needs),
+        task.when,  # run_when
+        is_skip_planned,
+        task.gang,
+        has_volumes,
+        demand,
+        _timeout_ms(task),  # queue_timeout_ms
+        task.resources.cpus_milli or 0,
+        task.resources.memory_bytes or 0,
+        task.resources.gpus,
+        0,  # attempts
+        "{}",  # failures
+        legs_max,
+        fails_fast,
+        1 if task.may_fail else None,
+        late_state,
+        reuse_state,
+        codec.to_json(Task, task),  # spec
+        slot_column(task),
+    )
+    return state, row
 
 
 def _leader_states(task: Task, *, is_due: bool) -> tuple[str | None, str | None]:
-    """Return the columns `late_state` and `reuse_state`. The leader evaluates a task before it looks for a result."""
+    """Return the columns `late_state` and `reuse_state`, which track the two steps that the leader may take for a task.
+
+    It first evaluates the task, and then looks for a result to reuse. A column is None if the task does not need that
+    step, "due" if the leader can take the step now, and otherwise "waiting".
+    """
     first_step = "due" if is_due else "waiting"
     if _is_late(task):
         return first_step, None if task.reuse is None else "waiting"

@@ -54,7 +54,7 @@ class KnownTerm(Frozen, kw_only=False):
     `variable`, if set, names an environment variable that also holds the value while the step runs.
     """
 
-    values: Mapping[int, Any]
+    values: Mapping[int, Any]  # by the index of the matrix job
     variable: str = ""
 
     @property
@@ -76,7 +76,7 @@ class PlannedTerm(Frozen, kw_only=False):
     is_text: bool = False
     cases: Mapping[Any, str] = field(default_factory=dict)
     if_true: str = ""  # a shorter expression that is valid when `truth` holds
-    variable: str = ""
+    variable: str = ""  # an environment variable that also holds the value while the step runs, if there is one
     items: Sequence[PlannedTerm] | None = None  # for a list, such as `needs.*.result`
     template: str = ""  # replaces `expression` for a value that is too long for one expression
 
@@ -122,8 +122,9 @@ def planned_condition(condition: str) -> PlannedTerm:
 
 
 def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
-    """Represent a string with few possible values. `cases` maps all but one of them to conditions that exclude each
-    other.
+    """Represent a string with few possible values, as an expression such as `'a' if X else 'b' if Y else 'c'`.
+
+    `cases` maps values to conditions that exclude each other. If no condition holds, the value is `otherwise`.
     """
     cases = {value: when for value, when in cases.items() if when != "false" and value != otherwise}
     certain = [value for value, when in cases.items() if when == "true"]
@@ -136,7 +137,11 @@ def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
 
 
 def either_state(conditions: Iterable[str]) -> str:
-    """Combine conditions with `or`. Tests of one task's state are merged, because an expression's length is limited."""
+    """Combine conditions with `or`. Tests of one task's state are merged, because an expression's length is limited.
+
+    For example, `.needs.a.state == 'failed'` and `.needs.a.state == 'lost'` become one test with `in`. Nothing is
+    merged unless all the conditions are such tests.
+    """
     condition = either(conditions)
     states = dict[str, set[str]]()  # for each `.needs.TASK.state`, the states that make the condition true
     for found in map(_STATE_TEST.fullmatch, condition.split(" or ")):
@@ -147,9 +152,9 @@ def either_state(conditions: Iterable[str]) -> str:
         accepted = set(_FINAL_STATES) - listed if operator == "!=" else listed
         states.setdefault(subject, set()).update(accepted)
     tests = []
-    for name, some in states.items():
-        others = [one for one in _FINAL_STATES if one not in some]
-        tests.append(f"{name} != '{others[0]}'" if len(others) == 1 else among(name, sorted(some)))
+    for subject, accepted in states.items():
+        rejected = [one for one in _FINAL_STATES if one not in accepted]
+        tests.append(f"{subject} != '{rejected[0]}'" if len(rejected) == 1 else among(subject, sorted(accepted)))
     return either(tests)
 
 
@@ -169,11 +174,13 @@ class ExpressionScope(Frozen):
     """
 
     conversion: Conversion
-    look_up: Callable[[ExpressionScope, Tree], Term]
+    look_up: Callable[[ExpressionScope, Tree], Term]  # evaluates what this class cannot, such as `github.ref`
     rows: MatrixRows = field(default_factory=lambda: MatrixRows([{}]))
     jobs: Sequence[int] = (0,)
     step: Draft = field(default_factory=dict)
-    outcome: str = "success"  # the assumed status of the job: `success`, `failure` or `cancelled`; "" asks `look_up`
+    # The assumed status of the job: `success`, `failure` or `cancelled`. If it is "", no status is assumed, and
+    # `look_up` evaluates `success()`, `failure()` and `cancelled()`.
+    outcome: str = "success"
 
     def constant(self, value: Any) -> KnownTerm:
         return KnownTerm(dict.fromkeys(self.jobs, value))
@@ -239,14 +246,15 @@ class ExpressionScope(Frozen):
             # contains(github.event.pull_request.labels.*.name, ITEM)
             case ("contains()", ("name", "github", "event", "pull_request", "labels", "*", "name"), item):
                 return self._has_label(self.evaluate(item))
-        name, *operands = tree
+        name, *operands = tree  # `name` is the operator or function
         self.conversion.spend(len(self.jobs))
         if name == "value":
             return self.constant(operands[0])
-        if name in {"always()", "cancelled()", "success()", "failure()"} and not operands:
-            is_known = self.outcome or name == "always()"
-            return self.constant(name in {"always()", f"{self.outcome}()"}) if is_known else self.look_up(self, tree)
-        if name == "format()" and operands and operands[0][0] == "value":
+        if name == "always()" and not operands:
+            return self.constant(value=True)
+        if name in {"cancelled()", "success()", "failure()"} and not operands:
+            return self.constant(name == f"{self.outcome}()") if self.outcome else self.look_up(self, tree)
+        if name == "format()" and operands and operands[0][0] == "value":  # the first operand is ("value", FORM)
             return self._formatted(text_of(operands[0][1]), [self.evaluate(one) for one in operands[1:]])
         arity = 1 if name in {"!", "fromjson()"} else 2
         if name not in OPERATIONS or len(operands) != arity:
@@ -262,17 +270,19 @@ class ExpressionScope(Frozen):
             raise NotConvertedError("the expression is too long")
         return term
 
-    def _has_label(self, name: Term) -> PlannedTerm:
-        self._check_strings("contains()", [name])
+    def _has_label(self, label: Term) -> PlannedTerm:
+        self._check_strings("contains()", [label])
         is_pull = self.planned(self.look_up(self, ("name", "github", "event", "pull_request"))).truth
-        has_label = f"{self._lower(name)} in {_LABELS}"
+        has_label = f"{self._lower(label)} in {_LABELS}"
         return planned_condition(both([is_pull, negated(IS_QUEUED), ".git.pull_request.labels", has_label]))
 
     def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
         """Evaluate `format(form, terms...)`, in which `{0}` is the first term, and `{{` and `}}` are literal braces."""
-        known = {"{{": self.constant("{"), "}}": self.constant("}")} | {f"{{{n}}}": t for n, t in enumerate(terms)}
+        replacements: dict[str, Term] = {"{{": self.constant("{"), "}}": self.constant("}")}
+        for index, term in enumerate(terms):
+            replacements[f"{{{index}}}"] = term
         parts = [part for part in re.split(r"(\{\{|\}\}|\{\d+\})", form) if part]
-        return self.joined([known.get(part) or self.constant(part) for part in parts])
+        return self.joined([replacements.get(part) or self.constant(part) for part in parts])
 
     def joined(self, terms: Sequence[Term]) -> Term:
         """Concatenate the evaluated parts of a workflow string into one value.
@@ -308,6 +318,7 @@ class ExpressionScope(Frozen):
     def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
         """Convert a comparison, such as `==` or `contains()`, of values that are known when the run is planned."""
         first, last = terms[0], terms[-1]
+        # `contains(LIST, x)` is true if an item equals `x`. The list is either planned or constant.
         if name == "contains()" and isinstance(first, PlannedTerm) and first.items is not None:
             return planned_condition(either_state(self._tested("==", [one, last]).truth for one in first.items))
         if name == "contains()" and isinstance(first, KnownTerm):
@@ -323,10 +334,11 @@ class ExpressionScope(Frozen):
             holds = [when for value, when in cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
             return planned_condition("true" if len(holds) == len(cases) else either(holds))
         self._check_strings(name, terms)
-        one, two = map(self._lower, terms)
-        if getattr(first, "variable", "") == "GITHUB_REF" and two.startswith(("'refs/heads", "'refs/tags")):
-            one = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
-        test = _TESTS[name][0].format(one, two)
+        left, right = map(self._lower, terms)  # GitHub compares strings without regard to case
+        if getattr(first, "variable", "") == "GITHUB_REF" and right.startswith(("'refs/heads", "'refs/tags")):
+            left = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
+        template_form, _ = _TESTS[name]
+        test = template_form.format(left, right)
         # Workflows compare the repository with a constant so that forks skip a job. A local run has no repository, but
         # is the user's own, so it passes the test.
         if getattr(subject, "variable", "").startswith("GITHUB_REPOSITORY") and self.is_constant(other):
@@ -348,6 +360,7 @@ class ExpressionScope(Frozen):
         return f"{atom(self.planned(term).expression)} | lower"
 
     def _in_shell(self, name: str, terms: Sequence[Term]) -> RunningTerm:
+        """Convert an operation to bash, because at least one operand is known only while the step runs."""
         if name == "!":
             return RunningTerm(None, f"! {{ {self.test(terms[0])}; }}", is_boolean=True)
         if name in {"&&", "||"}:
@@ -359,13 +372,14 @@ class ExpressionScope(Frozen):
                 word, f"{{ {self.test(terms[0])} {name} {self.test(terms[1])}; }}", is_boolean=is_boolean
             )
         self._check_strings(name, terms)
-        return RunningTerm(None, _TESTS[name][1].format(*map(self.word, terms)), is_boolean=True)
+        _, bash_form = _TESTS[name]
+        return RunningTerm(None, bash_form.format(*map(self.word, terms)), is_boolean=True)
 
     def _with_default(self, first: Term, second: Term) -> str | None:
         """Return `${NAME:-second}`, the shell's form of `first || second`, or None if the operands do not allow it."""
         if not isinstance(first, RunningTerm):
             return None
-        variable = re.fullmatch(r"\$\{(\w+)-\}", first.word or "")
+        variable = re.fullmatch(r"\$\{(\w+)-\}", first.word or "")  # exactly one variable: `${NAME-}`
         if not variable or (isinstance(second, RunningTerm) and not second.word):
             return None
         default = self.word(second)
@@ -390,7 +404,7 @@ class ExpressionScope(Frozen):
             return planned_condition(truth)
         texts = term.texts
         # If the value varies, read a matrix variable that has it, or else build `'a' if CONDITION else 'b'`.
-        last, *others = dict.fromkeys(texts.values())
+        otherwise, *others = dict.fromkeys(texts.values())  # the distinct values
         name = self.rows.name_of(texts) if others else None
         if name:
             return PlannedTerm(f".matrix.{name}", truth, _is_string(term))
@@ -398,7 +412,7 @@ class ExpressionScope(Frozen):
         for text in others:
             jobs = [job for job in texts if texts[job] == text]
             cases += f"{literal(text)} if {self.rows.condition(jobs, texts)} else "
-        return PlannedTerm(cases + literal(last), truth, _is_string(term))
+        return PlannedTerm(cases + literal(otherwise), truth, _is_string(term))
 
     def test(self, term: Term) -> str:
         """Convert `term`, an evaluated GitHub Actions expression, to a bash command that succeeds if the expression is
@@ -428,6 +442,7 @@ class ExpressionScope(Frozen):
             return f"${{{term.variable}}}"
         if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
             return f"${{{matrix_variable_of(name)}}}"
+        # No variable holds the value yet. Pass it in a new `VALUE_n`, unless an earlier one has the same template.
         env = self.step.setdefault("env", {})
         template = self._template(term)
         equal = [name for name in env if name.startswith("VALUE_") and env[name] == template]

@@ -40,14 +40,14 @@ class LastResult(Frozen):
 
     A `paths` filter uses this result to decide whether a new run can skip the task or file.
 
-    The result comes from the last run in which the task was supposed to run. In the commit `commit`, the files that
+    The result comes from the last run in which the task was supposed to run. At `commit`, the files that
     affect the task are the same as in that run.
     """
 
     run_id: str
     title: str  # the run's title
     commit: str
-    definitions: Set[str]
+    definitions: Set[str]  # the digests in that run's `Fingerprint`
     has_passed: bool  # succeeded, and no debug shell was opened in the run
     was_not_needed: bool = False  # its runtime condition was false, and no debug shell was opened in the run
     unsuccessful: Set[str] = frozenset()  # tasks of the run that did not succeed, except those that were not needed
@@ -63,8 +63,9 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
     if not paths:
         return ()
     flow = DataFlow.of(plan)
-    own = {name: _digest(plan, task, paths.get(name), paths.get(WHOLE_FILE)) for name, task in flow.tasks.items()}
+    digests = {name: _digest(plan, task, paths.get(name), paths.get(WHOLE_FILE)) for name, task in flow.tasks.items()}
     found = []
+    # A task gets a fingerprint if it has `paths`. It also gets one if it reads outputs and a source has `paths`.
     candidates = [name for name in flow.tasks if name in paths or flow.outputs[name]]
     for name in candidates:
         sources = sorted(flow.all_sources_of([name]))
@@ -72,16 +73,19 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
             # Earlier releases ignored the files of upstream tasks that have no `paths`. Change the digest, so that
             # results from those releases do not match.
             unfiltered = (f"files of {one}" for one in sources if one not in paths)
-            digest = _hashed(" ".join([*(own[one] for one in (name, *sources)), *unfiltered]))
+            covered = [digests[one] for one in (name, *sources)]
+            digest = _hashed(" ".join([*covered, *unfiltered]))
             patterns = paths[name].patterns if name in paths else ()
             found.append(Fingerprint(task=name, definitions=(digest,), paths=patterns))
     if WHOLE_FILE in paths:
-        found.append(Fingerprint(task=WHOLE_FILE, definitions=(*own.values(),), paths=paths[WHOLE_FILE].patterns))
+        found.append(Fingerprint(task=WHOLE_FILE, definitions=(*digests.values(),), paths=paths[WHOLE_FILE].patterns))
     return tuple(found)
 
 
 def with_changed_tasks(plan: Plan, found: Sequence[Fingerprint], names: Container[str]) -> tuple[Fingerprint, ...]:
     """Add a fingerprint for each task in `names` that has to run, so that `changed` finds the task's last result.
+
+    `names` are the tasks with the key `changed`, and `found` are the fingerprints that the plan has so far.
 
     A task whose `unchanged_since` names an earlier commit only waits for the result of that commit. It gets no
     fingerprint, because it would otherwise replace that result.
@@ -121,32 +125,57 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     flow = DataFlow.of(plan)
     filters = filters_of(plan, {one.task: one.paths for one in plan.fingerprints})
     holding, unchanged_jobs = _holding(plan, flow, filters, results, since)
-    passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
     tests = _tests_by_deployment(flow.tasks)
-    # A deployment that runs forces its tests to run, and a task of a call forces the call's other tasks. Their results
-    # are dropped, which may force further deployments to run, so repeat until nothing changes.
-    while True:
-        skipped = {name: holding[name] for name in _unneeded(plan, flow, filters, holding, passed)}
-        retested = {test for name in tests.keys() - skipped for test in tests[name]}
-        due = {name for name in filters.keys() - skipped if name not in holding or holding[name].has_passed}
-        retested |= _called_with(plan, due & flow.tasks.keys())
-        retested &= holding.keys()
-        if not retested:
-            break
-        holding = {name: holding[name] for name in holding.keys() - retested}
-        passed = passed - retested
+    skipped = _skipped_tasks(plan, flow, filters, holding, tests)
     reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
     # The tests of a skipped deployment must not reuse a result, which may be about a release that is no longer there.
     fresh = {test for name in tests.keys() & skipped for test in tests[name]}
     tasks = [_without_reuse(one) if one.name in fresh else one for one in plan.tasks]
     tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in tasks]
     # A matrix must run all its jobs if another task gets its data, or if it is a deployment or the test of one.
-    whole = flow.all_sources_of(flow.tasks).union(tests, *tests.values())
-    tasks = [one if one.name in whole else replace(one, unchanged_jobs=unchanged_jobs.get(one.name)) for one in tasks]
+    needs_all_jobs = flow.all_sources_of(flow.tasks).union(tests.keys(), *tests.values())
+    tasks = [
+        one if one.name in needs_all_jobs else replace(one, unchanged_jobs=unchanged_jobs.get(one.name))
+        for one in tasks
+    ]
     marked = (
         replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
     )
     return replace(plan, tasks=with_needs_past_skipped(tasks), fingerprints=tuple(marked))
+
+
+def _skipped_tasks(
+    plan: Plan,
+    flow: DataFlow,
+    filters: Mapping[str, Sequence[Patterns]],
+    holding: Mapping[str, LastResult],
+    tests: Mapping[str, set[str]],
+) -> dict[str, LastResult]:
+    """Return the tasks to skip, each with the earlier result that justifies the skip.
+
+    `holding` has the earlier results that still hold, by task. `tests` maps each deployment to the tasks that test it.
+
+    A deployment that runs forces its tests to run, and a task of a call forces the call's other tasks. The results of
+    forced tasks are dropped, which may force further tasks to run, so this repeats until nothing changes.
+    """
+    passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
+    while True:
+        skipped = {name: holding[name] for name in _unneeded(plan, flow, filters, holding, passed)}
+        running_deployments = tests.keys() - skipped
+        forced_tests = {test for name in running_deployments for test in tests[name]}
+        due = {name for name in filters.keys() - skipped if not _is_still_not_needed(holding.get(name))}
+        forced_by_calls = _called_with(plan, due & flow.tasks.keys())
+        dropped = (forced_tests | forced_by_calls) & holding.keys()
+        if not dropped:
+            return skipped
+        holding = {name: holding[name] for name in holding.keys() - dropped}
+        passed = passed - dropped
+
+
+def _is_still_not_needed(holding_result: LastResult | None) -> bool:
+    """Return whether a task has an earlier result that holds, and its runtime condition was false in that run."""
+    # A failure never holds, so a result that holds without having passed is one with `was_not_needed`.
+    return holding_result is not None and not holding_result.has_passed
 
 
 def _called_with(plan: Plan, due: set[str]) -> set[str]:
@@ -157,13 +186,15 @@ def _called_with(plan: Plan, due: set[str]) -> set[str]:
     callers = plan.callers
     calls = {one.name for one in plan.tasks if one.call and one.call.has_paths}
     running = (one.name for one in plan.tasks if one.name in due and one.when is not When.FAILURE)
-    return tasks_within(calls & {call for name in running for call in calls_around(name, callers)}, callers)
+    running_calls = {call for name in running for call in calls_around(name, callers)}
+    return tasks_within(calls & running_calls, callers)
 
 
 def _unneeded(
     plan: Plan, flow: DataFlow, filters: Container[str], holding: Mapping[str, LastResult], passed: set[str]
 ) -> set[str]:
     """Return the tasks in `passed` whose files and outputs are not needed by any task that will run."""
+    # Start with the tasks that have a fingerprint, but no earlier result that holds.
     needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
     # A task that is not in `passed` may run, so the tasks that give it files are needed too.
     file_transfers = (
@@ -210,7 +241,10 @@ def _holding(
 
     @cache
     def changed_lists(commit: str, name: str) -> frozenset[Patterns]:
-        """Return a task's lists of patterns that match a file changed since `commit`. An unknown answer counts too."""
+        """Return a task's lists of patterns that match a file changed since `commit`.
+
+        `matches` returns None if it cannot tell. Such a list counts as changed.
+        """
         lists = filters[name] if name in filters else _files_without_paths(flow.tasks[name])
         return frozenset(one for one in lists if changes[commit].matches(NameFilter(one)) is not False)
 
@@ -225,22 +259,22 @@ def _holding(
         return flow.all_sources_of({name})
 
     holding = {}
-    of_jobs = {}
+    unchanged_jobs = {}
     for one in plan.fingerprints:
         last = _of_same_definition(one, results)
         if last is None or not last.unsuccessful.isdisjoint(required_for(one.task)):
             continue
-        sources = flow.all_sources_of({one.task} - {WHOLE_FILE})
+        sources = flow.all_sources_of({one.task} - {WHOLE_FILE})  # the whole file is no task, and has no sources
         if any(changed_lists(last.commit, name) for name in sorted(sources)):
             continue
         changed = changed_lists(last.commit, one.task) if one.paths else frozenset()
         if not changed:
             holding[one.task] = last
-        elif last.has_passed:
+        elif last.has_passed:  # a matrix may have a list for each job, so some of its jobs may be unchanged
             unchanged = tuple(own for own in filters[one.task] if own not in changed)
             if unchanged:
-                of_jobs[one.task] = UnchangedJobs(paths=one.paths, patterns=unchanged, passed_in=last.title)
-    return holding, of_jobs
+                unchanged_jobs[one.task] = UnchangedJobs(paths=one.paths, patterns=unchanged, passed_in=last.title)
+    return holding, unchanged_jobs
 
 
 def _files_without_paths(task: Task) -> list[Patterns]:
@@ -284,7 +318,10 @@ def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
 
 
 def mask_commit(text: str, commit: str, mark: str = "\0") -> str:
-    """Replace each full or abbreviated occurrence of a commit id in `text` with its length between two `mark`s."""
+    """Replace each full or abbreviated occurrence of a commit id in `text` with its length between two `mark`s.
+
+    With the mark `#`, the commit `1a2b3c4d…` turns `app:1a2b3c4` into `app:#7#`.
+    """
     return compile_regex(f"{re.escape(commit[:_SHORT_COMMIT_CHARS])}[0-9a-f]*").sub(
         lambda found: f"{mark}{len(found[0])}{mark}" if commit.startswith(found[0]) else found[0],
         text,
@@ -318,7 +355,10 @@ class DataFlow(Frozen):
         read = {task.name: _read_by(task.late) & tasks.keys() for task in plan.tasks}
         callers = plan.callers
         # A task also depends on the outputs that the calls around it read.
-        outputs = {name: tuple(read[name].union(*(read[one] for one in calls_around(name, callers)))) for name in tasks}
+        outputs: dict[str, tuple[str, ...]] = {}
+        for name in tasks:
+            read_by_calls = [read[call] for call in calls_around(name, callers)]
+            outputs[name] = tuple(read[name].union(*read_by_calls))
         files = _past_calls(files, tasks, "artifacts")
         outputs = _past_calls(outputs, tasks, "outputs")
         sources = {name: (*files[name], *outputs[name]) for name in tasks}
@@ -332,7 +372,8 @@ class DataFlow(Frozen):
 def _past_calls(sources: Needs, tasks: Mapping[str, Task], kind: str) -> dict[str, tuple[str, ...]]:
     """Replace each call among `sources` with the tasks in it that have data of this kind: "artifacts" or "outputs".
 
-    A call stays if its own runtime expressions decide what runs.
+    For example, a task that gets the artifacts of the call `build` really gets those of the tasks within `build`. The
+    call itself stays a source too if it has runtime expressions or a matrix, because those decide what runs.
     """
     callers = {name: task.called_by for name, task in tasks.items()}
 
@@ -403,4 +444,4 @@ def _selectors_of(task: Task) -> set[str]:
 def _read_by(late: Sequence[LateValue]) -> set[str]:
     """Return the tasks whose results the runtime expressions `late` read."""
     paths = (path for one in late for path in paths_read_by(one.text))
-    return {path[1] for path in paths if path[0] == NEEDS}
+    return {path[1] for path in paths if path[0] == NEEDS}  # `.needs.build.state` is ("needs", "build", "state")

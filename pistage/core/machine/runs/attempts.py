@@ -17,7 +17,8 @@ from __future__ import annotations
 import hashlib
 import json
 import sqlite3
-from typing import assert_never
+from collections.abc import Sequence
+from typing import Any, NamedTuple, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -67,7 +68,7 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
     Under `digests`, the result lists the image digests that all jobs of a matrix must use, as (attempt, image name,
     digest).
     """
-    refused: dict[str, None] = {}
+    refused: dict[str, None] = {}  # an ordered set of attempt ids
     digests: list[tuple[str, str, str]] = []
     for event in command.events:
         is_start = isinstance(event, c.StepStarted)
@@ -75,7 +76,7 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
         if row is None:
             refused[event.attempt_id] = None
             continue
-        fence, state, run_id, task = row[:4]
+        fence, state, run_id, task, *start_columns = row  # only `_STARTING` selects further columns
         if fence != event.fence or state == State.LOST:
             refused[event.attempt_id] = None
         elif isinstance(event, ImageResolved) and event.is_shared and not State(state).is_terminal:
@@ -83,8 +84,7 @@ def record(tx: Transaction, command: c.RecordEvents) -> dict[str, object]:
         elif not State(state).is_terminal:
             _apply_event(tx, event, run_id=run_id, task=task)
             if is_start:
-                has_deployments = row[4]
-                timing_columns = row[5:]
+                has_deployments, *timing_columns = start_columns
                 timings.note_step(tx, timing_columns)
                 if has_deployments:
                     deployments.note_step(tx, event.attempt_id)
@@ -139,7 +139,7 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
     """Record why an attempt is waiting on its agent, for example for an image pull or for free capacity.
 
     Users see the text as the task's `reason`, which is otherwise empty while a task runs. If the agent lacks capacity,
-    the leader is asked to search for another agent.
+    the attempt is "unplaced", and the leader is asked to search for another agent.
     """
     message = event.reason[: limits.REASON_CHARS_MAX]
     reason = stored_reason(tx, ReasonCode.AGENT_WAITS.of(message=message) if message else "")  # "" ends the wait
@@ -153,14 +153,16 @@ def _wait(tx: Transaction, event: c.AttemptWaits, run_id: str, task: str) -> Non
             tx.effects.append(SeekOtherAgent())
 
 
-# A restarted agent repeats its events, so once a step has started, only image pulls count as waits.
+# Sets the reason of an attempt's task, if it differs. A restarted agent repeats its events, so once a step has started,
+# only image pulls count as waits.
 _WAIT = """
 UPDATE task SET reason = :reason
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = :attempt) AND reason != :reason
 AND (:is_pull OR NOT EXISTS (SELECT 1 FROM step WHERE attempt_id = :attempt))
 """
-# Records whether the attempt ?3 waits for capacity (?1), and since when (?2). The last condition skips the update if
-# nothing changes, so that a repeated report keeps the original time.
+# Records whether the attempt ?3 waits for capacity (?1), and since when (?2). `unplaced_at` is NULL unless it waits.
+# `(unplaced_at IS NULL) = ?1` holds in two cases: a wait begins (NULL, and ?1 is true), or a wait ends (not NULL, and
+# ?1 is false). A repeated report is neither, so it keeps the original time.
 _NOTE_PLACE = """
 UPDATE task SET unplaced_at = IIF(?1, ?2, NULL)
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?3) AND (unplaced_at IS NULL) = ?1
@@ -271,19 +273,23 @@ def end(
     provider_wait_ms: int = 0,
     problem: str = "",
 ) -> None:
-    """Finish a running attempt, and either retry or finish its task."""
-    row = tx.db.execute(_ENDING, (attempt_id,)).fetchone()
-    *key, state, failures, reuse_state, cancel_reason, unplaced_at, git_event, loss, fatal_loss = row[:11]
-    timings.note_end(tx, row[11:], at or tx.at)  # the rest of the row is `timings.COLUMNS`
-    if unplaced_at is not None:
-        tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))
-    key = TaskKey(*key)
-    if reuse_state is not None and not (is_returned or provider_wait_ms):
+    """Finish a running attempt, and either retry or finish its task. The module's docstring lists the outcomes.
+
+    `Finished` documents the keyword arguments. `provider_wait_ms` is 0 unless the Git provider failed the attempt.
+    """
+    row, timing_columns = _load_ending(tx.db, attempt_id)
+    key = TaskKey(row.run_id, row.position, row.name)
+    cancel_reason = row.cancel_reason
+    has_reuse = row.reuse_state is not None
+    timings.note_end(tx, timing_columns, at or tx.at)
+    if row.unplaced_at is not None:
+        tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))  # it no longer waits for capacity
+    if has_reuse and not (is_returned or provider_wait_ms):
         task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
-    counted: dict[str, int] = json.loads(failures)
-    if loss and _fails_for_volumes(tx, key, result, is_fatal=bool(fatal_loss)):
-        states.end_task(tx, key, State(state), State.FAILED, Reason.load(loss))
+    counted: dict[str, int] = json.loads(row.failures)
+    if row.volume_loss and _fails_for_volumes(tx, key, result, is_fatal=bool(row.fatal_volume_loss)):
+        states.end_task(tx, key, State(row.state), State.FAILED, Reason.load(row.volume_loss))
         states.settle(tx, key.run_id, [key.position])
         return
     times = returned_attempts.mark_returned(tx, key, attempt_id, result) if is_returned else None
@@ -296,27 +302,49 @@ def end(
         result = Result(state=State.CANCELLED, reason=cancel_reason)
     if cancel_reason is None and probes.wait_again(tx, key, result):
         return
-    reason: Reason | str | None = None
-    if provider_wait_ms and cancel_reason is None and not probes.is_overdue(tx, key):
-        wait = provider_waits.deadline_and_tries(tx, key, attempt_id, provider_wait_ms)
-        if wait is not None and tx.at < wait[0]:  # the deadline has not passed
-            _wait_for_provider(tx, key, counted, *wait, attempt_id=attempt_id, result=result)
+    may_wait = provider_wait_ms and cancel_reason is None and not probes.is_overdue(tx, key)
+    wait = provider_waits.deadline_and_tries(tx, key, attempt_id, provider_wait_ms) if may_wait else None
+    timeout_reason: Reason | None = None
+    if wait is not None:
+        deadline, tries = wait
+        if tx.at < deadline:
+            _wait_for_provider(tx, key, counted, deadline, tries, attempt_id=attempt_id, result=result)
             return
         cause = _reason_of(tx, key, attempt_id, result)
-        if wait is not None:
-            reason = ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
-    if result.failure is not None and reason is None:
-        counted[result.failure] = counted.get(result.failure, 0) + 1
-        has_paused = result.state is State.LOST and pauses.note_loss(tx, attempt_id)
-        task = _task_to_retry(tx, key) if cancel_reason is None and not has_paused else None
-        if task is not None and counted[result.failure] <= task.retry.limits.get(result.failure, 0):
-            _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
-            return
+        timeout_reason = ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
+    elif _retry_if_allowed(tx, key, counted, cancel_reason, attempt_id=attempt_id, result=result):
+        return
     _keep_outputs(tx, key, outputs)
-    _note_result(tx, key, result.state, observed, has_reuse=reuse_state is not None, has_commit=git_event is not None)
-    reason = reason or _reason_of(tx, key, attempt_id, result, cancel_reason, problem=problem)
-    states.end_task(tx, key, State(state), result.state, reason)
+    _note_result(tx, key, result.state, observed, has_reuse=has_reuse, has_commit=row.git_event is not None)
+    reason = timeout_reason or _reason_of(tx, key, attempt_id, result, cancel_reason, problem=problem)
+    states.end_task(tx, key, State(row.state), result.state, reason)
     _propagate(tx, key, result)
+
+
+def _retry_if_allowed(
+    tx: Transaction,
+    key: TaskKey,
+    counted: dict[str, int],
+    cancel_reason: str | None,
+    *,
+    attempt_id: str,
+    result: Result,
+) -> bool:
+    """Add an attempt's failure to `counted`, and retry its task if it has retries left. Return whether it is retried.
+
+    A lost attempt that may have changed an environment pauses that environment, and is not retried.
+    """
+    if result.failure is None:
+        return False
+    counted[result.failure] = counted.get(result.failure, 0) + 1
+    has_paused = result.state is State.LOST and pauses.note_loss(tx, attempt_id)
+    if cancel_reason is not None or has_paused:
+        return False
+    task = _task_to_retry(tx, key)
+    if task is None or counted[result.failure] > task.retry.limits.get(result.failure, 0):
+        return False
+    _retry(tx, key, task, counted, attempt_id=attempt_id, result=result)
+    return True
 
 
 def _task_to_retry(tx: Transaction, key: TaskKey) -> Task | None:
@@ -354,7 +382,7 @@ def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fata
     """Return whether the loss of its volumes fails a task.
 
     If the loss is not fatal, the task is cleanup work, which runs without the files. Its success is then unreliable, so
-    it is turned into a failure unless nothing uses that result.
+    it is turned into a failure if anything can use that result.
     """
     if is_fatal:
         return result.state is not State.CANCELLED
@@ -375,14 +403,15 @@ def _reason_of(
         return ""
     if result.state is State.CANCELLED and cancel_reason:
         cancelled = loaded_reason(tx.db, cancel_reason)
-        of_agent = {} if result.reason == cancel_reason else {"message": result.reason}
-        return Reason(cancelled.code, {**cancelled.fields, **of_agent})
+        agent_message = {} if result.reason == cancel_reason else {"message": result.reason}
+        return Reason(cancelled.code, {**cancelled.fields, **agent_message})
     ended = {"failure": result.failure, "exit_code": result.exit_code}
     step = None
     task = _load_task(tx.db, key) if result.failure else None
     if task:
-        steps = tx.db.execute(_STEP_RESULTS, (attempt_id,))
-        step = failed_step_of(task, ended, {row[0]: sqlite3.Row(steps, tuple(row)) for row in steps})
+        cursor = tx.db.execute(_STEP_RESULTS, (attempt_id,))
+        rows = [sqlite3.Row(cursor, tuple(row)) for row in cursor]  # `failed_step_of` reads the columns by name
+        step = failed_step_of(task, ended, {row["id"]: row for row in rows})
     advice = {"problem": problem} if problem and result.failure is FailureClass.REFUSED else {}
     return ReasonCode.ATTEMPT_ENDED.of(message=result.reason, step=step.id if step else None, **ended, **advice)
 
@@ -410,13 +439,16 @@ def _advance_matrix(tx: Transaction, key: TaskKey, result: Result) -> bool:
 
 
 # Selects a row if nothing can use the result of task ?2 in run ?1. `own` is that task, or its matrix if it is a job.
-# First, a task of its gang must have been cancelled or failed. The run then cannot pass, and every retry repeats this
-# task too. Second, no pending task, apart from its own call, may be waiting for its success.
+# Both conditions must hold:
+# - EXISTS: a task of its gang was cancelled, or has failed without `may_fail`. The run then cannot pass, and every
+#   retry repeats this task too.
+# - NOT EXISTS: no pending task, apart from its own call, is waiting for its success.
 _IS_RESULT_UNUSED = """
 SELECT 1 FROM task AS job JOIN task AS own ON own.run_id = ?1 AND own.position = COALESCE(job.leg_of, job.position)
 WHERE job.run_id = ?1 AND job.position = ?2
 AND EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND gang = own.gang
-  AND (state = 'cancelled' OR state IN ('failed', 'lost') AND may_fail IS NULL))
+  AND (state = 'cancelled'
+    OR state IN ('failed', 'lost') AND may_fail IS NULL))
 AND NOT EXISTS (SELECT 1 FROM task, json_each(task.needs) AS need
   WHERE task.run_id = ?1 AND task.state = 'pending' AND task.run_when = 'success' AND need.value = own.name
     AND task.position IS NOT own.call_of)
@@ -461,6 +493,7 @@ def _retry(
 def _wait_for_provider(
     tx: Transaction, key: TaskKey, counted: dict[str, int], until: int, tries: int, *, attempt_id: str, result: Result
 ) -> None:
+    """Queue a task again during an outage of its Git provider. `tries` counts its earlier attempts in this outage."""
     (gang,) = tx.db.execute(f"SELECT task.gang {_OF_ATTEMPT}", (attempt_id,)).fetchone()
     returned_attempts.release(tx, key, attempt_id, gang)
     ready_at = min(until, tx.at + _delay_ms(provider_waits.BACKOFF, tries, attempt_id))
@@ -504,7 +537,7 @@ def _queue_again(
         failure=result.failure,
         reason=stored_reason(tx, cause),
         ready_at=ready_at,
-        **({"memory_bytes": None} | more),
+        **({"memory_bytes": None} | more),  # the event always has this field: the raised memory limit, or None
     )
 
 
@@ -515,12 +548,12 @@ def _largest_memory(db: sqlite3.Connection) -> int:
 
 def _grow(tx: Transaction, key: TaskKey, task: Task) -> None:
     """Store `task`, whose memory limit was raised after it ran out of memory, and raise its demand to match."""
-    (demand,) = tx.db.execute("SELECT demand FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
+    (stored_demand,) = tx.db.execute("SELECT demand FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     memory_bytes = task.resources.memory_bytes or 0
-    demand = demands.to_json(demands.with_memory(demands.from_json(demand), memory_bytes))
+    raised_demand = demands.to_json(demands.with_memory(demands.from_json(stored_demand), memory_bytes))
     tx.db.execute(
         "UPDATE task SET spec = ?, demand = ?, memory_bytes = ? WHERE run_id = ? AND position = ?",
-        (codec.to_json(Task, task), demand, memory_bytes, *key.id),
+        (codec.to_json(Task, task), raised_demand, memory_bytes, *key.id),
     )
     if task.gang is not None:
         _seek_room_for_gang(tx, key, task.gang, memory_bytes)
@@ -566,7 +599,31 @@ task.unplaced_at, run.git_event, task.volume_loss, {FATAL_VOLUME_LOSS}, {timings
 """
 
 
+class _EndingRow(NamedTuple):
+    """The task of an attempt that is ending: the columns of `_ENDING` before `timings.COLUMNS`."""
+
+    run_id: str
+    position: int
+    name: str
+    state: str
+    failures: str  # JSON: the number of failed attempts by failure class
+    reuse_state: str | None  # None if the task has no `reuse`
+    cancel_reason: str | None  # None unless the task was cancelled
+    unplaced_at: int | None  # since when the attempt has been waiting for capacity on its agent, if it is
+    git_event: str | None  # None if the run has no commit
+    volume_loss: str | None  # the stored `Reason`, if the volumes that the task shares were lost
+    fatal_volume_loss: str | None  # the same, but None for cleanup work that runs without the volumes
+
+
+def _load_ending(db: sqlite3.Connection, attempt_id: str) -> tuple[_EndingRow, Sequence[Any]]:
+    """Return the task of an attempt that is ending, and the attempt's `timings.COLUMNS`."""
+    columns = db.execute(_ENDING, (attempt_id,)).fetchone()
+    count = len(_EndingRow._fields)
+    return _EndingRow(*columns[:count]), columns[count:]
+
+
 def _close(tx: Transaction, attempt_id: str, result: Result, at: int) -> None:
+    """Store an attempt's result. Steps that still run get the same state, except that they never count as succeeded."""
     tx.db.execute(
         "UPDATE attempt SET state = ?, failure = ?, exit_code = ?, reason = ?, finished_at = ?"
         " WHERE id = ? AND state IN ('queued', 'running')",

@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 from itertools import count, groupby
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pistage.core.values.nodes import ListNode, MapNode, Node, shortened, text_values
 from pistage.importers.conversion import (
@@ -75,7 +75,14 @@ from pistage.value import Mutable, field, replace
 # The keys of every gate. Its step is skipped, so that it does not count as the work of a local run.
 _GATE: Final = {"image": "alpine:3", "checkout": False, "steps": [{"when": False, "run": "true"}]}
 _CALL_KEYS: Final = ("name", "needs", "if", "uses", "with", "secrets", "strategy", "permissions", "concurrency")
-_OF_SERVICE: Final = {"--user": "user", "--shm-size": "shm_size"}
+_SERVICE_KEY_BY_OPTION: Final = {"--user": "user", "--shm-size": "shm_size"}
+
+
+class _Runner(NamedTuple):
+    """What replaces the `runs-on` runner of one matrix job."""
+
+    image: str
+    architecture: str
 
 
 class WorkflowJobs(Mutable):
@@ -99,20 +106,22 @@ class WorkflowJobs(Mutable):
         """Convert `jobs`, which run only if `start` holds, and add them to `tasks`."""
         needs = {name: as_texts(as_mapping(job).get("needs")) for name, job in jobs.entries.items()}
         done: dict[str, ConvertedJob] = {}
-        earlier: dict[str, dict[str, None]] = {}  # each job's direct and indirect dependencies, as an ordered set
+        ancestors: dict[str, dict[str, None]] = {}  # each job's direct and indirect dependencies, as an ordered set
         for name in _in_order(needs):
-            earlier[name] = {one: None for need in needs[name] for one in (*earlier[need], need)}
-            self.conversion.spend(sum(len(earlier[need]) + 1 for need in needs[name]))
+            ancestors[name] = {one: None for need in needs[name] for one in (*ancestors[need], need)}
+            self.conversion.spend(sum(len(ancestors[need]) + 1 for need in needs[name]))
             node = as_mapping(jobs.entries[name])
             task = dict[str, Any]()
             contexts = replace(self.contexts, at=node, steps={}, ports={})
             scope = ExpressionScope(conversion=self.conversion, look_up=contexts.look_up, step=task)
             direct = {one: done[one] for one in needs[name]}
-            before = [done[one] for one in earlier[name]]
-            convert = partial(condition_of, scope=scope, contexts=contexts, needs=direct, earlier=before, caller=start)
-            condition = convert("")  # the fallback if the job's `if` cannot be converted
+            earlier = [done[one] for one in ancestors[name]]
+            convert_if = partial(
+                condition_of, scope=scope, contexts=contexts, needs=direct, earlier=earlier, caller=start
+            )
+            condition = convert_if("")  # the fallback if the job's `if` cannot be converted
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
-                condition = convert(as_text(node.get("if")))
+                condition = convert_if(as_text(node.get("if")))
             is_call_needed = self.call and self.call.is_needed
             if is_call_needed or any(name in some for some in needs.values()):
                 self.needed.add(name)
@@ -130,6 +139,7 @@ class WorkflowJobs(Mutable):
         return name
 
     def _unique(self, name: str) -> str:
+        """Reserve and return a valid task name: at most the last 55 characters of `name`, plus a number if needed."""
         stem = re.sub(r"[^\w-]+", "-", name, flags=re.ASCII)[-55:].strip("-")
         name = stem
         numbers = count(2)
@@ -156,16 +166,18 @@ class WorkflowJobs(Mutable):
                 return self._call(name, node, scope, contexts, condition)
             node, condition = self._inlined(node, contexts, condition)
             outputs = self._convert(name, node, scope, contexts, condition)
-            if outputs is not None and "todo" not in task:
+            if outputs is not None and "todo" not in task:  # the job needs no task
                 if self.call and self.call.is_needed:  # a call whose tasks are all skipped would count as skipped
                     self.tasks[name] = _with_condition(dict(_GATE), condition)
                 return dropped_job(condition, outputs)
         if "todo" in task:
+            # Keep the job's source for the user, and declare its outputs so that later tasks can still refer to them.
             task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
             task["outputs"] = {
                 _output_name(one): {"default": ""} for one in getattr(node.get("outputs"), "entries", ())
             }
         self.tasks[name] = _with_condition(task, condition)
+        # `_with_condition` has searched the text of the task once for each earlier task.
         self.conversion.spend(len(repr(task)) * len(condition.earlier) // 10_000)
         declared = () if task.get("matrix") else task.get("outputs", ())
         return converted_task(name, condition, may_fail=bool(task.get("may_fail")), outputs=declared)
@@ -185,16 +197,17 @@ class WorkflowJobs(Mutable):
         """
         if "todo" in scope.step:
             raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
-        strategy = as_mapping(as_mapping(node, *_CALL_KEYS).get("strategy"), "matrix", "fail-fast", "max-parallel")
+        call_keys = as_mapping(node, *_CALL_KEYS)
+        strategy = as_mapping(call_keys.get("strategy"), "matrix", "fail-fast", "max-parallel")
         legs = contexts.legs = legs_in(strategy.get("matrix"), scope)
         contexts.positions = range(len(legs))
-        whole = replace(scope, rows=MatrixRows([row_of(leg) for leg in legs]), jobs=range(len(legs)))
+        matrix_scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in legs]), jobs=range(len(legs)))
         drop_concurrency(self.conversion, node, has_environment=False)
         # The called workflow sees the caller's `github` context, except for `github.event.inputs`.
         of_event = {key: one for key, one in contexts.values.items() if re.match(r"github\.(?!event\.inputs)", key)}
         given = WorkflowCall(
             contexts=WorkflowContexts(at=node, workflow=contexts.workflow, values=of_event),
-            events=condition.events.union(EVENT_NAMES),
+            events=condition.events.union(EVENT_NAMES),  # the shared conversion allows every event
             permissions=node.get("permissions") or self.workflow.get("permissions"),
             uploads=[one for one in self.uploads if one.job in self._sources(condition)],
             chain=self.call.chain if self.call else (),
@@ -203,24 +216,28 @@ class WorkflowJobs(Mutable):
         convert = partial(converted_callee, node, convert=self.convert_called)
         shared = None
         with suppress(VariesError):
-            shared = convert(whole, given, is_fixed=False)
+            shared = convert(matrix_scope, given, is_fixed=False)
         if shared is None or todos_in(shared.conversion):
             given.events = condition.events
-            calls = [convert(replace(whole, jobs=[job]), given, is_fixed=True) for job in whole.jobs]
-            if shared is None or max(len(todos_in(one.conversion)) for one in calls) < len(todos_in(shared.conversion)):
-                if len(calls) == 1:
-                    return self._add_call(name, calls[0], node, scope, condition)
+            separate = [convert(replace(matrix_scope, jobs=[job]), given, is_fixed=True) for job in matrix_scope.jobs]
+            if shared is None or max(map(_todo_count, separate)) < _todo_count(shared):
+                if len(separate) == 1:
+                    return self._add_call(name, separate[0], node, scope, condition)
                 self.conversion.change(node, f"'{shortened(name)}': each matrix job is a call, without 'strategy'")
-                names = [self._unique("-".join([name, *row.values()])) for row in whole.rows.rows]
-                added = [self._add_call(*pair, node, scope, condition) for pair in zip(names, calls, strict=True)]
+                task_names = [self._unique("-".join([name, *row.values()])) for row in matrix_scope.rows.rows]
+                added = [
+                    self._add_call(task_name, call, node, scope, condition)
+                    for task_name, call in zip(task_names, separate, strict=True)
+                ]
                 return converted_call(condition, added)
-        shared.task["matrix"] = whole.rows.written()
-        _set_limits(shared.task, whole, strategy)
+        shared.task["matrix"] = matrix_scope.rows.written()
+        _set_limits(shared.task, matrix_scope, strategy)
         return self._add_call(name, shared, node, scope, condition)
 
     def _add_call(
         self, name: str, call: WorkflowCall, at: Node, scope: ExpressionScope, condition: JobCondition
     ) -> ConvertedJob:
+        """Add `call.task`, the task that calls the converted workflow `call.draft`, unless that workflow is empty."""
         is_matrix = bool(call.task.get("matrix"))
         if not call.draft.get("tasks") and "todo" not in call.draft:
             self.conversion.drop(at, f"the job '{shortened(name)}': no job of its workflow remains after conversion")
@@ -231,7 +248,8 @@ class WorkflowJobs(Mutable):
         self.tasks[name] = _with_condition(call.task, condition)
         self.conversion.called[name] = (call.draft, call.conversion)
         self.uploads += uploads_of(name, call, is_matrix=is_matrix)
-        if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):  # all of them may be skipped
+        # If every called job has a condition, the whole call may be skipped, and later jobs must check for that.
+        if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):
             condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
         made = converted_task(name, condition, may_fail=False, outputs=())
         return made if is_matrix else replace(made, outputs=outputs_of(name, call, scope))
@@ -240,10 +258,11 @@ class WorkflowJobs(Mutable):
         self, node: MapNode, contexts: WorkflowContexts, condition: JobCondition
     ) -> tuple[MapNode, JobCondition]:
         """Inline the composite actions of a job, and add a task for each of its path filters."""
-        filters: dict[str, Draft] = {}
+        filters: dict[str, Draft] = {}  # `gate_steps` fills this with the value of `changed` for each filter
         node = inlined_job(node, partial(composite_steps, self.conversion, ()))
         node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
-        node = with_outcomes(node, (self.defaults | defaults_in(as_mapping(node.get("defaults")))).get("shell", ""))
+        defaults = self.defaults | defaults_in(as_mapping(node.get("defaults")))
+        node = with_outcomes(node, defaults.get("shell", ""))
         gates = {
             key: self.add_gate(f"changed-{key}", _with_condition({"changed": one}, condition))
             for key, one in filters.items()
@@ -264,9 +283,10 @@ class WorkflowJobs(Mutable):
         contexts.legs = legs_in(strategy.get("matrix"), scope)
         contexts.positions = range(len(contexts.legs))
         runners = self._runners(name, node, replace(scope, jobs=range(len(contexts.legs))))
-        if not runners:
+        if not runners:  # nothing runs on Linux, so the job has neither a task nor outputs
             self.conversion.has_idle_jobs = True
             return {}
+        # Keep only the matrix jobs that run on Linux. `positions` remembers their indexes on GitHub.
         contexts.legs = [contexts.legs[job] for job in runners]
         contexts.positions = list(runners)
         scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in contexts.legs]), jobs=range(len(runners)))
@@ -289,8 +309,8 @@ class WorkflowJobs(Mutable):
             self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
             return outputs
         _add_outputs(job, as_mapping(node.get("outputs")))
-        finish_task(job, [image for image, _ in runners.values()], node)
-        architectures = [architecture for _, architecture in runners.values()]
+        finish_task(job, [runner.image for runner in runners.values()], node)
+        architectures = [runner.architecture for runner in runners.values()]
         if "arm64" in architectures:
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         permissions = node.get("permissions") or self.workflow.get("permissions")
@@ -300,15 +320,16 @@ class WorkflowJobs(Mutable):
             make_secrets_optional(task)
         note_shared_secrets(task, node, self.conversion)
         task["checkout"] = task["checkout"] if job.has_checkout else False
-        task["steps"] = task["steps"] or [{"run": "ls"}]
+        task["steps"] = task["steps"] or [{"run": "ls"}]  # a harmless placeholder if no step remains
         return None
 
-    def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, tuple[str, str]]:
+    def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, _Runner]:
         """Choose the container image and the architecture that match the `runs-on` runner of each GitHub matrix job.
 
         Jobs that do not run on Linux are omitted from the result.
         """
         at = node.keys.get("runs-on", node)
+        # A job keeps this default if its `runs-on` cannot be converted. "" will mark a job that does not run on Linux.
         images = dict.fromkeys(scope.jobs, "buildpack-deps:noble")
         labels = dict.fromkeys(scope.jobs, "")
         with self.conversion.attempt(scope.step, at, "runs-on"):
@@ -317,14 +338,14 @@ class WorkflowJobs(Mutable):
             for job, label in labels.items():
                 with self.conversion.attempt(scope.step, at, "runs-on"):
                     images[job] = image_of_runner(self._standard_runner(label, at)) or ""
-            others = dict.fromkeys(labels[job] for job in labels if not images[job])
-            if others:
-                self.conversion.drop(at, f"'{shortened(name)}' with runs-on {', '.join(others)}: agents run on Linux")
+            dropped = dict.fromkeys(labels[job] for job in labels if not images[job])
+            if dropped:
+                self.conversion.drop(at, f"'{shortened(name)}' with runs-on {', '.join(dropped)}: agents run on Linux")
         runners = {}
         for job, image in images.items():
             if image:
                 is_arm = re.search(r"(?i)\b(?:arm|arm64)\b", labels[job])
-                runners[job] = (image, "arm64" if is_arm else "amd64")
+                runners[job] = _Runner(image, "arm64" if is_arm else "amd64")
         return runners
 
     def _standard_runner(self, label: str, at: Node) -> str:
@@ -334,8 +355,11 @@ class WorkflowJobs(Mutable):
         found = re.fullmatch(
             rf"(?:(?:blacksmith|buildjet)-\d+vcpu-|depot-)?ubuntu-(latest|\d\d\.?04){size}", label.lower()
         )
-        standard = f"ubuntu-{re.sub(r'[.]?04$', '.04', found[1])}" if found else label
-        if standard != label.lower() and found:
+        if not found:
+            return label
+        version = re.sub(r"[.]?04$", ".04", found[1])  # `2204` becomes `22.04`
+        standard = f"ubuntu-{version}"
+        if standard != label.lower():
             self.conversion.change(at, f"'{label}' became any agent, or for ARM an agent with the label arch=arm64")
         return standard
 
@@ -359,6 +383,10 @@ def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
         sorter.done(name)
 
 
+def _todo_count(call: WorkflowCall) -> int:
+    return len(todos_in(call.conversion))
+
+
 def _with_condition(task: Draft, condition: JobCondition) -> Draft:
     """Set the `when` and `needs` of a task, which must list every task that its templates read."""
     task["when"] = condition.when
@@ -378,6 +406,7 @@ def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: 
     """Drop the `concurrency` of a job or a called workflow, unless it is the only lock of a deployment."""
     if (group := node.get("concurrency")) is None:
         return
+    # A group that does not cancel runs is a lock. With an environment, `deploys` takes over that role.
     if not has_environment and as_text(getattr(group, "entries", {}).get("cancel-in-progress")) in {"", "false"}:
         raise NotConvertedError("write 'concurrency' with this group in the task or the pipeline, or 'deploys'")
     conversion.drop(group, "'concurrency' of a job: its tasks can overlap, unless they deploy to one environment")
@@ -386,13 +415,15 @@ def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: 
 def set_variables(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
     """Convert the `env` of a workflow or a job."""
     env = {name: as_text(value) for name, value in as_mapping(node).entries.items()}
-    outer = dict(contexts.env)
-    contexts.env = {**contexts.env, **{one[0].lower(): one for one in env.items()}}
+    outer_env = dict(contexts.env)  # the values in this block can read only the variables of enclosing blocks
+    contexts.env = {**contexts.env, **{name.lower(): (name, text) for name, text in env.items()}}
     for name, text in env.items():
         with scope.conversion.attempt(scope.step, node, f"env.{name}"):
             for key in scope.step.keys() & {"env", "secrets"}:
-                scope.step[key].pop(name, None)
-            if replace(scope, look_up=replace(contexts, env=outer).look_up).set_variable(name, text):
+                scope.step[key].pop(name, None)  # this block overrides an earlier variable or secret
+            outer_scope = replace(scope, look_up=replace(contexts, env=outer_env).look_up)
+            shell_assignment = outer_scope.set_variable(name, text)
+            if shell_assignment:
                 raise NotConvertedError("only a script can build this value: export it there")
 
 
@@ -409,6 +440,7 @@ def drop_permissions(node: Node, conversion: Conversion) -> None:
 
 
 def _rules_for(job: JobDraft, keys: MapNode, strategy: MapNode) -> Mapping[str, KeyRule]:
+    """Return the rule for each key of a job. The rule is None for the keys that `WorkflowJobs` converts itself."""
     task = job.task
     scope = job.scope
     return {
@@ -434,7 +466,7 @@ def _add_steps(job: JobDraft, node: Node) -> None:
             add_steps(job, ListNode(items=tuple(steps)))
             continue
         for step in steps:
-            keys = text_values(step)
+            keys = text_values(step)  # {"step": the original step, PROBLEM: why it could not be inlined}
             todo = {ORIGINAL: keys["step"]}
             label = keys["step"].get("uses") if isinstance(keys["step"], dict) else "step"
             job.conversion.todo(todo, step, f"'{shortened(str(label).partition('@')[0])}': {keys[PROBLEM]}")
@@ -457,6 +489,7 @@ def _set_limits(task: Draft, scope: ExpressionScope, strategy: MapNode) -> None:
 
 
 def _allow_failures(job: JobDraft, node: Node) -> None:
+    """Convert `continue-on-error`, which may be true for all matrix jobs or only for some of them."""
     allowed = [number for number, text in job.scope.texts(as_text(node)).items() if text == "true"]
     if len(allowed) == len(job.scope.jobs):
         job.task["may_fail"] = True
@@ -481,7 +514,7 @@ def _set_container(job: JobDraft, node: Node) -> None:
     job.task["shell"] = "sh"
     if container and (env := container.get("env")):
         own = {key: dict(job.task.get(key, {})) for key in ("env", "secrets")}  # the job's variables take precedence
-        set_variables(env, job.scope, replace(job.contexts))
+        set_variables(env, job.scope, replace(job.contexts))  # a copy, so that the job's `env` context is unchanged
         for key, values in own.items():
             job.task.get(key, {}).update(values)
 
@@ -499,8 +532,11 @@ def _add_services(job: JobDraft, node: Node) -> None:
             host_port = port.partition(":")[0]  # a port is HOST:CONTAINER, or one number for both
             container_port = port.rpartition(":")[2]
             job.contexts.ports[f"job.services.{name.lower()}.ports.{container_port}"] = host_port
-        service |= _options(job.scope.text(as_text(written.get("options"))), health_of(service["image"]), job, written)
-        host = name.lower().replace("_", "-")  # a job without a container reaches its services on localhost
+        options = job.scope.text(as_text(written.get("options")))
+        service |= _options(options, health_of(service["image"]), job, written)
+        # A host name cannot contain `_`. Renaming the service is safe only for a job without a container, which reaches
+        # its services on localhost instead of by name.
+        host = name.lower().replace("_", "-")
         if host in job.task.get("services", ()) or ("_" in name and job.language == "container"):
             raise NotConvertedError(f"'{shortened(name)}' is not a host name: rename the service, and import again")
         job.task.setdefault("services", {})[host] = service
@@ -523,8 +559,8 @@ def _options(text: str, health: str | None, job: JobDraft, at: Node) -> Draft:
             job.conversion.drop(at, f"{option} of a service: a service is named by its key")
         elif option == "--tmpfs":
             job.conversion.drop(at, "--tmpfs of a service: it only saves time")
-        elif option in _OF_SERVICE:
-            made[_OF_SERVICE[option]] = value
+        elif option in _SERVICE_KEY_BY_OPTION:
+            made[_SERVICE_KEY_BY_OPTION[option]] = value
         elif option:
             raise NotConvertedError(f"the option {shortened(option)} of a service is not converted")
     return made
@@ -552,6 +588,7 @@ def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> 
     if needs_script or (terms and job.task["matrix"]):
         return None
     planned = {name: job.scope.planned(one) for name, one in terms.items()}
+    # If the job has a condition, its outputs are empty whenever it would have been skipped.
     return {
         name: one if condition.exact == "true" else planned_text(f"{atom(one.expression)} if {condition.exact} else ''")
         for name, one in planned.items()
@@ -559,8 +596,9 @@ def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> 
 
 
 def _add_outputs(job: JobDraft, node: MapNode) -> None:
+    """Declare the outputs of a job, and add a last step that writes each of them to its file."""
     scope = replace(job.scope, step={"name": "Set outputs", "when": "always"})
-    words: dict[str, str] = {}
+    words: dict[str, str] = {}  # for each output, the shell word that expands to its value
     for name, value in node.entries.items():
         with job.conversion.attempt(job.task, value, f"outputs.{name}"):
             term = scope.term(as_text(value))

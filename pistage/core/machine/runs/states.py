@@ -7,7 +7,8 @@ To "settle" is to make every transition that the current states allow. Tasks for
   is repeated for several values, its "items", each of which is a call itself.
 
 Before a ready task is queued, the leader may have to evaluate its runtime expressions (`late_state`) or compute its
-reuse key (`reuse_state`). Setting either column to 'due' asks for that.
+reuse key (`reuse_state`). Either column is NULL if the task has no such work. Otherwise it starts as 'waiting', and
+setting it to 'due' asks the leader. Once the expressions are evaluated, `late_state` is 'known'.
 
 A skipped task normally blocks its dependents. It does not if `is_skip_planned` is 1 (skipped by the plan) or 2 (skipped
 during the run, which a retry decides again). In SQL, a unary `+` keeps SQLite from using an index on that column.
@@ -57,7 +58,7 @@ def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
         "SELECT name, state, ready_at, queue_timeout_ms FROM task WHERE run_id = ? AND position = ?",
         (command.run_id, command.position),
     ).fetchone()
-    name, state, ready_at, timeout_ms = row or ("", None, 0, 0)
+    name, state, ready_at, timeout_ms = row or ("", None, 0, 0)  # an unknown task is rejected as not queued
     deadline = queued_tasks.expiry(ready_at, timeout_ms) if state == State.QUEUED else None
     if deadline is None or deadline > command.at:
         raise PistageError(Code.CONFLICT, f"task {command.position} of run {command.run_id} may wait")
@@ -92,12 +93,12 @@ def settle(tx: Transaction, run_id: str, changed: Sequence[int] = ()) -> None:
     # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
     states = _states_in(tx, run_id)
     if State.PENDING in states:
-        is_contained = [_settle_upward(tx, run_id, position) for position in changed]
-        needs_pass = not changed or not all(is_contained)
+        leaves_root_alone = [_settle_upward(tx, run_id, position) for position in changed]
+        needs_pass = not changed or not all(leaves_root_alone)  # without `changed`, any task may have changed
         while needs_pass:
             needs_pass = _settle_tasks(tx, run_id)
         states = _states_in(tx, run_id)
-    # A late command may name a run that has been compacted or removed.
+    # A late command may name a run that has been compacted (`task_counts` is set) or removed. Skip such a run.
     if states or tx.db.execute("SELECT 1 FROM run WHERE id = ? AND task_counts IS NULL", (run_id,)).fetchone():
         _settle_run(tx, run_id, states)
 
@@ -122,19 +123,19 @@ class _TaskRow(NamedTuple):
     position: int
     name: str
     state: str
-    needs: str
+    needs: str  # a JSON list of task names
     run_when: str
     is_skip_planned: int
     late_state: str | None
     leg_of: int | None
-    legs_max: int | None
-    may_fail: int | None
+    legs_max: int | None  # set only for a matrix or a call: how many of its jobs or items may run at once
+    may_fail: int | None  # 1: its failure counts as a success; 2: its call may fail
     reuse_state: str | None
     call_of: int | None
-    call_kind: str | None
+    call_kind: str | None  # set only for a call: whether its members are tasks or items
     fails_fast: int | None
-    wait_until: int | None
-    fatal_volume_loss: str | None
+    wait_until: int | None  # the deadline of its `wait`, once that has begun
+    fatal_volume_loss: str | None  # the stored `Reason`, if the task cannot run because its volumes are lost
 
     def needs_among(self, siblings: Container[str]) -> list[str]:
         """Return the dependencies that are members of the same call; see `core.plans.calls`."""
@@ -151,6 +152,7 @@ class _TaskRow(NamedTuple):
         return self.state == State.PENDING and self.leg_of is None and not self.is_split
 
 
+# The last field of `_TaskRow` is computed, and the others are columns.
 _ROWS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task"
 _TASKS = f"{_ROWS} WHERE run_id = ? AND +call_of IS ? ORDER BY position"
 _MEMBERS = f"{_ROWS} INDEXED BY task_member WHERE run_id = ? AND call_of = ? ORDER BY position"
@@ -168,6 +170,7 @@ def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
     if found is None:
         return False
     row = _TaskRow(*found)
+    # A member of a call or a task with `wait` that has only been queued has no result that others could react to.
     if row.state == State.QUEUED and (row.call_of is not None or row.wait_until is not None):
         return True
     if row.call_of is None:
@@ -185,7 +188,8 @@ def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
 def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool = True) -> State:
     """Move the members of a call, and finish the call after the last of them. Return the call's state.
 
-    Without `is_deep`, the items of the call are assumed to be settled.
+    If `is_deep` is false, the items of the call are assumed to be settled. That is the case when `_settle_upward`
+    arrives from the only item that has changed.
     """
     key = TaskKey(run_id, row.position, row.name)
     state = State(row.state)
@@ -204,6 +208,7 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
     if (ended := calls.end_of(tx, key, row.call_kind)) is None:
         return state
     state, reason = ended
+    # `skip_task` lets the dependents run. A call that a rollback has left out must keep blocking them.
     if state is State.SKIPPED and isinstance(reason, Reason) and reason.code is not ReasonCode.ROLLBACK_ONLY:
         skip_task(tx, key, reason)
     else:
@@ -212,6 +217,7 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
 
 
 def _start_items(tx: Transaction, key: TaskKey, row: _TaskRow) -> None:
+    """Start as many items of a call as its limit allows. After a failure, `fail_fast` cancels the waiting items."""
     if row.fails_fast and (failed := calls.failed_item(tx, key)):
         for item in calls.next_items(tx, key, limits.LEGS_MAX):
             end_task(tx, item, State.PENDING, State.CANCELLED, ReasonCode.FAIL_FAST.of(job=failed))
@@ -250,11 +256,11 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
             if row.reuse_state is not None:
                 ask_for_keys(tx, run_id, row.position)
             states[row.name] = _settle_matrix(tx, TaskKey(run_id, row.position, row.name), row.may_fail)
-    excused = {row.name for row in rows if row.is_skip_planned}
+    excused = {row.name for row in rows if row.is_skip_planned}  # the skips that do not block dependents
     # The tasks whose runtime expressions the leader must evaluate. A task that is still pending after that is waiting
     # for approval.
     late = {row.position for row in rows if row.late_state is not None}
-    unkeyed = {row.position for row in rows if row.reuse_state is not None}
+    with_reuse = {row.position for row in rows if row.reuse_state is not None}
     pending = [
         PendingTask(row.position, row.name, row.needs_among(states), When(row.run_when))
         for row in rows
@@ -262,18 +268,18 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     ]
     # `transitions_of` needs the whole dependency graph only for a cancelled task or `when: failure`. Masters of the
     # first command version never used the graph.
-    is_plain = State.CANCELLED not in states.values() and all(task.run_when is not When.FAILURE for task in pending)
-    is_plain = is_plain or command_version(tx.db) == versions.FIRST
+    needs_graph = State.CANCELLED in states.values() or any(task.run_when is When.FAILURE for task in pending)
+    uses_graph = needs_graph and command_version(tx.db) != versions.FIRST
     losses = {row.position: row.fatal_volume_loss for row in rows}
     has_failed = False
-    for move in transitions_of(pending, states, excused, None if is_plain else _needs_in(rows)):
+    for move in transitions_of(pending, states, excused, _needs_in(rows) if uses_graph else None):
         key = TaskKey(run_id, move.position, move.name)
         if move.to is State.QUEUED and (loss := losses[move.position]):
             end_task(tx, key, State.PENDING, State.FAILED, Reason.load(loss))
             has_failed = True
         elif move.to is State.QUEUED and move.position in late:
             _ask_for_values(tx, key)
-        elif move.to is State.QUEUED and move.position in unkeyed:
+        elif move.to is State.QUEUED and move.position in with_reuse:
             ask_for_keys(tx, run_id, move.position)
         elif move.to is State.QUEUED:
             queue_task(tx, key)
@@ -286,8 +292,9 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
 
 def _cancel_if_unapproved(tx: Transaction, run_id: str, rows: Sequence[_TaskRow]) -> bool:
     """Cancel all tasks of a fork's run that was not approved, including those with `when: always`."""
-    first = State(rows[APPROVAL_POSITION].state)
-    if not first.is_terminal or first is State.SUCCEEDED or not _needs_approval(tx, run_id):
+    approval_state = State(rows[APPROVAL_POSITION].state)
+    is_refused = approval_state.is_terminal and approval_state is not State.SUCCEEDED
+    if not is_refused or not _needs_approval(tx, run_id):
         return False
     for row in rows:
         key = TaskKey(run_id, row.position, row.name)
@@ -318,8 +325,9 @@ def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State
             for leg in due:
                 queue_task(tx, leg)
         return State.PENDING
-    end_task(tx, key, State.PENDING, *ended)
-    return _state_for_others(ended[0], may_fail)
+    state, reason = ended
+    end_task(tx, key, State.PENDING, state, reason)
+    return _state_for_others(state, may_fail)
 
 
 def _needs_in(rows: Sequence[_TaskRow]) -> dict[str, list[str]]:
@@ -352,7 +360,7 @@ def start(tx: Transaction, run_id: str) -> None:
 
 def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None:
     """Update a run's idle time and its own state, given the `states` in which it has tasks."""
-    has_ended = all(one.is_terminal for one in states)  # `_RUN` parses the plan only in this case
+    has_ended = all(one.is_terminal for one in states)
     state, cancel_reason, idle_since, must_run_steps, deploys = tx.db.execute(_RUN, (has_ended, run_id)).fetchone()
     if deploys:
         good_releases.update(tx, run_id)
@@ -367,11 +375,13 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
     new = run_state(old, states)
     if new is old or old.is_terminal:  # a late command may name a run that has failed without a failed task
         return
-    if new is State.CANCELLED and not cancel_reason:  # a `run_timeout` that spared a deployment has left its reason
+    if new is State.CANCELLED and not cancel_reason:
+        # If `run_timeout` expired but let a deployment continue, the cause is in the column `reason` instead.
         (cancel_reason,) = tx.db.execute("SELECT NULLIF(reason, '') FROM run WHERE id = ?", (run_id,)).fetchone()
     if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     elif cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE:
+        # `run_timeout` stops the tasks by cancelling them, but the run counts as failed.
         commit_statuses.note_cancelled(tx, run_id)
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     else:
@@ -385,13 +395,14 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
     is that of the first task that failed. Otherwise it lists the allowed failures, if any.
     """
     if new is State.CANCELLED:
-        row = None if cancel_reason else tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
-        if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
-            row = tx.db.execute(_CANCELLED_AFTER_DEPLOYING, (run_id,)).fetchone()
         if cancel_reason:
             return loaded_reason(tx.db, cancel_reason)
+        row = tx.db.execute(_NOT_APPROVED, (run_id,)).fetchone()
+        if row is None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+            row = tx.db.execute(_CANCELLED_AFTER_DEPLOYING, (run_id,)).fetchone()
         return "" if row is None else task_ended(tx.db, *row)
     if new in {State.FAILED, State.LOST}:
+        # A call fails at the same time as its member. Calls sort last on a tie, so that the member is named.
         row = tx.db.execute(
             "SELECT name, reason FROM task WHERE run_id = ? AND state = ? AND may_fail IS NULL"
             " ORDER BY finished_at, call_kind IS NOT NULL, position LIMIT 1",
@@ -402,6 +413,8 @@ def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | N
     return ReasonCode.ALLOWED_FAILURES.of(count=len(allowed), tasks=allowed[:5]) if allowed else ""
 
 
+# The first parameter is whether all tasks have ended. Only then is the plan parsed for `must_run_steps`, which is
+# otherwise NULL. The last column is whether the run has a deployment.
 _RUN = f"""
 SELECT state, cancel_reason, idle_since, IIF(?, {empty_runs.MUST_RUN_STEPS}, NULL),
   EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id) FROM run WHERE id = ?
@@ -432,7 +445,9 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
     check_transition(f"run {run_id}", old, new)
     reason = stored_reason(tx, reason)
     output_bytes = logs.stored_log_bytes(tx.db, run_id) if new.is_terminal else None
-    has_time = tx.db.execute(
+    # The statement returns whether the run belongs to a scheduled time: a schedule created it (`nominal`), or it is
+    # downstream of such a run. It returns no row if the run was not in the state `old`.
+    scheduled_rows = tx.db.execute(
         "UPDATE run SET state = ?, reason = ?, started_at = CASE WHEN ? THEN ? ELSE started_at END,"
         " finished_at = CASE WHEN ? THEN ? ELSE finished_at END, output_bytes = ? WHERE id = ? AND state = ?"
         " RETURNING nominal IS NOT NULL OR id IN (SELECT run_id FROM time_follower)",
@@ -448,7 +463,8 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
         tx.changes.append(RunEnded(run_id))
         tx.record(run_id, "run_finished", state=new, reason=reason)
         afters = mark_due_afters(tx, run_id)
-        if has_time != [(0,)]:  # skip only a run that is known to belong to no scheduled time
+        is_known_unscheduled = scheduled_rows == [(0,)]
+        if not is_known_unscheduled:
             schedule_results.run_ended(tx, run_id, new, afters)
         agents = tx.db.execute(
             "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? ORDER BY agent_id", (run_id,)
@@ -458,6 +474,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
 
 
 def _ask_for_values(tx: Transaction, key: TaskKey) -> None:
+    """Ask the leader to evaluate the runtime expressions of a task, unless it has already been asked."""
     changed = tx.db.execute(
         "UPDATE task SET late_state = 'due' WHERE run_id = ? AND position = ? AND late_state = 'waiting'", key.id
     )
@@ -472,6 +489,7 @@ def ask_for_keys(tx: Transaction, run_id: str, position: int) -> None:
     tx.has_due_tasks |= tx.db.execute(_ASK_FOR_KEYS, (run_id, position)).rowcount > 0
 
 
+# Marks the task ?2 or, if that is a matrix, its jobs. `legs_max IS NULL` leaves out the row of the matrix itself.
 _ASK_FOR_KEYS = """
 UPDATE task SET reuse_state = 'due' WHERE run_id = ?1 AND (position = ?2 OR leg_of = ?2)
 AND state = 'pending' AND reuse_state = 'waiting' AND legs_max IS NULL
@@ -511,15 +529,17 @@ def queue_now(tx: Transaction, key: TaskKey) -> None:
 def skip_task(tx: Transaction, key: TaskKey, reason: Reason) -> None:
     """Skip a pending task whose condition is false. The caller must then call `settle`.
 
-    The skip does not block dependent tasks, and a retry decides it again. As an exception, a task that is due only
-    because of `always` or `failure` must not hide that failure.
+    The skip does not block dependent tasks, and a retry decides it again. There is one exception. Suppose that `build`
+    fails, and `notify`, which needs it and has `when: always`, is then skipped. That skip does block the dependents of
+    `notify`, because it would otherwise hide the failure from them. Older command versions lack this exception.
     """
     if command_version(tx.db) < versions.TASK_STATES_SINCE or not tx.db.execute(_UNMET_NEED, key.id).fetchone():
         tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", key.id)
     end_task(tx, key, State.PENDING, State.SKIPPED, reason)
 
 
-# Finds a dependency in the same call that would have blocked the task, if its `when` were `success`.
+# Finds a dependency (`need`) in the same call that would have blocked the task (`own`), if its `when` were `success`.
+# A dependency does not block if it succeeded, if its skip is planned, or if it failed with `may_fail`.
 _UNMET_NEED = """
 SELECT 1 FROM task AS own JOIN task AS need USING (run_id)
 WHERE run_id = ? AND own.position = ? AND own.run_when != 'success' AND need.state != 'succeeded'

@@ -48,6 +48,7 @@ _HOMES: Final = """
 SELECT name, COALESCE(kept_position, position) AS position, COALESCE(kept_from, run_id) AS home
 FROM task WHERE run_id = ?
 """
+# Selects the task name and the artifact name of every artifact that a run has stored, even if it is deleted by now.
 _EVER_STORED: Final = """
 SELECT DISTINCT json_extract(fields, '$.task'), json_extract(fields, '$.name')
 FROM event WHERE run_id = ? AND kind = 'artifact_stored'
@@ -68,7 +69,7 @@ async def removed_artifacts(snapshot: Snapshot, run_id: str) -> set[tuple[str, s
     """Return the task name and artifact name of each artifact that a run's tasks stored and that has since been
     deleted.
     """
-    positions: dict[str, dict[str, int]] = {}  # task positions, by original run and task name
+    positions: dict[str, dict[str, int]] = {}  # task positions, by home run and task name
     for row in await snapshot.rows(_HOMES, (run_id,)):
         positions.setdefault(row["home"], {})[row["name"]] = row["position"]
     removed = set()
@@ -110,6 +111,10 @@ async def files_at_start(snapshot: Snapshot, run_id: str, task: Task) -> tuple[S
 
 
 def _in_directory(directory: str, source: ArtifactSource, aliases: JobAliases) -> StoredFiles:
+    """Place an artifact in `directory`, with one subdirectory for each matrix job or item that it comes from.
+
+    The alias is a second name for that path, or "" if both are the same.
+    """
     path = posixpath.join(directory, *(directory_of_leg(matrix, job) for matrix, job, _ in source.jobs))
     alias = posixpath.join(directory, *(aliases.alias_of(matrix, job) for matrix, job, _ in source.jobs))
     return StoredFiles(directory=path or ".", bundle=source.bundle, alias="" if alias == path else alias)
@@ -140,8 +145,9 @@ async def storing_attempt(snapshot: Snapshot, attempt_id: str, fence: int, agent
     row = await snapshot.row(_ATTEMPT, (attempt_id, fence, agent_id))
     if row is None or State(row["state"]).is_terminal:
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")
-    [about] = await snapshot.rows(OWNER_OF_ATTEMPT, (attempt_id,))
-    return StoringAttempt(run_id=row["run_id"], position=row["position"], **asdict(cache_owner(tuple(about))))
+    [owner_row] = await snapshot.rows(OWNER_OF_ATTEMPT, (attempt_id,))
+    owner = cache_owner(tuple(owner_row))
+    return StoringAttempt(run_id=row["run_id"], position=row["position"], **asdict(owner))
 
 
 _ATTEMPT: Final = """
@@ -209,15 +215,22 @@ async def best_cache(
 
     `older_than` is the id of an attempt. It excludes the caches that other runs have saved since its assignment.
     """
-    whose = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
+    owner = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
     return await snapshot.row(
-        _BEST_CACHE, (*whose, key, files_hash, attempt.repository_id, attempt.git_ref, older_than)
+        _BEST_CACHE, (*owner, key, files_hash, attempt.repository_id, attempt.git_ref, older_than)
     )
 
 
 # ?1 project, ?2 pipeline, ?3 is_untrusted, ?4 stranger, ?5 action, ?6 key, ?7 files_hash, ?8 repository id, ?9 Git ref,
-# ?10 `older_than`. A `files_hash` is "PATHS:FILES", two hashes. The line with `substr` requires the same PATHS, unless
-# the stored hash has no such part.
+# ?10 `older_than`. The conditions are, in order:
+# - A trusted cache (whose `stranger` is '') is readable by any run. An untrusted cache is readable only by untrusted
+#   runs of the same external contributor.
+# - Caches of image layers, whose `files_hash` starts with `LAYERS_KEY`, are left out.
+# - The cache belongs to the attempt's ref, or to the default branch.
+# - A `files_hash` is "PATHS:FILES", two hashes, and `substr` extracts "PATHS:". That part must be the same, or be
+#   absent from the stored hash.
+# - No other run saved the cache after the attempt ?10 was assigned. If ?10 is NULL, this excludes nothing.
+# An exact match sorts first, then a cache of the attempt's own trust level, then one of its own ref, then the newest.
 _BEST_CACHE: Final = f"""
 SELECT {CACHE_KEY}, bundle, used_at, run_id, files_hash = ?7 AS is_exact
 FROM cache
@@ -256,6 +269,7 @@ async def caches(
 _BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
 # In the following queries, ?1 to ?9 are the `CACHE_KEY` after which the page starts. Then come ?10 project, ?11
 # pipeline, ?12 key, ?13 limit, ?14 repository name and ?15 Git ref. A filter that is NULL matches everything.
+# The pipeline filter accepts a full name or a short name.
 _IS_ASKED: Final = f"""
 ({CACHE_KEY}) > (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9) AND project = ?10
 AND (pipeline = COALESCE(?11, pipeline)
@@ -263,12 +277,15 @@ AND (pipeline = COALESCE(?11, pipeline)
 AND (?14 IS NULL OR repository_id = (SELECT id FROM repository WHERE project = ?10 AND name = ?14))
 AND git_ref = COALESCE(?15, git_ref)
 """
-_OF_STEPS: Final = f"""
+# Lists the ordinary caches, which steps have saved. They have no expiry time, so `until` is NULL.
+_STEP_CACHES: Final = f"""
 SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache
 WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
 """
 # Lists reusable task results in the form of caches, with the task name as the cache key and the reuse key as the file
-# hash. Filtering by the name of a matrix also finds its jobs.
+# hash. The inner query leaves out the rows without a reuse key, which serve `paths`, and runs that had a debug shell.
+# Its last line repeats the start of the page in the columns of the index, so that SQLite can seek to it. With `instr`,
+# filtering by the name of a matrix also finds its jobs, which are named "MATRIX:…".
 _RESULTS: Final = f"""
 SELECT * FROM (
   SELECT run.project, file AS pipeline, 0 AS is_untrusted, '' AS stranger, '' AS action, result.repository_id,
@@ -283,13 +300,17 @@ ORDER BY pipeline, repository_id, git_ref, key, files_hash LIMIT ?13
 # run that reused it did so, or else when it was stored.
 _CACHES: Final = f"""
 SELECT *, (SELECT name FROM repository WHERE id = repository_id) AS repository FROM (
-  SELECT * FROM ({_OF_STEPS}) UNION ALL
+  SELECT * FROM ({_STEP_CACHES})
+  UNION ALL
   SELECT {CACHE_KEY}, run_id,
     (SELECT CAST(TOTAL(files) AS INTEGER) FROM artifact WHERE (run_id, position) = (result.run_id, result.position)),
     (SELECT CAST(TOTAL(size) AS INTEGER) FROM artifact WHERE (run_id, position) = (result.run_id, result.position)),
-    finished_at, COALESCE(
+    finished_at,
+    COALESCE(
       (SELECT finished_at FROM kept_task AS hit WHERE kept_from = result.run_id AND kept_position = result.position
-       ORDER BY hit.run_id DESC LIMIT 1), finished_at), until
+       ORDER BY hit.run_id DESC LIMIT 1),
+      finished_at),
+    until
   FROM ({_RESULTS}) AS result)
 ORDER BY {CACHE_KEY} LIMIT ?13
 """
@@ -308,6 +329,7 @@ async def stored_bundles(snapshot: Snapshot, names: Sequence[str]) -> dict[str, 
 _BUNDLE_NAMES: Final = """
 SELECT bundle FROM artifact WHERE bundle > ?1 UNION SELECT bundle FROM cache WHERE bundle > ?1 ORDER BY 1 LIMIT ?2
 """
+# The parameter is a JSON list of bundle names, and `value` is one of them. `at` is NULL if no artifact uses the bundle.
 _STORED_BUNDLES: Final = """
 SELECT value, (
   SELECT at FROM artifact INDEXED BY artifact_by_bundle WHERE bundle = value ORDER BY run_id DESC LIMIT 1) AS at
@@ -369,7 +391,7 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     """Choose caches to evict, least recently used first.
 
     Enough are chosen to free `size` bytes and to remove `count` caches. Caches that have not been used after the time
-    `unused_since` are chosen as well.
+    `unused_since` are chosen as well. For each of the three, 0 asks for no eviction.
 
     Caches of untrusted runs go first, so that they cannot displace trusted ones. Next come the caches of the project
     that uses the most.
@@ -377,17 +399,21 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     found: list[CacheKey] = []
     if size <= 0 and count <= 0 and await snapshot.row(_IS_UNUSED, (unused_since,)) is None:
         return found
+    bytes_to_free = size
     for row in await snapshot.rows(_LEAST_USED, (unused_since, size > 0, limits.STORED_REMOVALS_MAX)):
-        if size <= 0 and len(found) >= count and row["used_at"] > unused_since:
+        has_enough = bytes_to_free <= 0 and len(found) >= count
+        if has_enough and row["used_at"] > unused_since:
             break
-        size -= row["size"]
+        bytes_to_free -= row["size"]
         found.append(cache_key(row))
     return found
 
 
 _IS_UNUSED: Final = "SELECT 1 FROM cache WHERE used_at <= ? LIMIT 1"
-# The parameters are `unused_since`, whether to measure bytes instead of counting caches, and the limit. The window sum
-# is what a project uses for this cache and all that it used more recently, so the largest project's oldest goes first.
+# The parameters are `unused_since`, whether to measure bytes instead of counting caches, and the limit. Caches that are
+# unused since that time sort first, then untrusted ones. The next sort key is a running total for each project, from
+# its most recently used cache to its least. For example, three caches of 1 GB get 1, 2 and 3 GB. The highest total goes
+# first, which is the oldest cache of the project that uses the most.
 _LEAST_USED: Final = f"""
 SELECT {CACHE_KEY}, size, used_at FROM cache
 ORDER BY used_at > ?, is_untrusted DESC,
@@ -425,8 +451,8 @@ async def is_recorded(snapshot: Snapshot, run_id: str, event: ArtifactStored) ->
 
     A later version of the same artifact also counts.
     """
-    about = (run_id, event.attempt_id, event.name, event.bundle, event.at)
-    return await snapshot.row(_IS_RECORDED, about) is not None
+    parameters = (run_id, event.attempt_id, event.name, event.bundle, event.at)
+    return await snapshot.row(_IS_RECORDED, parameters) is not None
 
 
 async def storing_since(snapshot: Snapshot) -> int | None:

@@ -43,8 +43,9 @@ class ProgressItem:
         self.exit_code: int | None = None
         self.started_at = started_at
         self.finished_at: datetime | None = None
-        self.idle_s = 0.0  # `idle_s` and `idle_since` track the time that a run spends only waiting for approvals.
-        self.idle_since: datetime | None = None
+        # A run is idle while it only waits for approvals. Tasks and steps are never idle.
+        self.idle_s = 0.0  # the total of the earlier idle periods
+        self.idle_since: datetime | None = None  # the start of the current idle period, or None if it is not idle
 
     def elapsed(self, now: datetime) -> str:
         """Format the time from the start to the finish, or to `now` if unfinished. Return "" before the start.
@@ -53,9 +54,8 @@ class ProgressItem:
         """
         if self.started_at is None:
             return ""
-        return stdio.duration(
-            ((self.finished_at or self.idle_since or now) - self.started_at).total_seconds() - self.idle_s
-        )
+        end = self.finished_at or self.idle_since or now
+        return stdio.duration((end - self.started_at).total_seconds() - self.idle_s)
 
 
 class Row:
@@ -87,7 +87,7 @@ class TaskProgress(ProgressItem):
         self.services: dict[str, str] = {}  # service names by the step ids of their logs
         self.attempts = 0
         self.is_reused = False  # an earlier result was reused, so the steps have no events
-        self.is_waiting = False  # `reason` is what the agent waits for
+        self.is_waiting = False  # True while the attempt waits on its agent; `reason` then says for what
         self.asked: list[str] = []  # the lines of the approval request, while it is pending
         self.held: dict[str, str] = {}  # the message for each paused step, by step id
         self.legs: dict[str, TaskProgress] = {}  # the known tasks within a matrix or call, at any depth
@@ -132,6 +132,7 @@ class RunProgress:
         self._asking: set[str] = set()  # names of the tasks that wait for an approval
         self.tail: deque[str] = deque(maxlen=TAIL_LINES)
         with_cleanup = [task for task in plan["tasks"] if _contains_cleanup(task["body"]) or _is_cleanup(task)]
+        # The longest time that a task may clean up after a cancel, or 0 if no task has anything to clean up.
         self._cleanup_s = max((task.get("cleanup_s", limits.CLEANUP_S) for task in with_cleanup), default=0.0)
 
     @property
@@ -142,7 +143,7 @@ class RunProgress:
         """Track what the plan does not list: the items, matrix jobs and kept results of `run`."""
         for task in run.get("tasks") or []:
             call = task.get("called_by") or ""
-            if call in self._matrices:
+            if call in self._matrices:  # the members of a call with a matrix are its items
                 self._add_item(task["name"], call)
             elif task.get("leg_of"):
                 self.task(task["name"])  # the lookup adds the matrix job
@@ -160,9 +161,9 @@ class RunProgress:
             case "run_finished":
                 self._end(self.run, fields, at)
             case "run_cancelling":
-                has_time = self._cleanup_s and not fields.get("is_final")
-                time = f"; steps that run `always` may clean up for up to {self._cleanup_s / 60:g} minutes"
-                self.run.reason = f"being cancelled{time if has_time else ''}"
+                may_clean_up = self._cleanup_s and not fields.get("is_final")  # a final cancel stops the cleanup too
+                cleanup_note = f"; steps that run `always` may clean up for up to {self._cleanup_s / 60:g} minutes"
+                self.run.reason = f"being cancelled{cleanup_note if may_clean_up else ''}"
             case "item_made":
                 self._add_item(fields["task"], fields["called_by"])
             case "step_held" | "hold_ended" if task is not None:
@@ -189,9 +190,12 @@ class RunProgress:
     def _apply_to_task(self, event: Event, task: TaskProgress, at: datetime) -> None:
         fields = event.fields
         match event.kind:
-            case "approval_asked" | "approval_approved":
-                task.asked = request_lines(fields) if event.kind == "approval_asked" else []
+            case "approval_asked":
+                task.asked = request_lines(fields)
                 task.reason = "waits for an approval" if task.asked else ""
+            case "approval_approved":
+                task.asked = []
+                task.reason = ""
             case "task_waits":
                 task.state = "pending"
                 task.reason = terminal.one_line(str(fields["reason"]))
@@ -203,31 +207,13 @@ class RunProgress:
                 self._add_notes(fields.get("notes") or [])
             case "task_assigned":
                 self._assign(task, at)
-                # Counting events is not enough, because those of a probe's earlier attempts are deleted.
+                # `_assign` counts the attempts, but the event's number is preferred, because the events of a probe's
+                # earlier attempts are deleted.
                 task.attempts = fields.get("number", task.attempts)
-            case "attempt_accepted" | "attempt_noted":
-                is_of_runtime = event.kind == "attempt_accepted" and fields.get("runtime") != "oci"
-                is_known = self._is_runtime_known and is_of_runtime
-                notes = fields.get("notes") or []
-                self._add_notes([] if is_known else notes)
-            case "attempt_waits":
-                task.reason = format_waiting(str(fields["reason"])) if fields["reason"] else ""
-                task.is_waiting = bool(fields["reason"])
-                task.state = "queued" if fields.get("is_unplaced") else "running"
-            case "step_started":
-                step = task.steps.setdefault(
-                    str(fields["step"]), ProgressItem(str(fields.get("step_name") or fields["step"]))
-                )
-                step.state = "running"
-                step.started_at = at
-                step.finished_at = None
-            case "step_finished":
-                step = task.steps.setdefault(
-                    str(fields["step"]), ProgressItem(str(fields.get("step_name") or fields["step"]))
-                )
-                self._end(step, fields, at)
-                is_not_yet = task.is_probe and (step.state, step.exit_code) == ("failed", NOT_YET)
-                step.state = "not yet" if is_not_yet else step.state
+            case "attempt_accepted" | "attempt_noted" | "attempt_waits":
+                self._apply_to_attempt(event, task)
+            case "step_started" | "step_finished":
+                self._apply_to_step(event, task, at)
             case "task_retried":
                 task.state = "queued"
                 task.reason = str(fields.get("reason") or "")
@@ -236,6 +222,35 @@ class RunProgress:
             case "task_finished":
                 task.asked = []
                 self._end(task, fields, at)
+
+    def _apply_to_attempt(self, event: Event, task: TaskProgress) -> None:
+        fields = event.fields
+        match event.kind:
+            case "attempt_accepted":  # its notes are about the runtime
+                is_already_shown = self._is_runtime_known and fields.get("runtime") != "oci"
+                if not is_already_shown:
+                    self._add_notes(fields.get("notes") or [])
+            case "attempt_noted":
+                self._add_notes(fields.get("notes") or [])
+            case "attempt_waits":
+                task.reason = format_waiting(str(fields["reason"])) if fields["reason"] else ""
+                task.is_waiting = bool(fields["reason"])
+                # An "unplaced" attempt waits for capacity on its agent.
+                task.state = "queued" if fields.get("is_unplaced") else "running"
+
+    def _apply_to_step(self, event: Event, task: TaskProgress, at: datetime) -> None:
+        fields = event.fields
+        match event.kind:
+            case "step_started":
+                step = _find_or_add_step(task, fields)
+                step.state = "running"
+                step.started_at = at
+                step.finished_at = None
+            case "step_finished":
+                step = _find_or_add_step(task, fields)
+                self._end(step, fields, at)
+                if task.is_probe and step.state == "failed" and step.exit_code == NOT_YET:
+                    step.state = "not yet"
 
     def hold_lines(self, task: TaskProgress) -> list[str]:
         """Return lines that list a task's paused steps and the commands to debug or resume them, if there are any."""
@@ -250,8 +265,9 @@ class RunProgress:
         prefixes = (name[: colon.start()] for colon in re.finditer(":", name))
         matrix = max((one for one in prefixes if one in self._matrices), key=len, default=None)
         if matrix is None or self.every_task[matrix].is_call:
-            return None
-        return self._add({**self._matrices[matrix], "matrix": None}, name, self.every_task[matrix])
+            return None  # the items of a call are added by `_add_item` instead
+        job_plan = {**self._matrices[matrix], "matrix": None}
+        return self._add(job_plan, name, self.every_task[matrix])
 
     def _add_item(self, name: str, call: str) -> None:
         """Track a new item of `call`. The plan has one member in the call, which is the template for all its items."""
@@ -259,18 +275,24 @@ class RunProgress:
             self._add(self._planned.members[call][0], name, self.every_task[call])
 
     def _add(self, plan: Mapping[str, Any], name: str, group: TaskProgress | None = None) -> TaskProgress:
-        """Track a planned task and its members under `name`. In all counts, it takes the place of its `group`."""
+        """Track a planned task and its members under `name`. `group` is the matrix or call directly around the task.
+
+        `name` differs from the name in `plan` for a matrix job, an item and the tasks within an item.
+        """
         task = self.every_task[name] = _task({**plan, "name": name, "needs": self._planned.needs_of(plan)})
         task.groups = (group, *group.groups) if group else ()
         task.is_call = bool(plan.get("call"))
         for outer in task.groups:
-            outer.legs.pop(task.groups[0].name, None)  # a group with members is not counted itself
+            # `legs` has only the innermost tasks, so this task replaces the group directly around it.
+            outer.legs.pop(task.groups[0].name, None)
             outer.legs[name] = task
         if plan.get("matrix"):
             self._matrices[name] = plan
         else:
             for member in self._planned.members.get(plan["name"], ()):
-                self._add(member, name + member["name"].removeprefix(plan["name"]), task)
+                # A member's name starts with the name of its call, so it changes with it.
+                member_name = name + member["name"].removeprefix(plan["name"])
+                self._add(member, member_name, task)
         return task
 
     def label(self, chunk: Source) -> str:
@@ -349,7 +371,10 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
 
 
 def state_of_attempt(attempt: Mapping[str, Any]) -> str:
-    """Return the state to display. Neither a returned attempt nor a probe's "not yet" is a failure."""
+    """Return the state to display. Neither a returned attempt nor a probe's "not yet" is a failure.
+
+    An attempt is "returned" if the agent gave it back before any step started.
+    """
     if attempt.get("is_returned"):
         return "postponed" if attempt.get("failure") == "pull" else "moved"
     return "not yet" if attempt.get("is_not_yet") else str(attempt["state"])
@@ -394,11 +419,19 @@ def format_cleanup(run: Run, task: str | None = None, *, ending: str = "cancel a
 def cleanup_left_s(tasks: Sequence[Task]) -> float:
     """Return the seconds that cancelled tasks have left for cleanup, or 0 if none is cleaning up."""
     ends = [one["cleanup_until"] for one in tasks if one.get("cleanup_until")]
-    seconds_past_end = [stdio.elapsed_s({"started_at": end}) or 0.0 for end in ends]  # negative for a future end
+    # `elapsed_s` measures from `started_at` until now, so the result is negative for an end in the future.
+    seconds_past_end = [stdio.elapsed_s({"started_at": end}) or 0.0 for end in ends]
     return max((-seconds for seconds in seconds_past_end), default=0.0)
 
 
+def _find_or_add_step(task: TaskProgress, fields: Mapping[str, Any]) -> ProgressItem:
+    """Return the step that an event's `fields` name. Add it to `task` if it is not tracked yet."""
+    step_id = str(fields["step"])
+    return task.steps.setdefault(step_id, ProgressItem(str(fields.get("step_name") or step_id)))
+
+
 def _apply_hold(event: Event, task: TaskProgress) -> None:
+    """Apply `step_held`, which pauses a failed step for debugging, or `hold_ended`, which resumes it."""
     fields = event.fields
     step_id = str(event.fields["step"])
     step = task.steps.setdefault(step_id, ProgressItem(step_id))
@@ -450,13 +483,14 @@ def _copy_kept_steps(task: TaskProgress, kept: Task) -> None:
 
 
 def _rows(node: Mapping[str, Any], depth: int) -> Iterator[Row]:
+    """Yield the rows for the children of a block. Only parallel blocks and their branches get a heading."""
     for child in node["children"]:
         if child["kind"] == "step":
             yield Row(depth, _step_name(child), child["id"])
         elif child["kind"] == "parallel":
             yield Row(depth, f"{terminal.one_line(child.get('name') or '')} ‖".strip())
             yield from _rows(child, depth + 1)
-        elif node["kind"] == "parallel":
+        elif node["kind"] == "parallel":  # the child is one of its branches
             yield Row(depth, terminal.one_line(child.get("name") or "branch"))
             yield from _rows(child, depth + 1)
         else:

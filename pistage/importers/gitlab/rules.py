@@ -1,14 +1,17 @@
 """Converts the variables of a GitLab CI job, and the conditions that use them: `rules`, `only` and `except`.
 
 Conditions are strings in Pistage's expression syntax, such as ".git.tag != ''". The strings "true" and "false" are the
-conditions that always and never hold.
+conditions that always and never hold. `both`, `either` and `negated` combine conditions with and, or and not.
+
+`conversion.spend` charges work to the import's budget, so that a file cannot expand without limit. `conversion.change`
+tells the user about a difference in behavior, at a position in the file or, with `as_mapping(None)`, at none.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.definition.templates.pattern import InputPattern, PatternError
 from pistage.core.plans.compat import EVENTS
@@ -34,17 +37,17 @@ from pistage.value import Frozen, field, replace
 _IS_MERGE: Final = ".git.event == 'pull_request'"
 #: The condition for each value of `$CI_PIPELINE_SOURCE`.
 _SOURCES: Final = {
-    name: among(".git.event", [event for event, (_, of_gitlab) in EVENTS.items() if of_gitlab == name])
-    for _, name in EVENTS.values()
+    source: among(".git.event", [event for event, (_, gitlab_name) in EVENTS.items() if gitlab_name == source])
+    for _github_name, source in EVENTS.values()
 }
 #: A format string that limits an expression to pull requests. For other events the value is empty.
 _OF_MERGE: Final = f"{{}} if {_IS_MERGE} else ''"
-_REF: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
+_REF_NAME: Final = f".git.pull_request.branch if {_IS_MERGE} else .git.branch ~ .git.tag"
 #: The template expression for each predefined GitLab variable. It is empty where GitLab leaves the variable unset.
-_FACTS: Final = {
+_PREDEFINED: Final = {
     "CI_COMMIT_BRANCH": ".git.branch",
     "CI_COMMIT_TAG": ".git.tag",
-    "CI_COMMIT_REF_NAME": _REF,
+    "CI_COMMIT_REF_NAME": _REF_NAME,
     "CI_COMMIT_SHA": ".git.commit",
     "CI_COMMIT_MESSAGE": ".git.message",
     "CI_COMMIT_TITLE": '.git.message | split("\\n") | first',
@@ -63,7 +66,8 @@ _FACTS: Final = {
     "CI_MERGE_REQUEST_SOURCE_BRANCH_NAME": _OF_MERGE.format(".git.pull_request.branch"),
     "CI_MERGE_REQUEST_TARGET_BRANCH_NAME": _OF_MERGE.format(".git.pull_request.base"),
 }
-_REFS: Final = {
+#: The condition for each keyword of `only` and `except` that Pistage has an equivalent for.
+_KEYWORD_CONDITIONS: Final = {
     "branches": ".git.branch != ''",
     "tags": ".git.tag != ''",
     "merge_requests": _IS_MERGE,
@@ -71,12 +75,12 @@ _REFS: Final = {
     "schedules": _SOURCES["schedule"],
     "web": _SOURCES["web"],
 }
-_OTHER_REFS: Final = frozenset({"api", "chat", "external", "external_pull_requests", "pipelines", "triggers"})
+_UNSUPPORTED_KEYWORDS: Final = frozenset({"api", "chat", "external", "external_pull_requests", "pipelines", "triggers"})
 #: `$$`, which is an escaped dollar sign, `${NAME}` or `$NAME`.
 _REFERENCE: Final = re.compile(r"\$(?:(\$)|\{(\w+)\}|([A-Za-z_]\w*))", re.ASCII)
 #: A token of `rules:if`: a variable, a string, a regular expression, `null`, an operator or any other character.
 _TOKEN: Final = re.compile(r"""\$\w+|"[^"]*"|'[^']*'|/(?:\\.|[^/\\])*/i?|null|&&|\|\||[=!][=~]|\S""")
-#: A regular expression that matches only one literal text.
+#: Matches the source of a regular expression that has no operators, only plain characters and escaped punctuation.
 _PLAIN: Final = re.compile(r"(?:\\[^\w\s]|[\w /:@#,-])*")
 
 
@@ -95,8 +99,12 @@ class JobVariables(Frozen):
     free: frozenset[str] = field(default_factory=frozenset)
 
     def overridden(self, own: Mapping[str, str]) -> JobVariables:
-        """Return the variables with those of a job or rule, `own`, on top. A value from the form still wins."""
+        """Return the variables with those of a job or rule, `own`, on top.
+
+        If `own` overrides an input, the input still wins in a manual run, as a value from GitLab's form does.
+        """
         given = {name: expression for name, expression in self.given.items() if name not in own}
+        # The expression of the input NAME starts with `.NAME`.
         overridden_inputs = (name for name in own if self.given.get(name, "").startswith(f".{name}"))
         for name in overridden_inputs:
             if "$" in own[name]:
@@ -108,16 +116,17 @@ class JobVariables(Frozen):
         """Expand the variables in `text` that the GitLab file defines, and yield the result in parts.
 
         Each part is a pair: literal text, and the name of the unexpanded variable that follows the text. The name is ""
-        if no such variable follows. `chain` holds the variables that are being expanded, to stop cycles.
+        if no such variable follows. For example, "v$CI_COMMIT_TAG.zip" yields ("v", "CI_COMMIT_TAG") and (".zip", "").
+        `chain` holds the variables that are being expanded, to stop cycles.
         """
         self.conversion.spend(5 * (1 + len(chain)) + len(text) // 100)
         at = 0
         for found in _REFERENCE.finditer(text):
             dollar, in_braces, bare = found.groups("")
             name = in_braces or bare
-            is_written = name in self.written and name not in (*chain, *self.matrix, *self.given) and len(chain) < 20
+            can_expand = name in self.written and name not in (*chain, *self.matrix, *self.given) and len(chain) < 20
             plain = text[at : found.start()] + dollar
-            if is_written:
+            if can_expand:
                 yield plain, ""
                 yield from self.parts(self.written[name], (*chain, name))
             else:
@@ -154,18 +163,19 @@ class JobVariables(Frozen):
         return template.removeprefix("/workspace/")
 
     def _expression(self, name: str) -> str:
+        """Return the Pistage expression for a variable whose value is known only in a run."""
         if name in self.matrix:
             return f".matrix.{name}"
         if name in self.given:
             return atom(self.given[name])
-        if name not in _FACTS:
+        if name not in _PREDEFINED:
             raise NotConvertedError(
                 f"${shortened(name)} has no value here: write the value literally, or make it an input"
             )
         if name.startswith("CI_PROJECT_"):
             message = f"${name} comes from the repository's name in Pistage, and is empty in a local run"
             self.conversion.change(as_mapping(None), message)
-        return _FACTS[name]
+        return _PREDEFINED[name]
 
     def condition(self, source: str) -> str:
         """Convert a GitLab `rules:if` expression to a Pistage condition.
@@ -177,7 +187,7 @@ class JobVariables(Frozen):
         if len(tokens) > 150 or len(source) > 2_000 or source.count("(") > 30:
             raise NotConvertedError("the condition is too long")
         try:
-            condition = self._any(tokens)
+            condition = self._parse_condition(tokens)
             if tokens != [""]:
                 raise IndexError
         except IndexError:
@@ -190,27 +200,28 @@ class JobVariables(Frozen):
         self.conversion.change(as_mapping(None), message)
         return "false"
 
-    def _any(self, tokens: list[str]) -> str:
-        """Parse tests joined by `&&` and `||`. Each of the `ways` is a list of tests that must all hold."""
-        ways = [[self._test(tokens)]]
+    def _parse_condition(self, tokens: list[str]) -> str:
+        """Parse tests joined by `&&` and `||`. For `a && b || c`, the alternatives are [[a, b], [c]]."""
+        alternatives = [[self._parse_test(tokens)]]
         while tokens[-1] in {"&&", "||"}:
             if tokens.pop() == "||":
-                ways.append([])
-            ways[-1].append(self._test(tokens))
-        return either(map(both, ways))
+                alternatives.append([])
+            alternatives[-1].append(self._parse_test(tokens))
+        return either(map(both, alternatives))
 
-    def _test(self, tokens: list[str]) -> str:
+    def _parse_test(self, tokens: list[str]) -> str:
         """Parse a comparison, an expression in parentheses, or a lone operand, which holds if it is not empty."""
         left = tokens.pop()
         if left == "(":
-            inner = self._any(tokens)
+            inner = self._parse_condition(tokens)
             if tokens.pop() != ")":
                 raise IndexError
             return inner
         if tokens[-1] not in {"==", "!=", "=~", "!~"}:
             value = self._operand(left)
-            is_literal = value[0] in "'\""
-            return str(value != "''").lower() if is_literal else f"{atom(value)} != ''"
+            if _is_literal(value):
+                return "false" if value == "''" else "true"
+            return f"{atom(value)} != ''"
         operator = tokens.pop()
         right = tokens.pop()
         if operator in {"=~", "!~"}:
@@ -224,12 +235,16 @@ class JobVariables(Frozen):
         return negated(holds) if operator in {"!=", "!~"} else holds
 
     def _equal(self, left: str, right: str) -> str:
+        """Convert `left == right`, where both are GitLab tokens. If only one is a variable, it must be `left`."""
         if left == "$CI_PIPELINE_SOURCE" and right[:1] in "'\"":
-            return _SOURCES.get(right[1:-1]) or self.never(right[1:-1])
-        one = self._operand(left)
-        other = self._operand(right)
-        if one[0] in "'\"" and other[0] in "'\"":  # two literals can be compared now
-            return str(one == other and right != "null").lower()
+            source = right[1:-1]  # without the quotes
+            return _SOURCES.get(source) or self.never(source)
+        left_value = self._operand(left)
+        right_value = self._operand(right)
+        if _is_literal(left_value) and _is_literal(right_value):
+            # Two literals can be compared now. `_operand` turns `null` into '', but in GitLab no string equals null.
+            is_equal = left_value == right_value and right != "null"
+            return "true" if is_equal else "false"
         is_set = left[1:] in self.written or left[1:] in self.matrix
         is_unset = left.startswith("$") and not is_set
         # In GitLab, an unset variable is null, which differs from the empty string.
@@ -237,7 +252,7 @@ class JobVariables(Frozen):
             return "false"
         if right in {"''", '""'} and is_unset:
             return "false"
-        return f"{atom(one)} == {atom(other)}"
+        return f"{atom(left_value)} == {atom(right_value)}"
 
     def _operand(self, token: str) -> str:
         """Convert `null`, a string or a variable to a Pistage expression. A variable with a fixed value is inlined."""
@@ -245,11 +260,17 @@ class JobVariables(Frozen):
             return literal("" if token == "null" else token[1:-1])
         if not re.fullmatch(r"\$\w+", token):
             raise IndexError
-        if token[1:] in self.written and token[1:] not in (*self.matrix, *self.given):
-            if "$" in self.written[token[1:]]:
+        name = token[1:]
+        if name in self.written and name not in (*self.matrix, *self.given):
+            if "$" in self.written[name]:
                 raise NotConvertedError(f"{shortened(token)} refers to other variables: rewrite the condition")
-            return literal(self.written[token[1:]])
-        return self._expression(token[1:])
+            return literal(self.written[name])
+        return self._expression(name)
+
+
+def _is_literal(expression: str) -> bool:
+    """Return whether a Pistage expression starts with a quote, as a string literal does."""
+    return expression[0] in "'\""
 
 
 class JobRule(Frozen):
@@ -264,6 +285,21 @@ class JobRule(Frozen):
     paths: tuple[str, ...] = ()
     unless: str = "false"
     variables: tuple[tuple[str, str], ...] = ()
+
+
+class _EarlierRule(NamedTuple):
+    """An item of a `rules` list that has already been converted."""
+
+    outcome: JobRule  # has only the settings: `when`, `allow_failure` and `variables`
+    condition: str
+    paths: tuple[str, ...]
+
+
+class _Way(NamedTuple):
+    """One way to reach an outcome: a condition, and the patterns of which one must have changed, if there are any."""
+
+    condition: str
+    paths: tuple[str, ...]
 
 
 def variables_in(node: Node | None) -> dict[str, str]:
@@ -283,8 +319,8 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
     `usual` is the default for a rule that has no `when` key. In GitLab, the first matching rule wins. The condition
     for each rule therefore also requires that no earlier rule with another outcome matches.
     """
-    earlier: list[tuple[JobRule, str, tuple[str, ...]]] = []  # the outcome, condition and paths of each rule so far
-    ways: dict[JobRule, list[tuple[str, tuple[str, ...]]]] = {}  # the conditions and paths that lead to each outcome
+    earlier: list[_EarlierRule] = []
+    ways_by_outcome: dict[JobRule, list[_Way]] = {}
     for item in as_items(node):
         rule = as_mapping(item, "if", "when", "allow_failure", "changes", "exists", "variables")
         condition = variables.condition(as_text(rule.get("if"))) if rule.get("if") else "true"
@@ -296,24 +332,28 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
             variables=tuple(variables_in(rule.get("variables")).items()),
         )
         paths = _changes(rule.get("changes"), variables)
-        others = [one for one in earlier if one[0] != outcome]
-        variables.conversion.spend(sum(len(one[1]) for one in earlier) // 20)
+        competing = [one for one in earlier if one.outcome != outcome]
+        variables.conversion.spend(sum(len(one.condition) for one in earlier) // 20)
         if outcome.when != "never":
-            if any(files for _, _, files in others):
+            if any(one.paths for one in competing):
                 raise NotConvertedError(
                     "a rule applies only if files did not change: write 'changed' with '!' patterns"
                 )
-            reached = both([*(negated(test) for _, test, _ in others), condition])
-            if reached != "false" and all(test != condition for _, test, _ in others):
-                ways.setdefault(outcome, []).append((reached, paths))
-        earlier.append((outcome, condition, paths))
+            reached = both([*(negated(one.condition) for one in competing), condition])
+            is_shadowed = any(one.condition == condition for one in competing)
+            if reached != "false" and not is_shadowed:
+                ways_by_outcome.setdefault(outcome, []).append(_Way(reached, paths))
+        earlier.append(_EarlierRule(outcome, condition, paths))
         if condition == "true" and not paths:
-            break
-    return [_joined(outcome, some) for outcome, some in ways.items()] or [JobRule(condition="false")]
+            break  # this rule always matches, so no later rule is reached
+    return [_joined(outcome, ways) for outcome, ways in ways_by_outcome.items()] or [JobRule(condition="false")]
 
 
-def _joined(outcome: JobRule, ways: list[tuple[str, tuple[str, ...]]]) -> JobRule:
-    """Combine the rules that have the same outcome. Each way is a condition, and the files that must have changed."""
+def _joined(outcome: JobRule, ways: list[_Way]) -> JobRule:
+    """Combine the ways to the same outcome into one rule.
+
+    A rule has only one list of paths, so all conditions that come with paths must come with the same ones.
+    """
     by_condition: dict[str, set[str]] = {}
     for condition, paths in ways:
         if paths:
@@ -321,15 +361,16 @@ def _joined(outcome: JobRule, ways: list[tuple[str, tuple[str, ...]]]) -> JobRul
     distinct_paths = {frozenset(group) for group in by_condition.values()}
     if len(distinct_paths) > 1:
         raise NotConvertedError("its rules differ in both 'if' and 'changes': write a task for each")
-    condition = either(one for one, _ in ways)
-    unless = either(one for one, paths in ways if not paths)
-    files: dict[str, None] = {}
-    if unless != condition:  # otherwise the job runs whatever has changed
-        files = dict.fromkeys(path for _, paths in ways for path in paths)
-    return replace(outcome, condition=condition, paths=tuple(files), unless=unless)
+    any_way = either(way.condition for way in ways)
+    any_way_without_paths = either(way.condition for way in ways if not way.paths)
+    files: dict[str, None] = {}  # an ordered set
+    if any_way_without_paths != any_way:  # otherwise it does not matter which files have changed
+        files = dict.fromkeys(path for way in ways for path in way.paths)
+    return replace(outcome, condition=any_way, paths=tuple(files), unless=any_way_without_paths)
 
 
 def _exists(node: Node | None, variables: JobVariables) -> bool:
+    """Evaluate a rule's `exists` now: return whether one of its files exists. Return True if the key is absent."""
     if node is None:
         return True
     paths = as_texts(as_mapping(node, "paths").get("paths") if isinstance(node, MapNode) else node)
@@ -349,35 +390,42 @@ def refs_rule_of(job: MapNode, variables: JobVariables, *, has_workflow: bool) -
     As in GitLab, a job without `only` runs for branches and tags but not for merge requests. That default does not
     apply if the file has `workflow` rules (`has_workflow`).
     """
-    parts: dict[str, list[str]] = {}
-    for key in ("only", "except"):
-        node = job.get(key)
-        known = ("refs", "variables", "changes") if key == "only" else ("refs", "variables")
-        mapping = as_mapping(node, *known) if isinstance(node, MapNode) else None
-        refs = as_texts(mapping.get("refs") if mapping else node)
-        tests = as_texts(mapping and mapping.get("variables"))
-        parts[key] = [either(_ref(name, variables) for name in refs)] if refs else []
-        has_default_refs = not refs and (node is not None or not has_workflow)
-        if key == "only" and has_default_refs:
-            parts[key].append(negated(_IS_MERGE))
-        if tests:
-            parts[key].append(either(map(variables.condition, tests)))
     only = job.get("only")
+    has_default_refs = only is not None or not has_workflow
+    default_refs = [negated(_IS_MERGE)] if has_default_refs else []
+    required = _conditions_in(only, ("refs", "variables", "changes"), variables, if_no_refs=default_refs)
+    excluded = _conditions_in(job.get("except"), ("refs", "variables"), variables, if_no_refs=[])
     paths = _changes(only.get("changes") if isinstance(only, MapNode) else None, variables)
-    return JobRule(condition=both([*parts["only"], negated(either(parts["except"]))]), paths=paths)
+    return JobRule(condition=both([*required, negated(either(excluded))]), paths=paths)
+
+
+def _conditions_in(
+    node: Node | None, known_keys: tuple[str, ...], variables: JobVariables, *, if_no_refs: list[str]
+) -> list[str]:
+    """Convert the value of `only` or `except` to one condition for its refs, and one for its `variables`, if any.
+
+    The value is a list of refs or a mapping. If it has no refs, the conditions `if_no_refs` take their place.
+    """
+    mapping = as_mapping(node, *known_keys) if isinstance(node, MapNode) else None
+    refs = as_texts(mapping.get("refs") if mapping else node)
+    tests = as_texts(mapping and mapping.get("variables"))
+    conditions = [either(_ref(name, variables) for name in refs)] if refs else list(if_no_refs)
+    if tests:
+        conditions.append(either(map(variables.condition, tests)))
+    return conditions
 
 
 def _ref(text: str, variables: JobVariables) -> str:
     """Convert an item of `only` or `except`: a keyword, a ref or a /pattern/, optionally followed by `@PROJECT`."""
     name, _, project = text.partition("@")
-    if name in _OTHER_REFS:
+    if name in _UNSUPPORTED_KEYWORDS:
         return variables.never(name)
     if name.startswith("/"):
         test = matching(".git.branch ~ .git.tag", name)
         # A merge request has neither branch nor tag, and a regular expression could match that empty string.
         test = both([negated(_IS_MERGE), test]) if "matches(" in test else test
     else:
-        test = _REFS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
+        test = _KEYWORD_CONDITIONS.get(name) or f"{literal(name)} in [.git.branch, .git.tag]"
     return both([test, variables.condition(f'$CI_PROJECT_PATH == "{project}"') if project else "true"])
 
 
@@ -393,7 +441,9 @@ def _changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
         found = re.search(r"\{([^{}]*)\}", path)
         if found:  # `*.{js,ts}` becomes `*.js` and `*.ts`, which are processed next
             waiting[:0] = (path[: found.start()] + one + path[found.end() :] for one in found[1].split(","))
-        else:  # in GitLab, `**` spans directories only as a whole name before a slash
+        else:
+            # In GitLab, `**` spans directories only as a whole name before a slash. Elsewhere it means `*`, so
+            # `a/**/b` is kept, but `a/**` becomes `a/*` and `a**/b` becomes `a*/b`.
             paths.append(re.sub(r"(?<=[^/])\*\*+|\*\*+(?![/*])", "*", path))
     return tuple(paths)
 
@@ -405,17 +455,17 @@ def changed_files(rule: JobRule, conversion: Conversion) -> list[str]:
     therefore gets an exclusion: `src/*` is followed by `!src/*/*`. These pairs come first, ordered by depth, so that no
     exclusion hides what another pattern selects.
     """
-    shallow = {path: path.rstrip("/") for path in rule.paths if _may_be_directory(path, conversion)}
+    # Maps each pattern that may match a directory to the same pattern without a trailing slash.
+    directories = {path: path.rstrip("/") for path in rule.paths if _may_be_directory(path, conversion)}
     if rule.paths:
         message = (
             "'changes': a new branch is compared with the default branch; at GitLab, all its files count as changed"
         )
         conversion.change(as_mapping(None), message)
-    first = sorted(shallow.values(), key=lambda path: path.count("/"))
-    return [
-        *(one for path in first for one in (path, f"!{path}/*")),
-        *(one for one in rule.paths if one not in shallow),
-    ]
+    patterns = []
+    for directory in sorted(directories.values(), key=lambda path: path.count("/")):
+        patterns += [directory, f"!{directory}/*"]
+    return patterns + [path for path in rule.paths if path not in directories]
 
 
 def _may_be_directory(path: str, conversion: Conversion) -> bool:
@@ -439,23 +489,30 @@ def matching(expression: str, pattern: str) -> str:
     if ignores_case:  # lowercase both sides, but not escapes such as \S
         source = re.sub(r"(?<!\\)[A-Z]", lambda one: one[0].lower(), source)
         subject = f"({subject} | lower)"
-    group = re.fullmatch(r"(\^?)\((?:\?:)?([^()]*)\)(\$?)", source)
-    ways = []
-    # `^(a|b)$` has the alternatives `^a$` and `^b$`.
-    alternatives = [f"{group[1]}{one}{group[3]}" for one in group[2].split("|")] if group else source.split("|")
-    for way in alternatives:
-        at_start = way.startswith("^") and not way.startswith("^.*")
-        at_end = way.endswith("$") and not way.endswith(".*$")
-        text = way.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
+    comparisons = []
+    for alternative in _alternatives_of(source):
+        at_start = alternative.startswith("^") and not alternative.startswith("^.*")
+        at_end = alternative.endswith("$") and not alternative.endswith(".*$")
+        text = alternative.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
         if not text or not _PLAIN.fullmatch(text):
+            # No comparison expresses this alternative, so the whole original pattern stays a regular expression.
             try:
                 whole = InputPattern(("(?i)" if ignores_case else "") + found[1].replace("\\/", "/"))
             except PatternError as error:
                 raise NotConvertedError(f"{shortened(pattern)} {error.message}: rewrite the condition") from None
             return f"{atom(expression)} | matches({literal(whole.text)})"
         unescaped = re.sub(r"\\(.)", r"\1", text)
-        ways.append(_comparison(subject, literal(unescaped), at_start=at_start, at_end=at_end))
-    return either(ways)
+        comparisons.append(_comparison(subject, literal(unescaped), at_start=at_start, at_end=at_end))
+    return either(comparisons)
+
+
+def _alternatives_of(source: str) -> list[str]:
+    """Split a regular expression at `|`. Anchors around a single group go to each part: `^(a|b)$` is `^a$`, `^b$`."""
+    group = re.fullmatch(r"(\^?)\((?:\?:)?([^()]*)\)(\$?)", source)
+    if group is None:
+        return source.split("|")
+    start_anchor, body, end_anchor = group.groups()
+    return [f"{start_anchor}{one}{end_anchor}" for one in body.split("|")]
 
 
 def _comparison(subject: str, text: str, *, at_start: bool, at_end: bool) -> str:

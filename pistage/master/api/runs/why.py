@@ -2,7 +2,16 @@
 
 Tasks refer to each other by position. A matrix job ("leg") names its matrix in `leg_of`. A call is a task that adds
 another pipeline's tasks to the run, and each of these members names the call in `call_of`. For a matrix, or a call with
-items, `legs_max` is how many may run at once.
+items, `legs_max` is how many may run at once. An item is one copy of the called pipeline, in a call that has a matrix.
+`legs_open` counts the unfinished jobs of a matrix.
+
+`late_state` tracks what the leader must resolve before a task starts, such as runtime expressions. It goes from
+"waiting" through "due" to "known". `reuse_state` goes from "waiting" through "due" to "hit" or "miss". Each is NULL for
+a task that does not need it.
+
+"Hold" has three meanings here. A task's `holds` are its steps that are paused for debugging. The `holds` of a waiting
+task are the reasons that do not depend on an agent. The column `is_held` says that the run waits for its concurrency
+group.
 """
 
 from __future__ import annotations
@@ -88,7 +97,8 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         is_assigned = row["state"] == State.RUNNING and attempts
         explanation = self.dispatcher.explain((row["run_id"], row["position"])) if state == "queued" else None
         call = facts.callers[row["name"]]
-        # Show only the needed tasks that belong to the same call, or like this task to none.
+        # Show only the needed tasks in the same call as this task. `call` is None outside of any call. A need that
+        # names no task gets "", which equals no `call`, so it is omitted.
         needs = [need for need in json.loads(row["needs"]) if facts.callers.get(need, "") == call]
         return {
             "name": row["name"],
@@ -139,12 +149,14 @@ def _pending_reason(row: Row, facts: _RunFacts) -> str:
 
 
 def _wait_in_matrix(row: Row, facts: _RunFacts) -> str:
+    """Explain what a pending matrix job, or a pending matrix, waits for. Return "" for any other task."""
     if runs.is_waiting(facts.approvals.get(row["leg_of"])):
         return "waits for the approval of its matrix"
     if matrix := facts.tasks.get(row["leg_of"]):
         if matrix["reason"]:
             return f"its matrix {sentence_of(matrix['reason'])}"  # the matrix waits for its environment
         return f"waits for other matrix jobs: at most {matrix['legs_max']} run at one time"
+    # The task is not a matrix job, but it may be a matrix itself.
     return f"{row['legs_open']} of its matrix jobs have not finished" if row["legs_open"] else ""
 
 
@@ -167,34 +179,48 @@ def _wait_in_call(row: Row, facts: _RunFacts) -> str:
     return ""
 
 
-def _chosen(facts: _RunFacts, name: str | None) -> tuple[list[Row], int]:
-    """Return the tasks to explain, each after the calls around it, and the number of omitted tasks."""
+def _chosen(facts: _RunFacts, requested: str | None) -> tuple[list[Row], int]:
+    """Return the tasks to explain, each after the calls around it, and the number of omitted tasks.
+
+    `requested` is the name from ?task=, or None for the whole run. Only the innermost tasks are sorted and count
+    towards `_TASKS_MAX`. The calls around them are shown with them.
+    """
     rows = {row["name"]: row for row in facts.tasks.values()}
-    paths = {}  # for each chosen task: its name, then the calls around it from the inside out, up to `name`
-    for own, row in rows.items():
-        path = [own, *calls_around(own, facts.callers)]
-        is_selected = name is None or name in path
-        if own == name or (is_selected and _needs_explanation(row, facts)):
-            paths[own] = path if name is None else path[: path.index(name) + 1]
-    calls = {call for path in paths.values() for call in path[1:]}
-    tasks = [rows[one] for one in paths if one not in calls]
-    outermost = {own: rows[path[-1]] for own, path in paths.items()}
-    tasks.sort(key=lambda task: (_relevance(task), outermost[task["name"]]["position"]))
-    shown = {}
-    for task in tasks[:_TASKS_MAX]:
-        for one in reversed(paths[task["name"]]):
-            shown[one] = rows[one]
-    return list(shown.values()), len(tasks[_TASKS_MAX:])
+    paths = _paths_to_explain(rows, facts, requested)
+    enclosing_calls = {call for path in paths.values() for call in path[1:]}
+    innermost = [rows[name] for name in paths if name not in enclosing_calls]
+    outermost_of = {name: rows[path[-1]] for name, path in paths.items()}
+    innermost.sort(key=lambda task: (_relevance(task), outermost_of[task["name"]]["position"]))
+    shown = {}  # by name, so that a call around several tasks appears once
+    for task in innermost[:_TASKS_MAX]:
+        for name in reversed(paths[task["name"]]):
+            shown[name] = rows[name]
+    return list(shown.values()), len(innermost[_TASKS_MAX:])
+
+
+def _paths_to_explain(rows: Mapping[str, Row], facts: _RunFacts, requested: str | None) -> dict[str, list[str]]:
+    """Map the name of each task to explain to its path: its own name, then the calls around it from the inside out.
+
+    With `requested`, only that task and the tasks within it are considered, and each path ends at `requested`.
+    """
+    paths = {}
+    for name, row in rows.items():
+        path = [name, *calls_around(name, facts.callers)]
+        is_in_scope = requested is None or requested in path
+        if name == requested or (is_in_scope and _needs_explanation(row, facts)):
+            paths[name] = path if requested is None else path[: path.index(requested) + 1]
+    return paths
 
 
 def _needs_explanation(row: Row, facts: _RunFacts) -> bool:
-    """Return whether a task has not simply succeeded, and its call does not already explain its state."""
+    """Return whether to list a task. Plain successes are left out, and so are tasks whose call explains their state."""
     if row["state"] == State.SUCCEEDED:
         return row["reuse_state"] in {"hit", "miss"}
     call = facts.tasks.get(row["call_of"])
     if call is None:
         return True
     if row["state"] == call["state"] == State.CANCELLED and row["reason"] == call["reason"]:
+        # The task was cancelled with its call. It has more to show only if it had an attempt or an approval.
         return row["position"] in facts.attempts or row["position"] in facts.approvals
     has_ended_with_call = call["state"] == State.SKIPPED or Reason.load(row["reason"]).code is ReasonCode.CALL_ENDED
     return not has_ended_with_call and not _wait_in_call(row, facts)
@@ -227,7 +253,10 @@ def _waiting(row: Row, explanation: Explanation, sessions: Sessions) -> Waiting:
 
 
 def _remedies_of(explanation: Explanation, sessions: Sessions) -> list[Remedy]:
-    """Return what an operator can do for a task that no agent can take. One agent's settings are enough."""
+    """Return what an operator can do for a task that no agent can take.
+
+    If enabling settings would help on several agents, only the first is named, because the task needs only one agent.
+    """
     if explanation.is_placeable:
         return []
     if not explanation.agents and not explanation.other_agents:
@@ -308,7 +337,7 @@ def _state_of(row: Row) -> State:
 
     A pending matrix task is shown as `running` if it has unfinished jobs and nothing blocks it, and so is an open call.
     """
-    if row["unplaced_at"] is not None:
+    if row["unplaced_at"] is not None:  # the task is assigned, but its attempt waits for capacity on the agent
         return State.QUEUED
     has_running_jobs = row["legs_open"] and row["state"] == State.PENDING and not row["reason"]
     return State.RUNNING if has_running_jobs or _is_open_call(row) else State(row["state"])
@@ -324,8 +353,7 @@ def _cancelled_with_run(row: Row, facts: _RunFacts) -> Cancellation | None:
 
 
 async def _name_runs(snapshot: Snapshot, tasks: list[ExplainedTask], project: str) -> None:
-    """Make the explanations of why `tasks` are waiting easier to read, by replacing run ids with titles such as
-    `ci#42`, in place.
+    """Replace run ids with titles such as `ci#42` in the reasons why `tasks` are waiting, in place.
 
     Only runs of `project` are replaced.
     """

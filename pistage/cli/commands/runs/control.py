@@ -47,11 +47,12 @@ if TYPE_CHECKING:
 #: user selects the call by name.
 _CALLED_SHOWN = 12
 _OUTPUT_CHARS_MAX = 200
-_BESIDE_RUN = 46  # terminal columns for the state, the times and the start of the reason in a `ps` row
+# The following widths are in terminal columns, and apply to a row of `ps`.
+_STATE_TIMES_AND_REASON_WIDTH = 46  # reserved for the state, the times and the start of the reason
 _NAME_WIDTH_MIN = 12
 _REF_WIDTH_MAX = 20
 _CAPTION_WIDTH_MIN = 25  # wide enough for the time of a scheduled run
-_BEFORE_REASON = 28  # terminal columns for the commit, if a reason follows it
+_COMMIT_WIDTH_MAX = 28  # applies only if a reason follows the commit
 
 
 @click.command(
@@ -98,6 +99,7 @@ def ps_verb(
     config: Config[ClientConfig],
     **git: str | int | None,
 ) -> None:
+    # `git` collects the remaining filters: `--repo`, `--branch`, `--tag`, `--commit`, `--pull-request` and `--event`.
     page = call_cluster(
         config,
         lambda client: client.fetch_runs(
@@ -152,21 +154,20 @@ def show_verb(run: str, fmt: str, config: Config[ClientConfig]) -> None:
 @stdio.format_option()
 @connected()
 async def cancel_verb(client: Client, what: str, is_now: bool, fmt: str) -> None:
-    run, name = await references.find_task(client, what)
-    task = next((one for one in run["tasks"] if one["name"] == name), None)
+    run, task_name = await references.find_task(client, what)  # `task_name` is None if the whole run is cancelled
+    task = next((one for one in run["tasks"] if one["name"] == task_name), None)
     is_second_cancel = run.get("is_cancelling") if task is None else task.get("cancel_reason") is not None
-    cancelled = await client.cancel_run(run["id"], task=name, is_now=is_now or bool(is_second_cancel))
+    cancelled = await client.cancel_run(run["id"], task=task_name, is_now=is_now or bool(is_second_cancel))
     state = cancelled["state"]
     title = references.title_of(cancelled)
-    if name is not None:
-        state = next(task["state"] for task in cancelled["tasks"] if task["name"] == name)
-        title = f"{title}/{name}"
+    if task_name is not None:
+        state = next(one["state"] for one in cancelled["tasks"] if one["name"] == task_name)
+        title = f"{title}/{task_name}"
     if state in FINISHED_STATES and state != "cancelled":
         stdio.print_message(f"{title} had already finished: {state}")
     else:
-        stdio.print_message(
-            f"{title} is {state if state in FINISHED_STATES else 'being cancelled'}{format_cleanup(cancelled, name)}"
-        )
+        progress = state if state in FINISHED_STATES else "being cancelled"
+        stdio.print_message(f"{title} is {progress}{format_cleanup(cancelled, task_name)}")
     if fmt != "table":
         _print_run(cancelled, fmt)
 
@@ -202,7 +203,8 @@ def _columns_of(runs: Sequence[Any], *, is_wide: bool) -> dict[str, stdio.Cell]:
 
     has_commits = any(run.get("git") for run in runs)
     has_captions = any(map(captions.caption_of, runs))
-    others_width = _BESIDE_RUN  # the width of all columns other than RUN
+    # The RUN column gets the width that the other columns leave. Two spaces separate the columns.
+    others_width = _STATE_TIMES_AND_REASON_WIDTH
     if has_commits:
         others_width += max(terminal.width(ref(run)) for run in runs) + 2
     if has_captions:
@@ -251,7 +253,7 @@ def _commit_and_reason_of(run: Any) -> str:
     commit = commits.commit_of(run["git"]) if run.get("git") else ""
     reason = _reason_of(run)
     if commit and reason:
-        return f"{terminal.truncate_to_width(commit, _BEFORE_REASON)}: {reason}"
+        return f"{terminal.truncate_to_width(commit, _COMMIT_WIDTH_MAX)}: {reason}"
     return commit or reason
 
 
@@ -293,10 +295,10 @@ def _print_run(run: Run, fmt: str, reports: Sequence[Any] = (), selected_task: s
         case "name":
             terminal.echo(run["id"])
         case _:
-            chosen = (
-                {"tasks": [task for _, task in TaskTree(run["tasks"]).walk(selected_task)]} if selected_task else {}
-            )
-            stdio.print_value({**run, **chosen}, fmt=fmt)
+            shown: dict[str, Any] = {**run}
+            if selected_task:
+                shown["tasks"] = [task for _indent, task in TaskTree(run["tasks"]).walk(selected_task)]
+            stdio.print_value(shown, fmt=fmt)
 
 
 def _run_lines(run: Run, reports: Sequence[Any] = (), selected_task: str | None = None) -> Iterator[str]:
@@ -349,6 +351,7 @@ def _was_retried_by_default(task: Task) -> bool:
 
 
 def _tasks_with_reports(run: Run, reports: Sequence[Any], selected_task: str | None) -> Iterator[str]:
+    """Yield the lines of each listed task, followed by the summary of its test reports."""
     summaries = {one["task"]: one["summary"] for one in reports}  # test summaries of each task's last attempt
     # The summaries of the jobs of each matrix or `split` task, by that task's name. Other tasks end up under None.
     summaries_by_matrix: dict[str | None, list[Any]] = {}
@@ -359,12 +362,14 @@ def _tasks_with_reports(run: Run, reports: Sequence[Any], selected_task: str | N
     listed = tree.walk(selected_task) if selected_task else _overview(tree)
     for indent, task in listed:
         yield from (indent + line for line in _task_lines(task, tree.needs_of(task), title))
-        if task.get("call") and not indent:
+        is_top_level = not indent
+        if task.get("call") and is_top_level:
             yield from _call_lines(task, tree, title, is_expanded=bool(selected_task))
-        own = summaries.get(task["name"], {})
-        if "split" in own:  # the tests of a job with `split` are shown with its parent task
-            own = {"coverage": own.get("coverage")}
-        lines = (*lines_of_report(own), *lines_of_split(summaries_by_matrix.get(task["name"], ())))
+        summary = summaries.get(task["name"], {})
+        if "split" in summary:  # the tests of a job with `split` are shown with its parent task
+            summary = {"coverage": summary.get("coverage")}
+        job_summaries = summaries_by_matrix.get(task["name"], ())
+        lines = (*lines_of_report(summary), *lines_of_split(job_summaries))
         yield from (f"{indent}    {terminal.one_line(line)}" for line in lines)
 
 
@@ -375,8 +380,12 @@ def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
     listed, in this order: failed or lost, running, pending with a reason or an approval, and queued.
     """
     for top in tree.uncalled:
-        called = tree.leaves(top["name"]) if top.get("call") else []
-        if 0 < len(called) <= _CALLED_SHOWN:
+        if not top.get("call"):
+            yield "", top
+            continue
+        called = tree.leaves(top["name"])
+        is_small_call = 0 < len(called) <= _CALLED_SHOWN
+        if is_small_call:
             yield from tree.walk(top["name"])
             continue
         yield "", top
@@ -434,10 +443,11 @@ def _tests_of(run: Run) -> str:
     if not incomplete:
         return summary
     read = f"{summary} in what was read" if passed or failed or skipped else "no test was read"
-    summary = f"incomplete: {read}; see the notes"
+    warning = f"incomplete: {read}; see the notes"
+    # `kept_from` names the earlier run whose result a retry has kept. The notes are in that run.
     if all(task.get("kept_from") for task in incomplete):
-        summary += f" of the run {incomplete[0]['kept_from']}"
-    return summary
+        warning += f" of the run {incomplete[0]['kept_from']}"
+    return warning
 
 
 def _test_reports(run: Run) -> list[tuple[Task, Any]]:
@@ -487,7 +497,7 @@ def _state_and_wait(task: Task) -> tuple[str, str]:
 
 
 def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
-    attempts = task.get("attempts") or []
+    """Yield the lines of a task. `after` names the tasks that it needs, and `title` is its run's, such as `ci#42`."""
     needs = f" (after {', '.join(after)})" if after else ""
     state, waiting = _state_and_wait(task)
     reuse = task.get("reuse")
@@ -499,13 +509,7 @@ def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
         yield f"    not reused: {terminal.one_line(reuse['reason'])}".removesuffix(": ")
     yield from (f"    {line}" for line in approval_lines(task.get("approval")))
     yield from (f"    {line}" for line in awaited_run_lines(task))
-    for attempt in attempts:
-        if len(attempts) > 1:
-            where = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"
-            state = state_of_attempt(attempt)
-            yield _line(where, state, stdio.elapsed_of(attempt), attempt.get("reason") or "")
-        if not attempt.get("is_returned"):  # an agent returns a task only before any step has started
-            yield from _step_lines(attempt, "      " if len(attempts) > 1 else "    ")
+    yield from _attempt_lines(task.get("attempts") or [])
     yield from (f"    {line}" for line in phases.phase_lines(task))
     if task.get("holds"):
         yield from (f"    {line}" for line in holds.command_lines(title, task["name"]))
@@ -514,6 +518,18 @@ def _task_lines(task: Task, after: Sequence[str], title: str) -> Iterator[str]:
     for name, value in (task.get("outputs") or {}).items():
         text = terminal.one_line(value if isinstance(value, str) else json.dumps(value, ensure_ascii=False))
         yield f"    output {name}  {text if len(text) <= _OUTPUT_CHARS_MAX else text[:_OUTPUT_CHARS_MAX] + '…'}"
+
+
+def _attempt_lines(attempts: Sequence[Attempt]) -> Iterator[str]:
+    """Yield the steps of each attempt. If there are several attempts, each has a heading above its steps."""
+    has_headings = len(attempts) > 1
+    step_indent = "      " if has_headings else "    "
+    for attempt in attempts:
+        if has_headings:
+            heading = f"    attempt {attempt['number']} on {attempt.get('agent_name') or attempt.get('agent_id')}"
+            yield _line(heading, state_of_attempt(attempt), stdio.elapsed_of(attempt), attempt.get("reason") or "")
+        if not attempt.get("is_returned"):  # an agent returns a task only before any step has started
+            yield from _step_lines(attempt, step_indent)
 
 
 def _notice_line(notice: NoticeOfRun) -> str:
@@ -528,15 +544,15 @@ def _notice_line(notice: NoticeOfRun) -> str:
 
 def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
     pauses = attempt.get("holds") or []
-    held = {hold["step"]: hold for hold in pauses if hold["outcome"] is None}
+    current_pauses = {pause["step"]: pause for pause in pauses if pause["outcome"] is None}  # by step id
     services: list[Step] = [{**one, "name": f"service {one['name']}"} for one in attempt.get("services") or []]
     for used in attempt.get("images") or []:
         if used["digest"]:
             yield f"{indent}image {terminal.one_line(used['name'])}  {terminal.one_line(used['digest'])}"
     for step in (*(attempt.get("steps") or []), *services):
         image = f" [{step['image']}]" if step.get("image") else ""
-        if step["id"] in held:
-            about = terminal.styled(holds.held_text(held[step["id"]]), fg=stdio.STATE_COLOURS["held"])
+        if step["id"] in current_pauses:
+            about = terminal.styled(holds.held_text(current_pauses[step["id"]]), fg=stdio.STATE_COLOURS["held"])
             yield f"{indent}{terminal.one_line(step['name'] + image)}  {about}"
             continue
         printed = (step.get("stdout_bytes") or 0) + (step.get("stderr_bytes") or 0)
@@ -550,7 +566,9 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         if usage := step.get("usage"):
             notes.append(_usage_text(usage))
         about = ", ".join(note for note in notes if note)
-        state = "not yet" if attempt.get("is_not_yet") and step["id"] == attempt["failed_step"] else step["state"]
+        # A step that polls with `wait.every` fails while its condition is not met. That is not shown as a failure.
+        is_unmet_poll = attempt.get("is_not_yet") and step["id"] == attempt["failed_step"]
+        state = "not yet" if is_unmet_poll else step["state"]
         yield _line(f"{indent}{step['name']}{image}", state, stdio.elapsed_of(step), about)
         if usage and usage["hint"]:
             yield terminal.styled(f"{indent}  hint: {terminal.one_line(usage['hint'])}", fg="yellow")
@@ -566,6 +584,7 @@ def _usage_text(usage: ShownUsage) -> str:
 
 
 def _line(name: str, state: str, elapsed: str, reason: str) -> str:
+    """Format the line of a run, task, attempt or step. Leading spaces of `name` are kept as the line's indentation."""
     indent = name[: len(name) - len(name.lstrip())]
     duration = elapsed.replace("-", "")  # "-" is the tables' placeholder for no duration
     about = format_state(state, duration, terminal.one_line(reason))

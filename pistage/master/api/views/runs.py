@@ -141,58 +141,72 @@ async def runs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, RunHe
 
 async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, task_name: str | None = None) -> Run:
     """Return a run with its tasks, attempts and steps. If `task_name` is given, include only that task."""
-    row = await run_queries.head(snapshot, run_id)
-    if row["finished_at"] is None:
+    head = await run_queries.head(snapshot, run_id)
+    if head["finished_at"] is None:
         snapshot.note_unfinished(run_id)
+
+    # Build the tasks. Here and below, a query is skipped if the rows at hand show that it is not needed.
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
     steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
-    rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)
-    queued = [task for task in rows if task["state"] == State.QUEUED]
+    task_rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)
+    queued = [row for row in task_rows if row["state"] == State.QUEUED]
     waiting = await _waiting_reasons(queued[:_EXPLAINED_MAX], why_waiting)
-    tasks = [_task(task, attempts.get(task["position"], []), steps, waiting) for task in rows]
+    tasks = [_task(row, attempts.get(row["position"], []), steps, waiting) for row in task_rows]
+
+    # Add what other tables know about each task.
     await _add_holds(snapshot, run_id, tasks)
     in_background = await background_steps(snapshot, run_id) if attempts else {}
     tests = await counts_of_tests(snapshot, run_id) if attempts else {}
-    approvals = await approvals_of(snapshot, run_id) if any(row["is_late"] for row in rows) else {}
-    reuses = await reuse_queries.of_run(snapshot, run_id) if any(row["reuse_state"] for row in rows) else {}
-    has_finished_tasks = any(row["finished_at"] for row in rows)
-    times = (
-        await phase_queries.load_times(snapshot, run_id, task_name)
-        if has_finished_tasks
-        else phase_queries.RunTimes(())
-    )
-    for task, row_of_task in zip(tasks, rows, strict=True):
+    has_late_tasks = any(row["is_late"] for row in task_rows)
+    approvals = await approvals_of(snapshot, run_id) if has_late_tasks else {}
+    has_reuse = any(row["reuse_state"] for row in task_rows)
+    reuses = await reuse_queries.of_run(snapshot, run_id) if has_reuse else {}
+    if any(row["finished_at"] for row in task_rows):
+        times = await phase_queries.load_times(snapshot, run_id, task_name)
+    else:
+        times = phase_queries.RunTimes(())
+    for task, row in zip(tasks, task_rows, strict=True):
         task["phases"] = [_phase(one) for one in times.phases_of(task["name"])]
-        task["reuse"] = reuses.get(row_of_task["position"])
-        task["approval"] = approvals.get(row_of_task["position"])
+        task["reuse"] = reuses.get(row["position"])
+        task["approval"] = approvals.get(row["position"])
         task["reason"] = approval_queries.with_shortage(task["reason"], task["approval"])
-        task["background_steps"] = in_background.get(row_of_task["position"], [])
+        task["background_steps"] = in_background.get(row["position"], [])
         task["tests"] = tests.get(task["name"])
-    with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), row["project"])
+    with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), head["project"])
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
-    notices = await notices_of(snapshot, run_id) if approvals or State(row["state"]).is_terminal else []
+
+    # Build the run around its tasks.
+    notices = await notices_of(snapshot, run_id) if approvals or State(head["state"]).is_terminal else []
     # Only a late task can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
-    may_need_approval = task_name is not None or any(one["is_late"] for one in rows)
-    warnings = await warnings_of(snapshot, row) if may_need_approval else warnings_view(row)
-    if any(one["has_awaited_runs"] for one in rows):
-        warnings += map(plan_warning_view, await add_awaited_runs(snapshot, row, tasks))
-    body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=row["applied_index"])
-    called = {pin["name"]: pin["commit"] for pin in json.loads(row["pins"]) if pin.get("commit")}
-    if called:
-        body["called_commits"] = called
-    if errors := errors_view(row):
-        body["errors"] = errors
-    if withheld := _withheld_view(row):
-        body["withheld"] = withheld
-    if stop := await load_stop_of_run(snapshot, row):
-        body["stop"] = stop
-    if obstacle := await load_retry_obstacle(snapshot, row, rows):
-        body["retry_obstacle"] = obstacle
-    await add_deployment_facts(snapshot, row, body)
+    may_need_approval = task_name is not None or has_late_tasks
+    warnings = await warnings_of(snapshot, head) if may_need_approval else warnings_view(head)
+    if any(row["has_awaited_runs"] for row in task_rows):
+        awaited_run_warnings = await add_awaited_runs(snapshot, head, tasks)
+        warnings += map(plan_warning_view, awaited_run_warnings)
+    body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=head["applied_index"])
+    await _add_optional_fields(snapshot, head, task_rows, body)
+    await add_deployment_facts(snapshot, head, body)
     body["critical_path"] = times.graph.critical_path()
-    caption = run_queries.caption_view(row, _former_caption(rows) if row["caption"] is None else None)
-    return {**run_head(row), **caption, "git": git_view(row["git"], with_message=True), **body}
+    fallback_caption = _former_caption(task_rows) if head["caption"] is None else None
+    caption = run_queries.caption_view(head, fallback_caption)
+    return {**run_head(head), **caption, "git": git_view(head["git"], with_message=True), **body}
+
+
+async def _add_optional_fields(snapshot: Snapshot, head: Row, task_rows: list[Row], body: Run) -> None:
+    """Add to `body` the fields that the response includes only if they are not empty."""
+    # The plan pins the versions of actions and called files. Only the pin of a file has a commit.
+    called_commits = {pin["name"]: pin["commit"] for pin in json.loads(head["pins"]) if pin.get("commit")}
+    if called_commits:
+        body["called_commits"] = called_commits
+    if errors := errors_view(head):
+        body["errors"] = errors
+    if withheld := _withheld_view(head):
+        body["withheld"] = withheld
+    if stop := await load_stop_of_run(snapshot, head):
+        body["stop"] = stop
+    if obstacle := await load_retry_obstacle(snapshot, head, task_rows):
+        body["retry_obstacle"] = obstacle
 
 
 async def warnings_of(snapshot: Snapshot, head: Row) -> list[Finding]:
@@ -228,11 +242,14 @@ def _former_caption(tasks: Sequence[Row]) -> Caption | None:
     Older versions stored the parameters only inside the steps of the run's `tasks`. Run lists do not load tasks, so
     they cannot use this function.
     """
-    first = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
-    return caption_of("", {name: value for name, value in supplied_parameters(first).items() if isinstance(value, str)})
+    # Only the first task is read, if there is one.
+    specs = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
+    parameters = {name: value for name, value in supplied_parameters(specs).items() if isinstance(value, str)}
+    return caption_of(title="", parameters=parameters)
 
 
 async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:
+    """Add the pauses for debugging, in place. An attempt gets all of its pauses, and a task only its current ones."""
     may_have_any = any(task["hold_s"] or task["kept_from"] for task in tasks)
     holds = await hold_queries.holds_by_attempt(snapshot, run_id) if may_have_any else {}
     for task in tasks:
@@ -254,8 +271,9 @@ def hide_from_visitor(run: dict[str, Any]) -> None:
 
 async def approvals_of(snapshot: Snapshot, run_id: str) -> dict[int, Approval]:
     """Return the approvals that were requested in a run, by task position."""
-    rows = await approval_queries.of_run(snapshot, run_id)
-    return dict(zip(rows, await approval_queries.approval_views(snapshot, list(rows.values())), strict=True))
+    rows_by_position = await approval_queries.of_run(snapshot, run_id)
+    approvals = await approval_queries.approval_views(snapshot, list(rows_by_position.values()))
+    return dict(zip(rows_by_position, approvals, strict=True))
 
 
 def is_waiting(approval: Approval | None) -> bool:
@@ -270,9 +288,11 @@ async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
     """Return the notifications of a run with their delivery state. URLs are reduced to their host."""
     found: list[NoticeOfRun] = []
     for row in await notice_queries.of_run(snapshot, run_id):
-        notifies: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
-        is_inline = row["receiver"] is None and row["notify"] < len(notifies)
-        url = redacted_url(notifies[row["notify"]].url) if is_inline else None
+        # A notification goes to a channel (`receiver`), or else to a URL in the plan's `notify` list.
+        notify_list: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
+        index = row["notify"]
+        has_url_in_plan = row["receiver"] is None and index < len(notify_list)
+        url = redacted_url(notify_list[index].url) if has_url_in_plan else None
         found.append(
             {
                 "delivery": f"{run_id}-{row['position']}",
@@ -291,7 +311,7 @@ async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
 
 
 async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int, tuple[str, bool]]:
-    """Return why each task is waiting, by position.
+    """Return the result of `why_waiting` for each task, by position.
 
     Checking all agents for a task is slow, so this yields to the event loop between tasks.
     """
@@ -306,6 +326,11 @@ async def _waiting_reasons(rows: list[Row], why_waiting: WhyWaiting) -> dict[int
 def _task(
     row: Row, attempts: list[Row], steps: dict[str, dict[str, Row]], waits: Mapping[int, tuple[str, bool]]
 ) -> TaskAnswer:
+    """Convert a task to its API form.
+
+    `steps` has the step rows by attempt id and then by step id. `waits` is the result of `_waiting_reasons`. A task
+    that is not in it is shown as placeable, with no reason for waiting.
+    """
     spec = with_runtime_values(codec.from_json(Task, row["spec"]), json.loads(row["late"] or "[]"))
     waiting, is_placeable = waits.get(row["position"], ("", True))
     # A task that has been expanded into jobs is stored as pending while they run.
@@ -315,7 +340,7 @@ def _task(
         waiting = sentence_of(row["reason"])
     elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
         waiting = f"{sentence_of(row['reason'])}; {waiting}"
-    values_of_call = spec.call.values if spec.call else ""
+    values_of_call = spec.call.values if spec.call else ""  # for an item of a call, its matrix values as JSON
     return {
         "name": row["name"],
         "state": state,
@@ -374,14 +399,13 @@ def _planned_steps(spec: Task) -> list[PlannedStep]:
 def _attempt(row: Row, spec: Task, steps: dict[str, Row]) -> Attempt:
     usage = usage_by_step(spec, steps, row["state"])
     failed = first_failed_step_of(spec, row, steps) if row["failure"] else None
+    images = json.loads(row["images"] or "{}")  # image name -> [digest, whether the jobs of the matrix share it]
     return {
         "id": row["id"],
         "failed_step": failed.id if failed else None,
         **attempt_head(row),
         "runtime": row["runtime"],
-        "images": [
-            {"name": name, "digest": digest or None} for name, (digest, _) in json.loads(row["images"] or "{}").items()
-        ],
+        "images": [{"name": name, "digest": digest or None} for name, (digest, _is_shared) in images.items()],
         "fence": row["fence"],
         "assigned_at": rfc3339(row["assigned_at"]),
         "steps": [
@@ -426,6 +450,7 @@ def attempt_head(row: Row) -> AttemptHead:
 
 
 def _step(row: Row | None, attempt_state: str) -> Step:
+    """Return the result of a step in its API form. `row` is None if the agent has not reported the step."""
     if row is None:
         state = State.SKIPPED if State(attempt_state).is_terminal else State.PENDING
         return {
@@ -476,14 +501,14 @@ def usage_by_step(spec: Task, steps: Mapping[str, Row], attempt_state: str) -> d
     }
     if not measured:
         return {}
-    of_context = {context.id: context.resources for context in spec.contexts}
-    reserved = {step.id: of_context[step.context] for step in spec.steps() if step.id in measured}
+    resources_by_context = {context.id: context.resources for context in spec.contexts}
+    reserved = {step.id: resources_by_context[step.context] for step in spec.steps() if step.id in measured}
     loads = {step_id: StepLoad.of(measured[step_id], _ran_ms(steps[step_id])) for step_id in reserved}
     # Steps with the same reservation get a hint that is based on the highest load among them.
     peak_loads: dict[Resources, StepLoad] = defaultdict(StepLoad)
     for step_id, resources in reserved.items():
         peak_loads[resources] = peak_loads[resources].or_more(loads[step_id])
-    # In an unsuccessful attempt, the step that needs the most resources may not have run.
+    # The peak is used only if the attempt succeeded. Otherwise the step that needs the most may not have run.
     all_steps_ran = attempt_state == State.SUCCEEDED
     return {
         step_id: {

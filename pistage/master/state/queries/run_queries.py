@@ -48,8 +48,11 @@ def debugged_view(column: str | None) -> Debugged | None:
     return None if mark is None else {"by": list(mark.by), "at": rfc3339(mark.at), "run": mark.run, "task": mark.task}
 
 
-#: The `run` columns that `caption_view` reads. Runs of earlier releases have no time zone, so that of their schedule is
-#: used if it still exists. `nominal` is the scheduled time. `old_day` replaces it for a backfill run that has none.
+#: The `run` columns that `caption_view` reads.
+#: - `nominal` is the scheduled time, or NULL if the run has none.
+#: - `timezone` is the time zone in which to show it. Earlier releases did not store one with the run, so the query
+#:   falls back to the time zone of the schedule, if the schedule still exists.
+#: - `old_day` is the scheduled time in the plan of a backfill run. It is shown only if `nominal` is NULL.
 CAPTION_COLUMNS: Final = """
 run.caption, run.nominal, COALESCE(run.timezone, (
   SELECT IIF(json_valid(spec), json_extract(spec, '$.timezone'), NULL) FROM schedule WHERE schedule.id = run.schedule_id
@@ -92,14 +95,17 @@ async def earlier_request(
 @reads_details
 async def plan_of(snapshot: Snapshot, run_id: str) -> Plan:
     """Return a run's complete plan, assembled from the `run` and `task` tables."""
-    head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
-    # Leave out the tasks that the run has generated: matrix jobs, and the copies for each item of a call.
+    # The only tasks in the `plan` column are the templates that a call copies for each of its items.
+    stored: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
+    # The other tasks are in the `task` table. Leave out those that the run has generated: matrix jobs, and the copies
+    # of the templates, which have a nonzero `item`.
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL"
         " AND (call_of IS NULL OR COALESCE(json_extract(spec, '$.item'), 0) = 0) ORDER BY position",
         (run_id,),
     )
-    return replace(head, tasks=(*(codec.from_json(Task, spec) for (spec,) in specs), *head.tasks))
+    tasks = [codec.from_json(Task, spec) for (spec,) in specs]
+    return replace(stored, tasks=(*tasks, *stored.tasks))
 
 
 @reads_details
@@ -108,13 +114,18 @@ async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
 
     If `name` is a matrix job, the plan contains the matrix task that the job was expanded from.
     """
-    head: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
+    stored: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ?1"
         " AND position = (SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ?1 AND name = ?2)",
         (run_id, name),
     )
-    return replace(head, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
+    return replace(stored, tasks=tuple(codec.from_json(Task, spec) for (spec,) in specs))
+
+
+#: An artifact that a task takes as input: the name of the task that it comes from, and the name of the artifact.
+_Input = tuple[str, str]
+_BUILT_IMAGE: Final = ""  # in an `_Input`, the artifact name that stands for any image that the task has built
 
 
 class RunToRetry(Frozen):
@@ -131,7 +142,8 @@ class RunToRetry(Frozen):
 @reads_details
 async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     """Load the state and tasks of a run to be retried. The run must exist."""
-    [head] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
+    [run] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
+    # A matrix job has an empty `spec`, so its `files` is NULL.
     rows = await snapshot.rows(
         f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of, {IS_REPLACED} AS is_replaced,"
         f" {CALL_NAME} AS called_by,"
@@ -139,13 +151,8 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
         (run_id,),
     )
     parents = {row["name"]: row["leg_of"] or row["called_by"] for row in rows}
-    # The tasks that produced each deleted artifact, keyed by (task, artifact) as `files` refers to it. That task may
-    # also be a matrix or call around the producer. A built image has "" as its artifact name.
-    makers: dict[tuple[str, str], list[str]] = {}
-    for task, artifact in await removed_artifacts(snapshot, run_id):
-        for source in (task, *calls_around(task, parents)):
-            makers.setdefault((source, "" if artifact.startswith(IMAGE_ARTIFACT) else artifact), []).append(task)
-    has_deleted_images = any(artifact == "" for _, artifact in makers)
+    producers = await _producers_of_deleted_inputs(snapshot, run_id, parents)
+    has_deleted_images = any(artifact == _BUILT_IMAGE for _, artifact in producers)
     images = await _image_inputs(snapshot, run_id) if has_deleted_images else {}
     tasks = tuple(
         RetryCandidate(
@@ -155,59 +162,82 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
             gang=row["gang"],
             leg_of=row["leg_of"],
             called_by=row["called_by"],
-            is_skip_planned=row["is_skip_planned"] == 1,
+            is_skip_planned=row["is_skip_planned"] == 1,  # 2 means that it was skipped at run time instead
             lacks_files_of=tuple(
-                maker
-                for taken in (*_files_in(row["files"]), *images.get(row["name"], ()))
-                for maker in makers.get(taken, ())
+                producer
+                for needed in (*_files_in(row["files"]), *images.get(row["name"], ()))
+                for producer in producers.get(needed, ())
             ),
             is_replaced=bool(row["is_replaced"]),
         )
         for row in rows
     )
     rollback = await snapshot.row("SELECT task FROM deployment WHERE run_id = ? AND is_rollback", (run_id,))
-    task = "" if rollback is None else rollback["task"]
-    return RunToRetry(title=f"{head['name']}#{head['number']}", state=head["state"], tasks=tasks, rollback_task=task)
+    rollback_task = "" if rollback is None else rollback["task"]
+    title = f"{run['name']}#{run['number']}"
+    return RunToRetry(title=title, state=run["state"], tasks=tasks, rollback_task=rollback_task)
+
+
+async def _producers_of_deleted_inputs(
+    snapshot: Snapshot, run_id: str, parents: dict[str, str | None]
+) -> dict[_Input, list[str]]:
+    """Map each input that refers to a deleted artifact to the tasks that produced that artifact.
+
+    For example, if the matrix job `build:linux` produced the deleted artifact `dist`, then both
+    ("build:linux", "dist") and ("build", "dist") map to ["build:linux"]. `parents` maps each task to the matrix or
+    call that contains it.
+    """
+    producers: dict[_Input, list[str]] = {}
+    for task, artifact in await removed_artifacts(snapshot, run_id):
+        artifact_name = _BUILT_IMAGE if artifact.startswith(IMAGE_ARTIFACT) else artifact
+        for source in (task, *calls_around(task, parents)):
+            producers.setdefault((source, artifact_name), []).append(task)
+    return producers
 
 
 @reads_details
-async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[tuple[str, str]]]:
-    """Return for each task the builds whose images it may use, like `_files_in` but with "" as the artifact."""
+async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[_Input]]:
+    """Return the built images that each task may use, by task name."""
     rows = await snapshot.rows("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,))
     tasks = (codec.from_json(Task, spec) for (spec,) in rows)
     inputs = {}
     for task in tasks:
-        inputs[task.name] = [(need, "") for need in task.needs if may_name_images(task, need)]
+        inputs[task.name] = [(need, _BUILT_IMAGE) for need in task.needs if may_name_images(task, need)]
     return inputs
 
 
-def _files_in(text: str | None) -> list[tuple[str, str]]:
+def _files_in(text: str | None) -> list[_Input]:
     """Return the task name and artifact name of each entry in the JSON of a task's `files`."""
     return [(one["task"], one["artifact"].rpartition("/")[2]) for one in json.loads(text or "[]")]
 
 
 _NUMBERED = re.compile(r"(?P<name>.+)#(?P<number>\d{1,15})")
 _NAMED_MAX = 20  # the most runs or tasks that an error message lists
-_ID = re.compile(r"\b[0-9a-z]{26}\b")
-# These two look up an id prefix. Two rows are enough to tell that it is ambiguous.
+_ID = re.compile(r"\b[0-9a-z]{26}\b")  # a word that may be a run id
+# The next two queries look up an id prefix, given as a range of ids. Two rows are enough to tell that it is ambiguous.
+# `_IN_PROJECT` omits remote runs if its last parameter is true.
 _BY_ID: Final = "SELECT id, project FROM run WHERE id >= ? AND id < ? ORDER BY id LIMIT 2"
 _IN_PROJECT: Final = f"""
 SELECT id, project FROM run WHERE project = ? AND id >= ? AND id < ? AND NOT (? AND {IS_REMOTE}) ORDER BY id LIMIT 2
 """
-# In the next four queries, ?1 is the project, ?2 the pipeline name that the user typed, and ?3 a run number. `_MEANT`
-# selects the pipelines that this name can mean; see `matching_pipeline_names`.
+# In the next four queries, ?1 is the project, ?2 the pipeline name that the user typed, and ?3 a run number.
+# The pipelines of that name from working trees, such as `shop/CI` for `CI`.
 _OF_TREES: Final = "SELECT name FROM pipeline WHERE project = ?1 AND short_name = ?2"
+# All pipelines that the user can mean: the name itself, and those from working trees.
 _MEANT: Final = f"SELECT ?2 AS name UNION ALL {_OF_TREES}"
+# The run with that number in one of these pipelines. `CROSS JOIN` makes SQLite loop over the pipelines first.
 _BY_NUMBER: Final = f"""
 SELECT id, project, run.name, number, {IS_REMOTE} AS is_remote FROM ({_MEANT}) AS meant
 CROSS JOIN run ON project = ?1 AND run.name = meant.name AND number = ?3 LIMIT 1
 """
+# The newest run of all these pipelines. Ids sort by time, so the subquery finds the newest run of each pipeline.
 _NEWEST: Final = f"""
 SELECT id, run.name, number, {IS_REMOTE} AS is_remote FROM ({_MEANT}) AS meant
 CROSS JOIN run ON id = (SELECT id FROM run WHERE project = ?1 AND name = meant.name ORDER BY id DESC LIMIT 1)
 ORDER BY id DESC LIMIT 1
 """
-#: Skips through the index from one name to the next, so that the cost does not grow with the number of runs.
+#: The pipeline names of a project that end with a suffix. The parameters are the project twice and the suffix twice.
+#: The recursion skips through the index from one name to the next, so the cost does not grow with the number of runs.
 _ENDING_WITH: Final = """
 WITH RECURSIVE pipeline (name) AS (
     SELECT min(name) FROM run WHERE project = ?
@@ -239,7 +269,8 @@ async def name_last_run(snapshot: Snapshot, project: str, name: str) -> str:
 
 async def resolve_run(snapshot: Snapshot, reference: str, project: str = "default") -> str:
     """Resolve a run id, a unique id prefix or `name#42` to the id of a run in the project; see `find_run`."""
-    return (await find_run(snapshot, reference, project))[0]
+    run_id, _project = await find_run(snapshot, reference, project)
+    return run_id
 
 
 async def find_run(
@@ -279,28 +310,35 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
 
     The master never picks a candidate itself. If it did, a retried DELETE request would delete a second run.
     """
-    match = _NUMBERED.fullmatch(reference)
-    name = match["name"] if match else reference
+
+    def is_visible(run: Row) -> bool:
+        return not (hides_remote and run["is_remote"])
+
+    numbered = _NUMBERED.fullmatch(reference)  # None if the reference has no `#42`
+    name = numbered["name"] if numbered else reference
     # If a pipeline has exactly this name, do not suggest pipelines whose names merely end with it, even if it has no
     # run with that number.
-    exact = await snapshot.row(_NEWEST, (project, name))
-    is_exact = exact is not None and not (hides_remote and exact["is_remote"])
-    asked = (project, project, f"/{name}", f"/{name}")
-    names = [name] if is_exact else [one for (one,) in await snapshot.rows(_ENDING_WITH, asked)]
+    newest = await snapshot.row(_NEWEST, (project, name))
+    if newest is not None and is_visible(newest):
+        pipelines = [name]
+    else:
+        suffix = f"/{name}"
+        pipelines = [one for (one,) in await snapshot.rows(_ENDING_WITH, (project, project, suffix, suffix))]
     found: list[Row] = []
-    for one in names:
-        if match:
-            row = await snapshot.row(_BY_NUMBER, (project, one, int(match["number"])))
+    for pipeline in pipelines:
+        if numbered:
+            row = await snapshot.row(_BY_NUMBER, (project, pipeline, int(numbered["number"])))
         else:
-            row = await snapshot.row(_NEWEST, (project, one))
-        if row is not None and not (hides_remote and row["is_remote"]):
+            row = await snapshot.row(_NEWEST, (project, pipeline))
+        if row is not None and is_visible(row):
             found.append(row)
-        if sum(not row["is_remote"] for row in found) > _NAMED_MAX:
+        if sum(not run["is_remote"] for run in found) > _NAMED_MAX:
             break
-    # Remote runs must not make the short name of a repository's pipeline ambiguous.
-    not_remote = [row for row in found if not row["is_remote"]]
-    found = not_remote or found[: _NAMED_MAX + 1]
-    candidates = [{"id": row["id"], "title": f"{row['name']}#{row['number']}"} for row in found]
+    # Remote runs are suggested only if there are no others. They must not make the short name of a repository's
+    # pipeline ambiguous.
+    not_remote = [run for run in found if not run["is_remote"]]
+    suggested = not_remote or found[: _NAMED_MAX + 1]
+    candidates = [{"id": run["id"], "title": f"{run['name']}#{run['number']}"} for run in suggested]
     if not candidates:
         hint = f"pistage ps lists the runs of project {project}; --project selects another"
         return PistageError(Code.NOT_FOUND, f"no run {reference!r}", hint=hint)
@@ -312,7 +350,7 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
         hint = f"use one of {titles}"
     else:
         message = f"no run {reference!r}"
-        hint = f"did you mean {titles}?" if match else f"the newest run is {titles}"
+        hint = f"did you mean {titles}?" if numbered else f"the newest run is {titles}"
     return PistageError(Code.NOT_FOUND, message, hint=hint, details={"candidates": candidates})
 
 
@@ -351,7 +389,9 @@ async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | No
     named = sorted({found for text in texts for found in _ID.findall(text) if ids.is_id(found)})
     sql = "SELECT run.id, run.project, name, number FROM json_each(?) AS asked JOIN run ON run.id = asked.value"
     rows = await snapshot.rows(sql, (json.dumps(named),)) if named else []
-    titles = {row["id"]: f"{row['name']}#{row['number']}" for row in rows if project in {None, row["project"]}}
+    if project is not None:
+        rows = [row for row in rows if row["project"] == project]
+    titles = {row["id"]: f"{row['name']}#{row['number']}" for row in rows}
 
     def with_titles(text: str) -> str:
         return _ID.sub(lambda match: titles.get(match[0], match[0]), text) if titles else text
@@ -380,10 +420,12 @@ CASE WHEN repository IS NOT NULL AND json_valid(plan) THEN json_extract(plan, '$
 {TASK_COUNTS} AS task_counts
 """
 _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_index') AS applied_index"
+# The following SQL expressions read fields of the `plan` of `run`. A list that is missing or unreadable becomes `[]`.
 #: SQL expression: the warnings of `run`, as a JSON list.
 WARNINGS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.warnings'), NULL), '[]')"
 HAS_PRIVATE_FILES: Final = "IIF(json_valid(plan), json_extract(plan, '$.has_private_files'), 0)"
 _PINS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.pins'), NULL), '[]') AS pins"
+# A refused run was created only to fail, for example because its pipeline file is invalid. Its plan has the reason.
 _REFUSAL: Final = """
 IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.refusal') != '', 0) AS is_refused,
 COALESCE(IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.errors'), NULL), '[]') AS errors
@@ -399,7 +441,7 @@ FROM run WHERE id = ?
 async def head(snapshot: Snapshot, run_id: str) -> Row:
     """Load a run's summary row, without its tasks, or raise PistageError `not_found`.
 
-    The row has `RUN_COLUMNS`, `warnings`, `is_refused`, `errors` and `applied_index`.
+    The row has `RUN_COLUMNS`, `warnings`, `is_refused`, `errors`, `pins`, `withheld` and `applied_index`.
     """
     row = await snapshot.row(RUN_HEAD, (run_id,))
     if row is None:

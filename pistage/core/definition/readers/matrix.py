@@ -1,4 +1,8 @@
-"""Reader for a task's `matrix`, and expansion of its lists into matrix jobs ("legs" in identifiers)."""
+"""Reader for a task's `matrix`, and expansion of its lists into matrix jobs ("legs" in identifiers).
+
+For example, `{python: ['3.12', '3.13'], db: [mysql, postgres]}` has two lists and four combinations, each of which
+becomes a job. A "row" is an item of `include` or `exclude`, such as `{python: '3.14', db: postgres}`.
+"""
 
 from __future__ import annotations
 
@@ -44,17 +48,18 @@ _LISTS_MAX: Final = 10
 _NAMES_MAX: Final = 20  # includes names that appear only in `include`
 _LABEL_CHARS_MAX: Final = 100
 VALUE_KINDS: Final = "a single value, or a mapping of one or more names to single values"
-_OF_MAPPINGS: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits and '_' in the keys"
+_VALUE_HINT: Final = "write [a, b], or [{os: a, cc: b}] with letters, digits and '_' in the keys"
 
 
 def matrix_schema() -> Schema:
     """Return the schema of `matrix`: named lists that yield at least one job. A list may be a template."""
     value = schemas.any_of(schemas.word(), schemas.map_of(schemas.word(), names=NAME.pattern, least=1))
-    values = schemas.map_of(value)
-    leg = values | {"properties": dict.fromkeys(_MAY_FAIL_SPELLINGS, schemas.absent_or(schemas.boolean()))}
-    include = schemas.absent_or(schemas.list_of(leg)) | {"examples": [[{"python": "3.14", "db": "postgres"}]]}
-    exclude = schemas.absent_or(schemas.list_of(values)) | {"examples": [[{"python": "3.12", "db": "mysql"}]]}
-    # A matrix without any list needs an item in `include` that has a value besides `may_fail`.
+    row = schemas.map_of(value)
+    include_row = row | {"properties": dict.fromkeys(_MAY_FAIL_SPELLINGS, schemas.absent_or(schemas.boolean()))}
+    include = schemas.absent_or(schemas.list_of(include_row)) | {"examples": [[{"python": "3.14", "db": "postgres"}]]}
+    exclude = schemas.absent_or(schemas.list_of(row)) | {"examples": [[{"python": "3.12", "db": "mysql"}]]}
+    # A matrix without any list needs an item in `include` that has a value besides `may_fail`. JSON Schema expresses
+    # "has a key other than these" as "not all keys are among these".
     has_list: Schema = {"not": {"propertyNames": {"enum": [_INCLUDE, _EXCLUDE]}}}
     has_value: Schema = {"type": "object", "not": {"propertyNames": {"enum": list(_MAY_FAIL_SPELLINGS)}}}
     return {
@@ -112,9 +117,9 @@ class MatrixReader(Frozen, kw_only=False):
         mapping = map_field(self.report, node, "matrix", "a mapping of names to lists")
         if mapping is None:
             return None, ()
-        lists: dict[str, str] = {}
+        lists: dict[str, str] = {}  # each list as JSON, or its template if it is evaluated during the run
         late: list[LateValue] = []
-        computed: list[str] = []
+        may_have_one_value: list[str] = []  # names of lists; stored as `Matrix.computed`
         for name, item in mapping.entries.items():
             if name in (_INCLUDE, _EXCLUDE) or not self._is_name(mapping.keys[name], name):
                 continue
@@ -127,24 +132,26 @@ class MatrixReader(Frozen, kw_only=False):
             elif self._is_list(item, name, value):
                 lists[name] = dumps(value)
                 if _may_shrink_to_one(item, value, has_exclude=mapping.get(_EXCLUDE) is not None):
-                    computed.append(name)
+                    may_have_one_value.append(name)
         if len(lists) > _LISTS_MAX:
             self.report.error(mapping, "matrix-too-large", f"a matrix has at most {_LISTS_MAX} lists", "split it up")
         if len(names_in_matrix(mapping)) > _NAMES_MAX:
             message = f"a matrix has at most {_NAMES_MAX} names, including those in 'include'"
             self.report.error(mapping, "matrix-too-large", message, "split it up")
-        names = frozenset(mapping.entries.keys() - {_INCLUDE, _EXCLUDE})
-        include, exclude = (self._rows(mapping.get(key), key, names) for key in (_INCLUDE, _EXCLUDE))
+        list_names = frozenset(mapping.entries.keys() - {_INCLUDE, _EXCLUDE})
+        include = self._rows(mapping.get(_INCLUDE), _INCLUDE, list_names)
+        exclude = self._rows(mapping.get(_EXCLUDE), _EXCLUDE, list_names)
         for key, rows in ((_INCLUDE, include), (_EXCLUDE, exclude)):
             if (text := runtime_structure(rows)) is not None:
                 late.append(LateValue(kind=LateKind.MATRIX, name=key, text=text.late))
         self._check_excluded(mapping)
         self.renderer.matrix.names = _literal_names(mapping)
-        if not lists and not any(row.keys() - {_MAY_FAIL} for row in include):
+        has_included_values = any(row.keys() - {_MAY_FAIL} for row in include)
+        if not lists and not has_included_values:
             hint = "for example, write python: ['3.12', '3.13']"
             self.report.error(mapping, "empty", "the matrix has no list", hint)
         matrix = Matrix(lists=tuple(lists.items()), include=dumps(include), exclude=dumps(exclude))
-        return replace(matrix, computed=tuple(computed)), tuple(late)
+        return replace(matrix, computed=tuple(may_have_one_value)), tuple(late)
 
     def _value(self, node: Node) -> tuple[Value, bool]:
         """Render a node, and return its value and whether that is known. In a skipped scope, no template is known."""
@@ -167,6 +174,7 @@ class MatrixReader(Frozen, kw_only=False):
                 self.report.warn(node, "no-effect", f"{message}, so nothing is excluded", hints[name])
 
     def _is_name(self, at: SourcePosition, name: str) -> bool:
+        """Return whether `name` is valid for a matrix variable, and report an error if it is not."""
         is_name = is_environment_name(name) and name.isidentifier() and len(name) <= limits.NAME_CHARS_MAX
         # `may_fail` is reserved: in `include`, it marks a job as allowed to fail.
         if is_name and name not in _MAY_FAIL_SPELLINGS:
@@ -176,16 +184,17 @@ class MatrixReader(Frozen, kw_only=False):
         return False
 
     def _is_list(self, node: Node, name: str, value: Value) -> bool:
+        """Return whether `value` is a list of matrix values, and report an error if it is not."""
         if isinstance(value, Sequence) and not isinstance(value, str) and all(map(is_matrix_value, value)):
             return True
         label = f"matrix.{shortened(name, 40)}"
         if isinstance(node, ListNode):
-            self.report.error(node, "wrong-kind", f"each item of {label} must be {VALUE_KINDS}", _OF_MAPPINGS)
+            self.report.error(node, "wrong-kind", f"each item of {label} must be {VALUE_KINDS}", _VALUE_HINT)
         else:
-            wrong_kind(self.report, node, label, "a list of single values or mappings", _OF_MAPPINGS)
+            wrong_kind(self.report, node, label, "a list of single values or mappings", _VALUE_HINT)
         return False
 
-    def _rows(self, node: Node | None, key: str, names: frozenset[str]) -> list[Mapping[str, Value]]:
+    def _rows(self, node: Node | None, key: str, list_names: frozenset[str]) -> list[Mapping[str, Value]]:
         """Read the items of `include` or `exclude`, which are mappings of names to values."""
         label = f"matrix.{key}"
         rows: list[Mapping[str, Value]] = []
@@ -194,32 +203,50 @@ class MatrixReader(Frozen, kw_only=False):
             if row is None:
                 continue
             if key == _INCLUDE:
-                row = with_canonical_keys(self.report, row, [_MAY_FAIL_SPELLINGS])
-            row_names = row.entries.keys() - ({_MAY_FAIL} if key == _INCLUDE else set())
-            missing = names - row_names
-            unknown = row_names - names
-            if key == _INCLUDE and missing:
-                message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other matrix jobs have"
-                self.report.error(row, "missing-value", message, "give it a value for each list")
-            elif key == _EXCLUDE and unknown:
-                known = ", ".join(sorted(names)) or "none"
-                message = f"the matrix has no list '{shortened(sorted(unknown)[0], 40)}'"
-                self.report.error(row, "unknown-name", message, f"its lists are {known}")
-            row_names = {name for name in row_names if name in names or self._is_name(row.keys[name], name)}
-            may_fail = key == _INCLUDE and boolean_field(self.report, row.get(_MAY_FAIL), f"{label}.{_MAY_FAIL}")
-            values = {name: self._value(row.entries[name])[0] for name in sorted(row_names)}
-            for name in row_names:
-                if not is_matrix_value(values[name]):
-                    self.report.error(
-                        row.entries[name], "wrong-kind", f"{label}.{name} must be {VALUE_KINDS}", _OF_MAPPINGS
-                    )
-            rows.append({**values, _MAY_FAIL: True} if may_fail else values)
+                rows.append(self._include_row(row, label, list_names))
+            else:
+                rows.append(self._exclude_row(row, label, list_names))
         return rows
+
+    def _include_row(self, row: MapNode, label: str, list_names: frozenset[str]) -> dict[str, Value]:
+        """Read a row of `include`, which needs a value for each list. The result has `may_fail` only if it is true."""
+        row = with_canonical_keys(self.report, row, [_MAY_FAIL_SPELLINGS])
+        row_names = row.entries.keys() - {_MAY_FAIL}
+        if missing := list_names - row_names:
+            message = f"an item of {label} has no value for '{sorted(missing)[0]}', which other matrix jobs have"
+            self.report.error(row, "missing-value", message, "give it a value for each list")
+        valid_names = {name for name in row_names if name in list_names or self._is_name(row.keys[name], name)}
+        may_fail = boolean_field(self.report, row.get(_MAY_FAIL), f"{label}.{_MAY_FAIL}")
+        values = self._row_values(row, label, valid_names)
+        return {**values, _MAY_FAIL: True} if may_fail else values
+
+    def _exclude_row(self, row: MapNode, label: str, list_names: frozenset[str]) -> dict[str, Value]:
+        """Read a row of `exclude`, which may name only the matrix's lists."""
+        row_names = set(row.entries.keys())
+        if unknown := row_names - list_names:
+            known = ", ".join(sorted(list_names)) or "none"
+            message = f"the matrix has no list '{shortened(sorted(unknown)[0], 40)}'"
+            self.report.error(row, "unknown-name", message, f"its lists are {known}")
+        valid_names = {name for name in row_names if name in list_names or self._is_name(row.keys[name], name)}
+        return self._row_values(row, label, valid_names)
+
+    def _row_values(self, row: MapNode, label: str, names: set[str]) -> dict[str, Value]:
+        """Render the values of `names` in a row, and report those that are not valid matrix values."""
+        values: dict[str, Value] = {}
+        for name in sorted(names):
+            values[name], _ = self._value(row.entries[name])
+        for name in names:
+            if not is_matrix_value(values[name]):
+                self.report.error(row.entries[name], "wrong-kind", f"{label}.{name} must be {VALUE_KINDS}", _VALUE_HINT)
+        return values
 
 
 def _may_shrink_to_one(written: Node, items: Any, *, has_exclude: bool) -> bool:
-    """Return whether all jobs may have one value of a list, although the file does not list just that value."""
-    distinct_values = {_key({"": item}) for item in items}
+    """Return whether a template or `exclude` may leave a list with a single value, which all jobs then share.
+
+    `written` is the list in the file, and `items` its rendered value. A literal list of one value does not count.
+    """
+    distinct_values = {_key({"": item}) for item in items}  # `_key` takes named values; any name will do
     if len(distinct_values) == 1:
         return not isinstance(written, ListNode)  # a template has produced the list
     return has_exclude  # `exclude` may remove all values but one
@@ -227,10 +254,10 @@ def _may_shrink_to_one(written: Node, items: Any, *, has_exclude: bool) -> bool:
 
 def _literal_names(matrix: MapNode) -> frozenset[str]:
     """Return the variables that have no template, neither in their list nor in `include`."""
-    computed: set[str] = set()
-    for row in (matrix, *_mappings_in(matrix.get(_INCLUDE))):
-        computed.update(name for name, node in row.entries.items() if has_template(node))
-    return names_in_matrix(matrix) - computed
+    templated: set[str] = set()
+    for mapping in (matrix, *_mappings_in(matrix.get(_INCLUDE))):
+        templated.update(name for name, node in mapping.entries.items() if has_template(node))
+    return names_in_matrix(matrix) - templated
 
 
 def _mappings_in(rows: Node | None) -> list[MapNode]:
@@ -280,7 +307,10 @@ def is_single(value: object) -> bool:
 
 
 class JobRecord(dict[str, Value]):
-    """An item of `.needs.TASK.legs`. As a matrix value, it gives its job the label of the job that it describes."""
+    """An item of `.needs.TASK.legs`, which describes one matrix job of the upstream task TASK.
+
+    A downstream matrix can use these items as a list. Each downstream job is then labelled like its upstream job.
+    """
 
 
 def _label_parts(value: Value) -> Iterator[Value]:
@@ -342,21 +372,22 @@ def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tup
     """Expand a matrix without regard to `split`. The arguments and the result are as for `legs_of`."""
     written = (*matrix.lists, (_INCLUDE, matrix.include), (_EXCLUDE, matrix.exclude))
     lists: dict[str, Any] = {name: late[name] if name in late else loads(text) for name, text in written}
-    rows = lists.pop(_INCLUDE)
-    left_out = lists.pop(_EXCLUDE)
-    count = (prod(map(len, lists.values())) if lists else 0) + len(rows)
-    if count > COMBINATIONS_MAX or len(rows) > limits.LEGS_MAX:
+    include_rows = lists.pop(_INCLUDE)
+    exclude_rows = lists.pop(_EXCLUDE)
+    combination_count = prod(map(len, lists.values())) if lists else 0
+    count = combination_count + len(include_rows)
+    if count > COMBINATIONS_MAX or len(include_rows) > limits.LEGS_MAX:
         return [], count
-    excluded = [texts_of(row) for row in left_out]
-    row_names = (name for row in rows for name in row)
+    excluded = [texts_of(row) for row in exclude_rows]
+    row_names = (name for row in include_rows for name in row)
     names = dict.fromkeys((*lists, *(name for name in row_names if name != _MAY_FAIL)))
     kept = {_key(one): one for one in _combined(lists) if not _is_among(one, excluded)}
     jobs = list(kept.values())
-    # The jobs of each combination of the lists, each paired with its "extras": the values from `include` that belong to
-    # no list, as strings. A row of `include` extends the jobs of its combination whose extras it does not contradict.
-    # If there is none, the row becomes a new job.
+    # With the list `os: [linux]`, the row `{os: linux, cc: gcc}` adds the "extra" `cc` to the job for linux. A second
+    # row `{os: linux, cc: clang}` contradicts that extra, and so becomes a new job of the same combination.
+    # This maps each combination to its (job, extras) pairs. The jobs are the same dicts as in `jobs`.
     jobs_by_combination = {key: [(job, dict[str, str]())] for key, job in kept.items()}
-    for row in rows:
+    for row in include_rows:
         combination = {name: row.get(name, "") for name in lists or names}  # without lists, all names identify a job
         candidates = jobs_by_combination.setdefault(_key(combination), [])
         row_extras = {name: _text(value) for name, value in row.items() if name not in lists}
@@ -390,10 +421,12 @@ def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str |
     """
     known = [leg.label for leg in legs] if labels else []
     wrong = next((label for label in labels if label not in known), None)
-    some = "; ".join(known[:20])
+    if wrong is None:
+        return None
+    examples = "; ".join(known[:20])
     if len(known) > 20:
-        some += "; …"
-    return None if wrong is None else f"its matrix has no job {wrong[:100]!r}; it has: {some or 'none'}"
+        examples += "; …"
+    return f"its matrix has no job {wrong[:100]!r}; it has: {examples or 'none'}"
 
 
 def _agrees(leg: Mapping[str, str], row: Mapping[str, str]) -> bool:
@@ -416,6 +449,7 @@ def _is_among(values: Mapping[str, Value], excluded: Sequence[Mapping[str, str]]
 
 
 def _key(values: Mapping[str, Value]) -> tuple[tuple[str, str], ...]:
+    """Return a hashable key that is equal for values that steps would see as the same strings."""
     return tuple(sorted(texts_of(values).items()))
 
 

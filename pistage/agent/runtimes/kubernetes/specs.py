@@ -44,7 +44,7 @@ from pistage.value import Frozen
 from pistage.wire import Assign
 
 PROGRAM: Final = "/.pistage-program/supervisor"
-SPOOLS: Final = "/.pistage"
+SPOOLS: Final = "/.pistage"  # where a container keeps the output of its commands
 HOME: Final = f"{SPOOLS}/home"
 _PULL_POLICIES: Final[Mapping[PullPolicy | None, str]] = {PullPolicy.ALWAYS: "Always", PullPolicy.NEVER: "Never"}
 #: The name prefix of the init container that fills the volumes of a container.
@@ -56,7 +56,7 @@ RESTRICTED: Final[Manifest] = {
     "capabilities": {"drop": ["ALL"]},
     "seccompProfile": {"type": "RuntimeDefault"},
 }
-_LEASE: Final = "/.pistage-pod"
+_LEASE: Final = "/.pistage-pod"  # the directory of the lease file, which all containers of a pod share
 #: Replaces these fields of a private engine's container. Every container can write to the lease directory, so the
 #: privileged supervisor must not open the links and devices that it finds there.
 _ENGINE: Final[Manifest] = {
@@ -106,10 +106,9 @@ class ObjectOwner(Frozen):
     program_uid: str = ""
 
     def metadata(self, name: str, **labels: str) -> Manifest:
-        """Return the `metadata` for a new Kubernetes object, with the agent's labels and a reference to the agent's Job
-        as owner.
+        """Return the `metadata` for a new Kubernetes object, with the agent's labels.
 
-        Kubernetes deletes the object when that Job is deleted.
+        The agent's Job owns the object, so Kubernetes deletes the object when that Job is deleted.
         """
         return {
             "name": name,
@@ -203,7 +202,7 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
     A container whose steps are all skipped is omitted, so that its image is not pulled.
     """
     steps = [step for step in task.steps() if step.skip_reason is None]
-    if not steps:
+    if not steps:  # all are skipped, but a pod needs at least one container
         steps = list(task.steps())[:1]
     is_restricted = settings.kubernetes_security == "restricted"
     found = []
@@ -223,6 +222,7 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
             )
         )
     for at, one in enumerate(task.services):
+        # Only root can create a service's `links`, which replace paths in its image with symbolic links.
         switches = bool(one.user or one.links) and not is_restricted
         user = None if switches else one.user
         found.append(
@@ -312,13 +312,16 @@ def pod_of(
         base = merged(_for_own_claims(assign, settings, ids), base)
     spec = dict(base["spec"])
     (model,) = spec.pop("containers", None) or [{}]
-    sources = {one["name"]: one for one in spec.pop("volumes", ())}
+    template_volumes = {one["name"]: one for one in spec.pop("volumes", ())}
     containers = containers_of(task, settings)
-    mounts = {one.name: list(_mounts(one, task, list(claims))) for one in containers}
+    # The Nth entry of `claims` becomes the pod's volume `claim-N`.
+    volume_names = list(claims.keys())
+    claim_names = list(claims.values())
+    mounts = {one.name: list(_mounts(one, task, volume_names)) for one in containers}
     mounted_names = {mount["name"] for of_container in mounts.values() for mount in of_container}
-    volumes = _volumes(mounted_names, sources, containers)
-    volumes += _claim_volumes(claims.values())
-    volumes.append(_program(owner.program, architecture))
+    volumes = _volumes(mounted_names, template_volumes, containers)
+    volumes += _claim_volumes(claim_names)
+    volumes.append(_supervisor_volume(owner.program, architecture))
     resources = _resources(containers, task.resources, model.get("resources") or {}, settings)
     ours: Manifest = {
         # If the kernel kills a whole container, it must restart so that the agent can read its commands' output files.
@@ -334,7 +337,7 @@ def pod_of(
             for one in containers
         ],
     }
-    ours |= _seeders(task, ours["containers"], list(claims.values()), assigned or {})
+    ours |= _seeders(task, ours["containers"], claim_names, assigned or {})
     return {"metadata": merged(base["metadata"], _pod_metadata(assign, owner)), "spec": merged(spec, ours)}
 
 
@@ -376,7 +379,7 @@ def _container_manifest(
     mounts: list[Manifest],
     resources: Manifest,
 ) -> Manifest:
-    base = _model(container, settings, model)
+    base = _base_manifest(container, settings, model)
     ours = _required_fields(container, settings, ids) | {"volumeMounts": mounts}
     manifest: Manifest = merged(base, ours) | {"resources": resources}
     return manifest | _ENGINE if container.name == ENGINE else manifest
@@ -386,11 +389,11 @@ def _seeders(
     task: Task, containers: Sequence[Manifest], claims: Sequence[str], assigned: Mapping[str, int]
 ) -> Manifest:
     """Return the pod's `initContainers` field, which fills the run's new volumes from the images, or `{}` if none."""
-    own = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_NAME_PREFIX)}
+    own_volumes = {f"claim-{at}" for at, claim in enumerate(claims) if claim.startswith(_NAME_PREFIX)}
     # Only the first seeder finds a shared volume empty and fills it. Services go first, as on the other runtimes.
-    of_steps = {context.id for context in task.contexts}
-    in_order = sorted(containers, key=lambda one: one["name"] in of_steps)
-    seeders = (_seeder(one, own) for one in in_order)
+    step_containers = {context.id for context in task.contexts}
+    services_first = sorted(containers, key=lambda one: one["name"] in step_containers)
+    seeders = (_seeder(one, own_volumes) for one in services_first)
     found = [seeder for seeder in seeders if seeder]
     user = assigned.get("runAsUser")
     if user:  # an admission policy may overlook init containers
@@ -398,12 +401,13 @@ def _seeders(
     return {"initContainers": found} if found else {}
 
 
-def _seeder(container: Manifest, claims: set[str]) -> Manifest | None:
-    """Return the init container that copies the files of a container's image into those `claims` that are empty.
+def _seeder(container: Manifest, own_volumes: set[str]) -> Manifest | None:
+    """Return the init container that copies the files of a container's image into the empty ones of `own_volumes`.
 
-    Both share their `resources` and `securityContext` objects, so that adapting one to a namespace adapts the other.
+    Return None if the container mounts none of them, or is the private engine. The init container and `container` share
+    their `resources` and `securityContext` objects, so that adapting one to a namespace adapts the other.
     """
-    mounted = (one for one in container["volumeMounts"] if one["name"] in claims)
+    mounted = (one for one in container["volumeMounts"] if one["name"] in own_volumes)
     # Escape `$`, because Kubernetes expands $(NAME) in a container's command.
     targets = [(one["name"], one["mountPath"].replace("$", "$$")) for one in mounted]
     if not targets or container["name"] == ENGINE:
@@ -413,10 +417,11 @@ def _seeder(container: Manifest, claims: set[str]) -> Manifest | None:
     command = [PROGRAM, "seed"]
     for name, path in targets:
         command += [path, f"{SEEDED}/{name}"]
+    seeded_volumes = dict.fromkeys(name for name, _ in targets)  # each once, even if it is mounted at several paths
     return {key: container[key] for key in shared} | {
         "name": SEEDER + container["name"],
         "command": command,
-        "volumeMounts": mounts + [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in dict(targets)],
+        "volumeMounts": mounts + [{"name": name, "mountPath": f"{SEEDED}/{name}"} for name in seeded_volumes],
     }
 
 
@@ -446,7 +451,7 @@ def _for_own_claims(assign: Assign, settings: AgentConfig, ids: Mapping[str, int
     return {"metadata": {"labels": labels}, "spec": spec}
 
 
-def _model(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
+def _base_manifest(container: PodContainer, settings: AgentConfig, model: Manifest) -> Manifest:
     """Return the base manifest for a container: Pistage's defaults plus the administrator's overrides.
 
     `model` holds the overrides, as a container entry from the administrator's pod template.
@@ -476,7 +481,7 @@ def _required_fields(container: PodContainer, settings: AgentConfig, ids: Mappin
         requested_ids = numbers_of(container.user or "")
         default_ids = (ids.get("runAsUser"), ids.get("runAsGroup"))
         user, group = requested_ids or default_ids
-        # `_model` sets the seccomp profile, so that the template can override it.
+        # `_base_manifest` sets the seccomp profile, so that the template can override it.
         security = {key: value for key, value in RESTRICTED.items() if key != "seccompProfile"}
         if user is not None:
             security["runAsUser"] = user
@@ -489,7 +494,8 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
     """Yield a container's volume mounts.
 
     The containers of a pod share only the lease file, the volumes that the task requests and a private engine's socket.
-    Nothing else is shared, because an action may have to be isolated from the pipeline that calls it.
+    Nothing else is shared, because an action may have to be isolated from the pipeline that calls it. `claimed` has
+    the pipeline's names of the task's volumes, in the order of their claims.
     """
     own = container.name
     yield {"name": "pistage-program", "mountPath": PROGRAM.rpartition("/")[0], "readOnly": True}
@@ -497,10 +503,10 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
     yield {"name": f"output-{own}", "mountPath": SPOOLS}
     yield {"name": f"shm-{own}", "mountPath": SECRETS}
     yield {"name": f"files-{own}", "mountPath": programs.ROOT}
-    if container.context is not None:
+    if container.context is not None:  # it runs steps, so it gets a workspace unless it mounts a volume there
         if all(mount.target != WORKSPACE for mount in container.context.mounts):
             yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
-    elif workspace_target(task, container.asked):
+    elif workspace_target(task, container.asked):  # a service that may read the shared workspace
         yield {"name": "workspace-all", "mountPath": SERVICE_WORKSPACE, "readOnly": True}
     if own == ENGINE:
         yield {"name": "dockerdata-engine", "mountPath": DATA}
@@ -525,17 +531,17 @@ def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequen
     kinds["shm"] = {"emptyDir": {"medium": "Memory", "sizeLimit": "64Mi"}}
     volumes = [source for name, source in sources.items() if name not in kinds]
     volumes.append({"name": "pistage-lease", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
-    sizes = {f"shm-{one.name}": one.asked.shm_bytes for one in containers}
+    sizes = {f"shm-{one.name}": one.asked.shm_bytes for one in containers}  # set only if the pipeline has `shm_size`
     for name in sorted(mounted):
         kind = name.partition("-")[0]
         if sizes.get(name):
             volumes.append({"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": str(sizes[name])}})
-        elif kind in kinds:
+        elif kind in kinds:  # not the claims or the supervisor, which the caller adds, or the lease
             volumes.append(sources.get(kind, kinds[kind]) | {"name": name})
     return volumes
 
 
-def _program(config_map: str, architecture: str) -> Manifest:
+def _supervisor_volume(config_map: str, architecture: str) -> Manifest:
     if architecture not in supervisor.programs():
         raise refused(f"Pistage has no step supervisor for the architecture {architecture}")
     items = [{"key": architecture, "path": PROGRAM.rpartition("/")[2]}]
@@ -543,13 +549,13 @@ def _program(config_map: str, architecture: str) -> Manifest:
 
 
 def _resources(
-    containers: Sequence[PodContainer], reserved: Resources, model: Manifest, settings: AgentConfig
+    containers: Sequence[PodContainer], reserved: Resources, of_template: Manifest, settings: AgentConfig
 ) -> dict[str, Manifest]:
     """Return the resource requests and limits of each container, by name.
 
     Each container has its own limits. Kubernetes sums requests, so the task's reservation is divided among the
     containers. Every container gets a request, because a quota rejects containers without one. A template's requests
-    are minimums, and its limits are defaults.
+    are minimums, and its limits are defaults. `of_template` is the `resources` field of the template's container.
     """
     left = {
         "cpu": Fraction(reserved.cpus_milli or _CPUS_MILLI_LEAST, 1000),
@@ -562,19 +568,20 @@ def _resources(
         own = container.asked.resources
         asked = {"cpu": f"{own.cpus_milli}m" if own.cpus_milli else None, "memory": own.memory_bytes}
         asked[settings.kubernetes_gpu_resource] = own.gpus
-        bounds = dict(model.get("limits") or {})
+        bounds = dict(of_template.get("limits") or {})
         bounds |= {name: str(amount) for name, amount in asked.items() if amount}
-        requests = dict(model.get("requests") or {})
+        requests = dict(of_template.get("requests") or {})
         for name, rest in left.items():
             # Request all that is left of the reservation, but at least the template's request and at most the limit.
             share = max(rest, parse_quantity(requests.get(name)) or Fraction(0))
             share = min(share, parse_quantity(bounds.get(name)) or share)
             left[name] = max(Fraction(0), rest - share)
             requests[name] = f"{math.floor(share * 1000)}m" if name == "cpu" else str(math.floor(share))
-        found[container.name] = model | {"requests": requests, "limits": bounds}
+        found[container.name] = of_template | {"requests": requests, "limits": bounds}
     return found
 
 
 def _limited_first(container: PodContainer) -> tuple[bool, bool]:
+    """Return a sort key that puts containers with a memory limit first, and breaks ties by having a CPU limit."""
     resources = container.asked.resources
     return not resources.memory_bytes, not resources.cpus_milli

@@ -182,16 +182,16 @@ def parse_pistages(
     name = default_name
     if root.get("name") is not None or name is None:
         name = name_field(report, root.entries.get("name"), root)
-    tasks_key = tasks_key_of(root)
+    tasks_key = tasks_key_of(root)  # the key that holds the tasks; a single-step file has none
     check_keys(report, root, DEFINITION if tasks_key else LEAF)
     is_async = boolean_field(report, root.get("async"), "async")
     with_ = map_field(report, root.get("with"), "with")
     inputs = inputs_field(report, root.get("inputs"), with_, has_time=True)
-    of_events, of_step = parts_of_on(root)
-    events = events_field(report, of_events)
-    check_events(report, of_events, events)
-    _blocking_todos(root, report, has_work=True)
-    groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, of_step, report)
+    triggers, failure_hooks = parts_of_on(root)
+    events = events_field(report, triggers)
+    check_events(report, triggers, events)
+    _blocking_todos(root, report, has_work=True)  # a top-level `todo` is only a warning
+    groups = _groups(root, tasks_key, report) if tasks_key else _leaf(root, failure_hooks, report)
     shell = read_shell_setting(root, report)
     groups = tuple(replace(group, steps=_with_shell(group.steps, shell, report)) for group in groups)
     if name is None or not groups:
@@ -233,8 +233,8 @@ def unparsed_json(name: str, root: MapNode, report: DocumentReport) -> Definitio
 def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) -> tuple[str, ...]:
     """Report any `todo` key in `node`, and return its messages if the node is only a placeholder for unfinished work.
 
-    `has_work` is true if the node also has a command or steps. The `todo` is then only a note. Otherwise it is an
-    error, unless the planner fails its task instead.
+    `has_work` is true if the node also has a command or steps. The `todo` is then only a warning, and the result is
+    empty. A placeholder is an error. With `defers_todos` it is a warning too, and its task fails during the run.
     """
     todo = node.entries.get("todo")
     if todo is None:
@@ -249,18 +249,18 @@ def _blocking_todos(node: MapNode, report: DocumentReport, *, has_work: bool) ->
     return () if has_work else tuple(messages)
 
 
-def _with_shell(steps: tuple[StepSource, ...], far: ShellSetting, report: DocumentReport) -> tuple[StepSource, ...]:
-    """Give each `run` step the shell settings `far` from an outer level of the file, unless the step has its own.
+def _with_shell(steps: tuple[StepSource, ...], outer: ShellSetting, report: DocumentReport) -> tuple[StepSource, ...]:
+    """Give each `run` step the shell settings from an `outer` level of the file, unless the step has its own.
 
     Then check each script for common mistakes.
     """
-    made = tuple(replace(step, shell=step.shell.over(far)) if step.node.get("run") else step for step in steps)
-    for step in made:
+    merged = tuple(replace(step, shell=step.shell.over(outer)) if step.node.get("run") else step for step in steps)
+    for step in merged:
         run = step.node.get("run")
         lines = strings_field(report, run, "run")
         if run is not None and lines is not None:
             check_shell_text(run, lines, report, has_shell=step.shell != ShellSetting())
-    return made
+    return merged
 
 
 def _with_normalized_paths(group: TaskSource, file: str, remote: RemoteFile | None) -> TaskSource:
@@ -281,10 +281,13 @@ def _with_normalized_paths(group: TaskSource, file: str, remote: RemoteFile | No
 def _leaf(root: MapNode, on: Node | None, report: DocumentReport) -> tuple[TaskSource, ...]:
     """Parse a pipeline file that consists of a single top-level step into one task named `main`.
 
-    Settings such as `env` are not copied to the task, and remain settings of the file.
+    Settings such as `env` are not copied to the task, and remain settings of the file. `on` is the part of the file's
+    `on` that belongs to the step: its failure hooks, without the triggers.
     """
     body = root.without(*_NOT_OF_ONLY_STEP)
-    step = _step(body if on is None else replace(body, entries={**body.entries, "on": on}), report)
+    if on is not None:
+        body = replace(body, entries={**body.entries, "on": on})
+    step = _step(body, report)
     if step is None:
         return ()
     step = replace(step, env_beside=root.get("env"))
@@ -318,20 +321,22 @@ def _invalid_tasks(tasks: Node | None, groups: tuple[TaskSource, ...]) -> tuple[
 
 
 def _group(name: str, tasks: MapNode, report: DocumentReport) -> TaskSource | None:
+    """Parse the task `name`, in whichever form it is written. Return None after an error that invalidates it."""
     if problem := problem_of_name(name):
         report.error(tasks.keys[name], "bad-name", f"the name of a task {problem}", HINT)
     node = tasks.entries[name]
     match node:
         case ListNode():
-            return _group_of(name, node, node, report, _NO_SETTINGS)
+            return _group_from_step_list(name, node, node, report, _NO_SETTINGS)
         case MapNode() if node.get("call") and not any(node.get(key) for key in ("steps", *COMMANDS)):
             return _calling_group(name, node, report)
         case MapNode():
             if node.get("call") is not None:
                 message = "'call' has no effect in a task with steps"
                 hint = "give the call a task of its own"
+                # Earlier releases ignored the key, so it is a mistake only if it seems to hold work of its own.
                 add_finding = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
-                add_finding(node.keys["call"], "misplaced-key", message, hint)  # earlier releases ignored the key
+                add_finding(node.keys["call"], "misplaced-key", message, hint)
             return _group_from_mapping(name, node, tasks.keys[name], report)
         case _:
             hint = "give it a list of steps: '- run: …' or '- dep: …'"
@@ -347,8 +352,8 @@ def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSour
     """Parse a task with `call`."""
     check_keys(report, node, SHORT_GROUP)
     _blocking_todos(node, report, has_work=True)
-    others = [key for key in node.entries if key in SHORT_GROUP.keys - WITH_CALL and node.get(key) is not None]
-    for key in others:
+    ineffective = [key for key in node.entries if key in SHORT_GROUP.keys - WITH_CALL and node.get(key) is not None]
+    for key in ineffective:
         hint = "write it in the called pipeline, and pass values in 'with'; or in a task that this one needs"
         report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a task with 'call'", hint)
     callee = node.entries["call"]
@@ -363,33 +368,44 @@ def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSour
     dep = normalised_reference(callee)
     with_ = map_field(report, node.get("with"), "with")
     call = StepSource(node=node, name=None, dep=dep, with_=with_, on=None, is_async=False, settings=_NO_SETTINGS)
-    return replace(_group_with(name, (), node, report, node.without(*others)), call=replace(call, remote=remote))
+    group = _build_group(name, (), node, report, keys=node.without(*ineffective))
+    return replace(group, call=replace(call, remote=remote))
 
 
 def _group_from_mapping(name: str, node: MapNode, at: SourcePosition, report: DocumentReport) -> TaskSource | None:
     """Parse a task written as a mapping, which has either `steps` or the command of its only step."""
     has_work = any(node.get(key) is not None for key in ("steps", *COMMANDS))
     if todos := _blocking_todos(node, report, has_work=has_work):
-        return replace(_group_with(name, (), node, report, node), todos=todos)
-    if "steps" not in node.entries and any(node.get(key) is not None for key in COMMANDS):
-        check_keys(report, node, SHORT_GROUP)
-        keys_of_task = GROUP.keys - {"image", "cache"}  # these two go to the only step
-        step = _step(node.without(*keys_of_task), report)
-        if step is None:
-            return None
-        return _group_with(name, (replace(step, env_beside=node.get("env")),), node, report, node)
-    lacks_work = "steps" not in node.entries and node.get("wait") is None
-    check_keys(report, node, SHORT_GROUP if lacks_work and misspelt_run(node.keys) else GROUP)
-    if "steps" not in node.entries and node.get("wait") is not None:
-        return _group_with(name, (), node, report, node)
+        return replace(_build_group(name, (), node, report, keys=node), todos=todos)
+    has_steps_key = "steps" in node.entries
+    if not has_steps_key and _command_keys(node):
+        return _group_from_command(name, node, report)
+    if not has_steps_key and node.get("wait") is not None:  # a task that only waits
+        check_keys(report, node, GROUP)
+        return _build_group(name, (), node, report, keys=node)
+    # A task with a misspelled `run` was meant to have a command, so check it against the keys of that form.
+    check_keys(report, node, SHORT_GROUP if not has_steps_key and misspelt_run(node.keys) else GROUP)
     if node.get("steps") is None:
         hint = "write 'run: …' with a command, or 'steps:' with a list"
         report.error(at, "no-steps", f"the task '{name}' has no 'steps'", hint)
         return None
-    return _group_of(name, node.entries["steps"], node, report, node)
+    return _group_from_step_list(name, node.entries["steps"], node, report, keys=node)
 
 
-def _group_of(name: str, steps: Node, node: SourcePosition, report: DocumentReport, keys: MapNode) -> TaskSource | None:
+def _group_from_command(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
+    """Parse a task that has the command of its only step directly, such as `test: {run: make test}`."""
+    check_keys(report, node, SHORT_GROUP)
+    keys_of_task = GROUP.keys - {"image", "cache"}  # these two go to the only step
+    step = _step(node.without(*keys_of_task), report)
+    if step is None:
+        return None
+    step = replace(step, env_beside=node.get("env"))
+    return _build_group(name, (step,), node, report, keys=node)
+
+
+def _group_from_step_list(
+    name: str, steps: Node, node: SourcePosition, report: DocumentReport, keys: MapNode
+) -> TaskSource | None:
     """Parse a task that has a list of `steps`. `keys` holds the task's other keys."""
     items = list_field(report, steps, f"the task '{name}'", "a list of steps")
     if not items:
@@ -397,14 +413,16 @@ def _group_of(name: str, steps: Node, node: SourcePosition, report: DocumentRepo
             report.error(steps, "empty", f"the task '{name}' is empty", "give it a step: '- run: …' or '- dep: …'")
         return None
     parsed = [_listed_step(item, report) for item in items]
-    own = [one for one in parsed if isinstance(one, StepSource)]
-    if own and keys.get("cache") is not None:
-        own[0] = replace(own[0], node=with_cache_of_task(keys, [one.node for one in own], report))
-    group = _group_with(name, tuple(own), node, report, keys)
-    return replace(group, todos=tuple(one for one in parsed if isinstance(one, str)))
+    valid_steps = [one for one in parsed if isinstance(one, StepSource)]
+    todo_messages = tuple(one for one in parsed if isinstance(one, str))
+    if valid_steps and keys.get("cache") is not None:  # the task's cache moves to its first step
+        first_with_cache = with_cache_of_task(keys, [step.node for step in valid_steps], report)
+        valid_steps[0] = replace(valid_steps[0], node=first_with_cache)
+    group = _build_group(name, tuple(valid_steps), node, report, keys)
+    return replace(group, todos=todo_messages)
 
 
-def _group_with(
+def _build_group(
     name: str, steps: tuple[StepSource, ...], node: SourcePosition, report: DocumentReport, keys: MapNode
 ) -> TaskSource:
     """Build a task from its parsed `steps` and its own `keys`. `node` is its position in the file."""
@@ -451,7 +469,7 @@ def _needs(keys: MapNode, report: DocumentReport) -> tuple[Node, ...]:
 
 
 def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
-    """Parse an item of `steps`. For a placeholder, return the message of its `todo`."""
+    """Parse an item of `steps`. For a placeholder, return the message of its `todo`. Return None after an error."""
     if not isinstance(node, MapNode):
         hint = hint_for_step(node.text) if isinstance(node, ScalarNode) and node.text else None
         report.error(
@@ -515,20 +533,13 @@ def _command_keys(node: MapNode) -> list[str]:
 
 def _check_build(node: MapNode, report: DocumentReport) -> None:
     """Report the keys of a step that conflict with `build` or `publish`."""
-    first, *others = _command_keys(node) or [""]
+    command_keys = _command_keys(node)
+    if not command_keys:
+        return
+    first, *others = command_keys
     for key in others:
-        if key not in _WITHOUT_CONTAINER:
-            continue
-        # Earlier releases ignored the key, so it is a mistake only if it names an image or is a misplaced task.
-        build = node.entries[key]
-        is_task = key == "publish" and find_work(report, node.keys[key], build) is not None
-        add_finding = report.slip if is_task or names_tags(build) else report.warn
-        message = f"'{key}' has no effect in a step with '{first}'"
-        # If the command follows a `build` or `publish` mapping, its line probably lacks the dash that starts a new
-        # step, so the diagnostic points to that line.
-        is_joined = isinstance(build, MapNode) and node.keys[first].line > node.keys[key].line
-        hint = "give each its own step, starting with '- '"
-        add_finding(node.keys[first if is_joined else key], "misplaced-key", message, hint)
+        if key in _WITHOUT_CONTAINER:
+            _report_ignored_build(node, key, first, report)
     if first not in _WITHOUT_CONTAINER:
         return
     for key in NOT_WITH_BUILD:
@@ -537,17 +548,31 @@ def _check_build(node: MapNode, report: DocumentReport) -> None:
             report.error(node.keys[key], "no-effect", f"'{key}' has no effect in a step with '{first}'", hint)
 
 
+def _report_ignored_build(node: MapNode, key: str, command_key: str, report: DocumentReport) -> None:
+    """Report that `key`, which is `build` or `publish`, has no effect because the step also has `command_key`."""
+    # Earlier releases ignored the key, so it is a mistake only if it names an image or is a misplaced task.
+    value = node.entries[key]
+    is_task = key == "publish" and find_work(report, node.keys[key], value) is not None
+    add_finding = report.slip if is_task or names_tags(value) else report.warn
+    message = f"'{key}' has no effect in a step with '{command_key}'"
+    # If the command follows a `build` or `publish` mapping, its line probably lacks the dash that starts a new
+    # step, so the diagnostic points to that line.
+    lacks_dash = isinstance(value, MapNode) and node.keys[command_key].line > node.keys[key].line
+    hint = "give each its own step, starting with '- '"
+    add_finding(node.keys[command_key if lacks_dash else key], "misplaced-key", message, hint)
+
+
 def _check_command(node: MapNode, report: DocumentReport) -> bool:
     """Check that a step says what to run, and in only one way. Return whether the step can be planned."""
     _check_build(node, report)
+    # Those of `dep`, `run`, `script`, `command` and `entrypoint` that the step has, in this order.
     present = [key for key in _command_keys(node) if key not in {"settings", *_WITHOUT_CONTAINER}]
     if not present and _command_keys(node):
         return check_script(node, report)  # a build, or a plugin image with its own entrypoint
     if not present:
         unknown = [key for key in node.keys if key not in STEP.keys and node.get(key) is not None]
-        if not report.forgives_slips and any(
-            explain_unknown_key(key, STEP, homes=HOMES).called in COMMANDS for key in unknown
-        ):
+        our_names = (explain_unknown_key(key, STEP, homes=HOMES).called for key in unknown)  # for other tools' keys
+        if not report.forgives_slips and any(name in COMMANDS for name in our_names):
             return False  # the command is under another tool's key, which was already reported
         report.error(
             node, "no-run", "a step needs 'run' or 'dep'", "write 'run: …' with a command, or 'dep: …' with an action"
@@ -557,7 +582,7 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
         others = " and ".join(f"'{key}'" for key in present[1:])
         message = f"a step with 'dep' does not run its {others}"
         hint = f"start a new step with '- ', or remove {others}"
-        report.slip(node.keys[present[1]], "dep-wins", message, hint, effect="")
+        report.slip(node.keys[present[1]], "dep-wins", message, hint, effect="")  # the message states the effect
     elif "run" in present and len(present) > 1:
         report.error(
             node.keys[present[1]],

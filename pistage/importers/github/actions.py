@@ -5,7 +5,8 @@ The actions themselves are never run.
 Each converter takes an `ActionStep`, and returns the script that replaces the action, if any. It must consume every
 input: `step.source`, `step.text`, `step.lines` and `step.ignore` all remove one from `step.given`, so a call whose
 result is unused only marks the input as handled. Versions are mappings from the number of a matrix job to its version.
-Placeholders such as `<args:>` are explained in `commands`.
+`step.scope.jobs` has those numbers. The version "*" means any. Placeholders such as `<args:>` are explained in
+`commands`.
 """
 
 from __future__ import annotations
@@ -55,6 +56,7 @@ _REASONS: Final = {
 }
 #: Actions that cannot affect whether a run succeeds, with the reason for dropping each.
 DROPPED: Final = {name: reason for reason, names in _REASONS.items() for name in names.split()}
+#: Patterns for the expressions that name the run's own commit or ref, and its own repository.
 _OWN_REF: Final = (
     r"github\.(?:ref|ref_name|sha|head_ref|event\.pull_request\.head\.(?:sha|ref)|event\.release\.tag_name)"
 )
@@ -81,7 +83,7 @@ _INSTALLED: Final = {
         "uv downloads it",
     ),
 }
-#: A tool keeps two numbers of its version, and these keep one, because conda-forge skips some releases.
+#: Versions are shortened, because conda-forge skips some releases. Most tools keep major.minor. These keep the major.
 _MAJOR_ONLY: Final = frozenset({"node", "java", "gradle", "goreleaser", "helm", "deno"})
 #: The versions that a set-up action leaves in place if it is given none.
 _RUNNER_VERSIONS: Final = {"node": "22", "python": "3.12", "java": "17"}
@@ -120,6 +122,7 @@ def _checkout(step: ActionStep) -> str:
     step.ignore("token ssh-key", "the agent checks out with the repository's credentials, which steps do not get")
     if step.job.contexts.has_own_script or not step.is_unconditional:
         step.say("the files are checked out before the first step, whatever the condition")
+    # A depth of "0" means the whole history, which includes the tags. "" means the default of one commit.
     depth = "0" if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given else step.text("fetch-depth")
     asked: Draft = {}
     if depth not in {"", "1"}:
@@ -163,10 +166,10 @@ def _record_version(step: ActionStep, name: str, chosen: Mapping[int, str], *, i
     if name not in job.set_up:
         job.tools.pop(name, None)  # an earlier action needed any version
     job.set_up.add(name)
-    taken = (job.toolchains if is_image else job.tools).setdefault(name, {})
-    if any(taken.get(number, one) != one for number, one in chosen.items()):
+    recorded = (job.toolchains if is_image else job.tools).setdefault(name, {})
+    if any(number in recorded and recorded[number] != one for number, one in chosen.items()):
         raise NotConvertedError(f"this job already has another version of {name}: write a task for each version")
-    taken.update(chosen)
+    recorded.update(chosen)
     always = "" if step.is_certain and step.state != "failure" else ", whatever the condition"
     source = "the image" if is_image else "conda-forge, as the newest release that matches"
     step.say(f"all steps get {name} from {source} {', '.join(dict.fromkeys(chosen.values()))}{always}")
@@ -195,11 +198,44 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     neither a version nor a version file.
     """
     step.ignore("check-latest allow-prereleases token package-manager-cache")
+    versions = _requested_versions(step, language, files)
+    if step.text("architecture") not in {"", "x64"}:
+        raise NotConvertedError("another architecture needs an 'agent' that has it")
+    pattern, script, how = _INSTALLED.get(language, ("", "", ""))
+    # For each matrix job, the version that a script must install, or "" if conda-forge or an image has it.
+    installed = {job: one if re.fullmatch(pattern, one) else "" for job, one in versions.items()}
+    if len(set(installed.values())) > 1:
+        raise VariesError(installed)
+    script_version = installed[step.scope.jobs[0]]  # the same for all matrix jobs
+    if language in OFFICIAL_IMAGES:
+        _record_version(
+            step, language, {job: official_image(language, one) for job, one in versions.items()}, is_image=True
+        )
+    else:
+        default = _RUNNER_VERSIONS.get(language, "")
+        if script_version:  # the script installs the requested version
+            _take_tool(step, language, dict.fromkeys(versions, default))
+        else:
+            _take_tool(step, language, {job: one or default for job, one in versions.items()})
+    asked = step.text("cache")
+    # setup-go caches unless `cache` is false. For the other actions, `cache` names a package manager.
+    cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
+    if not script_version:
+        return ""
+    step.say(f"'{script_version}' is not on conda-forge, so {how}")
+    return script.format(script_version.removesuffix("-dev").replace("-", ""))  # uv writes pypy-3.10 as pypy3.10
+
+
+def _requested_versions(step: ActionStep, language: str, files: tuple[str, ...]) -> Mapping[int, str]:
+    """Return the version of `language` for each matrix job, from the step or else from the repository's files.
+
+    The version is "" if none of them names one.
+    """
     versions = step.scope.texts(step.source(f"{language}-version"))
     file = step.text(f"{language}-version-file")
     read = step.job.conversion.read
     named = versions[step.scope.jobs[0]]
-    if named in {*files, "default"}:  # setup-ruby takes a file name as the version
+    if named in {*files, "default"}:  # setup-ruby takes a file name as the version, or "default" to search `files`
         versions = dict.fromkeys(versions, "")
         file = named.removeprefix("default")
     if not any(versions.values()):
@@ -209,47 +245,26 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
             step.say(f"the version was copied from {shortened(file)}")
     if not any(versions.values()) and language in {"go", "ruby"}:
         versions = dict.fromkeys(versions, version_of(language, read))
-    if step.text("architecture") not in {"", "x64"}:
-        raise NotConvertedError("another architecture needs an 'agent' that has it")
-    pattern, script, how = _INSTALLED.get(language, ("", "", ""))
-    # For each matrix job, the version that a script must install, or "" if conda-forge or an image has it.
-    installed = {job: one if re.fullmatch(pattern, one) else "" for job, one in versions.items()}
-    if len(set(installed.values())) > 1:
-        raise VariesError(installed)
-    version = installed[step.scope.jobs[0]]
-    if language in OFFICIAL_IMAGES:
-        _record_version(
-            step, language, {job: official_image(language, one) for job, one in versions.items()}, is_image=True
-        )
-    else:
-        default = _RUNNER_VERSIONS.get(language, "")
-        if version:  # the script installs the requested version
-            _take_tool(step, language, dict.fromkeys(versions, default))
-        else:
-            _take_tool(step, language, {job: one or default for job, one in versions.items()})
-    asked = step.text("cache")
-    # setup-go caches unless `cache` is false. For the other actions, `cache` names a package manager.
-    cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
-    if not version:
-        return ""
-    step.say(f"'{version}' is not on conda-forge, so {how}")
-    return script.format(version.removesuffix("-dev").replace("-", ""))
+    return versions
 
 
 def _python(step: ActionStep) -> str:
     script = _set_up(step, "python", ".python-version")
     if script or not step.id:
         return script
+    # Later steps can read the action's output `python-version` through the step's id.
     variable = output_variable_of(step.id, "python-version")
     step.provide({"python-version": running_variable(variable)})
     return f'python -V | cut -d" " -f2 >"$PISTAGE_ENV/{variable}"\n'
 
 
 def _go(step: ActionStep) -> str:
-    # Go may download the release that a module asks for, unless version 6 of the action has fixed another.
-    is_fixed = "go-version" in step.given and not re.match(r"v[1-5]\b", step.version)
+    # With GOTOOLCHAIN=auto, Go downloads the release that a module asks for. From v6 on, the action prevents this if
+    # `go-version` names a specific release.
+    action_fixes_version = "go-version" in step.given and not re.match(r"v[1-5]\b", step.version)
     script = _set_up(step, "go")
-    is_fixed &= any(version not in {"*", "1"} for version in step.job.tools["go"].values())
+    is_specific = any(version not in {"*", "1"} for version in step.job.tools["go"].values())
+    is_fixed = action_fixes_version and is_specific
     if not (is_fixed or script or "gotoolchain" in step.job.contexts.env):
         step.job.task.setdefault("env", {})["GOTOOLCHAIN"] = "auto"
     return script
@@ -262,6 +277,7 @@ def _node(step: ActionStep) -> str:
         return ""
     if not re.fullmatch(r"https?://[\w./:-]+", registry):
         raise NotConvertedError("write 'registry-url' to ~/.npmrc in a script")
+    # An .npmrc line such as //registry.npmjs.org/:_authToken=${NODE_AUTH_TOKEN}
     token = f"'{registry.partition(':')[2]}/:_authToken=${{NODE_AUTH_TOKEN}}'"
     # The variable must be set for npm to read the file. A step's own NODE_AUTH_TOKEN replaces this one.
     default = '[ "$NODE_AUTH_TOKEN" ] || echo NODE_AUTH_TOKEN=unset >>"$GITHUB_ENV"'
@@ -292,6 +308,7 @@ def _ruby(step: ActionStep) -> str:
 
 def _php(step: ActionStep) -> str:
     _set_up(step, "php", ".php-version")
+    # A coverage driver, such as xdebug, is an extension too. `:name` disables one extension, and `none` all of them.
     names = re.findall(r"[^\s,]+", f"{step.text('extensions')} {step.text('coverage').replace('none', '')}")
     disabled = [one for one in names if one == "none" or one.startswith(":")]
     tools = step.text("tools")
@@ -323,7 +340,7 @@ def _composer_packages(tools: str) -> list[str]:
     for tool in re.findall(r"[^\s,]+", tools):
         name, _, version = tool.partition(":")
         if name in {"composer", "pecl", "phpize", "php-config", "none"} and version != "v1":
-            continue  # there is nothing to install
+            continue  # there is nothing to install; `composer:v1` is an exception, and is rejected below
         if name not in _PHP_TOOLS or not re.fullmatch(r"[\w.]*", version):
             raise NotConvertedError(f"write the command that installs {shortened(name)}")
         constraint = f":^{version.lstrip('v')}" if version else ""
@@ -337,6 +354,7 @@ def _beam(step: ActionStep) -> str:
     if file := step.text("version-file"):
         text = step.job.conversion.read(file)
         elixir, otp = (dict.fromkeys(otp, version_in(file, text, name)) for name in ("elixir", "erlang"))
+    # An image's tag ends with OTP's two-digit major version, as in `-otp-27`.
     if not all(re.match(r"\d\d\b", one) for one in otp.values()):
         raise NotConvertedError("no official image is known for this version of OTP: set 'image'")
     images = {job: official_image("elixir", one.partition("-otp")[0]) for job, one in elixir.items()}
@@ -348,17 +366,19 @@ def _rust(step: ActionStep, default: str = "") -> str:
     """Set up Rust from conda-forge if that is enough. Otherwise use the official image, and return a rustup script."""
     toolchain = step.source("toolchain") or default or step.version
     term = step.scope.term(toolchain)
-    names = term.texts.values() if isinstance(term, KnownTerm) else []  # rustup rejects any other unknown name
+    # The toolchain of each matrix job. If it is known only during the run, rustup is left to check it.
+    names = term.texts.values() if isinstance(term, KnownTerm) else []
     step.provide({"name": term} if step.is_unconditional else {})
     if not all(re.fullmatch(r"stable|beta|nightly[\d-]*|1\.[\d.]+", one) for one in names):
         raise NotConvertedError(f"this toolchain is not converted: install it with rustup in the image {RUST_IMAGE}")
     options = {"--component": step.text("components"), "--target": f"{step.text('targets')},{step.text('target')}"}
-    more = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
-    if isinstance(term, KnownTerm) and not _needs_rustup(step, list(names), more):
+    # For example, " --component clippy --target wasm32-wasip1".
+    extras = "".join(f" {flag} {one}" for flag, text in options.items() for one in re.findall(r"[\w.-]+", text))
+    if isinstance(term, KnownTerm) and not _needs_rustup(step, list(names), extras):
         _take_tool(step, "rust", {job: rust_channel(step.job, one) for job, one in term.texts.items()})
         return ""
     _record_version(step, "rust", dict.fromkeys(step.job.scope.jobs, RUST_IMAGE), is_image=True)
-    install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{more}\n"
+    install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{extras}\n"
     components = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
     if len(set(names)) > 1:  # only the matrix jobs with the stable toolchain get them
         components = f'[ "{toolchain}" != stable ] || {components}'
@@ -366,22 +386,33 @@ def _rust(step: ActionStep, default: str = "") -> str:
 
 
 def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool:
-    """Return whether the job needs more than one stable toolchain with Clippy and rustfmt, which conda-forge has."""
+    """Return whether the job needs rustup, because conda-forge's Rust is not enough.
+
+    conda-forge provides a single stable toolchain with Clippy and rustfmt. `options` are the `--component` and
+    `--target` options that rustup would get.
+    """
     job = step.job
-    is_pinned = rust_channel(step.job, "none") != "none"  # the repository has a toolchain file
+    is_pinned = _has_toolchain_file(step)
     if "rust" in job.set_up or job.is_read_later("toolchain") or not step.is_unconditional:
         return True
-    file_needs_rustup = not rust_channel(job, "*")
+    file_needs_rustup = rust_channel(job, "*") == ""  # "" is a toolchain that only rustup can install
     if file_needs_rustup or (is_pinned and len(set(toolchains)) > 1):
         return True
     is_stable = all(re.fullmatch(r"stable|1\.[\d.]+", one) for one in toolchains)
-    has_more = re.sub(r" --component (?:clippy|rustfmt)", "", options)
-    return not is_stable or bool(has_more or USES_RUSTUP.search("\n".join([*job.scripts, job.later_scripts()])))
+    other_options = re.sub(r" --component (?:clippy|rustfmt)", "", options)
+    if not is_stable or other_options:
+        return True
+    return USES_RUSTUP.search("\n".join([*job.scripts, job.later_scripts()])) is not None
+
+
+def _has_toolchain_file(step: ActionStep) -> bool:
+    return rust_channel(step.job, "none") != "none"  # the default is returned only if the repository has no such file
 
 
 def _rust_of_actions_rs(step: ActionStep) -> str:
     step.ignore("profile")
-    if "true" not in [step.text("override"), step.text("default")] and step.given.get("toolchain") != "stable":
+    selects_toolchain = "true" in [step.text("override"), step.text("default")]
+    if not selects_toolchain and step.given.get("toolchain") != "stable":
         raise NotConvertedError("without 'override' it only installs a toolchain: write rustup toolchain install")
     return _rust(step, "stable")
 
@@ -391,8 +422,9 @@ def _rust_with_flags(step: ActionStep) -> str:
     has_cache = step.text("cache") != "false"
     flags = step.word(step.given.pop("rustflags", "-D warnings"))
     override = 'rustup override set "$(rustup default | cut -d" " -f1)"\n' if "toolchain" in step.given else ""
-    if override and rust_channel(step.job, "none") != "none":
-        step.job.scripts.append(override)  # only rustup can override the repository's toolchain file
+    if override and _has_toolchain_file(step):
+        # Only rustup can override the repository's toolchain file. A script that calls it makes `_rust` choose rustup.
+        step.job.scripts.append(override)
     script = _rust(step, "stable")
     cache_downloads(step, "cargo" if has_cache else "")
     if script:  # rustup is used
@@ -403,6 +435,7 @@ def _rust_with_flags(step: ActionStep) -> str:
 
 
 def _install_crates(step: ActionStep) -> str:
+    # The action's own version can name the tool, as in `taiki-e/install-action@nextest`.
     crates = [
         re.sub("^nextest", "cargo-nextest", one) for one in re.findall(r"[^\s,]+", step.text("tool") or step.version)
     ]
@@ -461,7 +494,7 @@ def _golangci_lint(step: ActionStep) -> str:
     if not re.fullmatch(r"latest|v[12]\.[\d.]+", version):
         raise NotConvertedError("write the commands that install and run this version")
     step.need("go")
-    if any(re.fullmatch(r"1\.(?:1?\d|20)", one) for one in step.job.tools["go"].values()):
+    if any(re.fullmatch(r"1\.(?:1?\d|20)", one) for one in step.job.tools["go"].values()):  # Go 1.0 to 1.20
         raise NotConvertedError("building it needs Go 1.21 or newer: run it in the image golangci/golangci-lint")
     # Up to version 6 of the action, `latest` is a release of golangci-lint v1.
     is_v1 = version.startswith("v1") or (version == "latest" and re.match(r"v[1-6]\b", step.version))
@@ -471,7 +504,7 @@ def _golangci_lint(step: ActionStep) -> str:
 
 
 def _govulncheck(step: ActionStep) -> str:
-    step.given["go-version"] = step.source("go-version-input")
+    step.given["go-version"] = step.source("go-version-input")  # the input name that `_set_up` reads
     if step.text("repo-checkout") != "false":
         step.job.has_checkout = True
         step.job.task.setdefault("checkout", {})
@@ -484,6 +517,7 @@ def _trivy(step: ActionStep) -> str:
     _take_program(step, "trivy")
     if step.given.get("format") == "sarif":
         step.ignore("format output", "nothing here shows a SARIF file, so the findings go to the log")
+    # `names` maps the action's inputs to Trivy's options.
     names = {one: one for one in ("format", "output", "exit-code", "ignore-unfixed", "severity", "scanners", "timeout")}
     names |= {"vuln-type": "pkg-types", "skip-dirs": "skip-dirs", "trivy-config": "config"}
     options = "".join(f"<{key}? --{option}=>" for key, option in names.items())

@@ -69,13 +69,15 @@ SELECT spec FROM task WHERE run_id = ? AND position = ? AND (instr(spec, '"appro
 _APPROVERS: Final = f"""
 SELECT {APPROVERS} FROM deployment WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state = 'planned')
 """
+# A task's approval request, as a `_Request`.
 _REQUEST: Final = """
 SELECT state, COALESCE(environment_approvers, '[]'), approver FROM approval WHERE run_id = ? AND position = ?
 """
 # For a task with `may_fail`, the position that holds its approval: that of its matrix, or else its own.
 _MAY_FAIL: Final = "SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ? AND position = ? AND may_fail"
 _RUN: Final = "SELECT project, name, number FROM run WHERE id = ?"
-#: SQL from FROM onwards: the approvals in `:state` of all runs for the same fork commit as `:run_id`.
+#: SQL from FROM onwards: the approvals in `:state` of all runs for the same fork commit as `:run_id`. The alias `one`
+#: is the run `:run_id`, and `run` is each run of that commit.
 OF_SAME_COMMIT: Final = f"""
 FROM run AS one JOIN run ON run.project = one.project AND run.git_commit = one.git_commit
   AND run.repository_id = one.repository_id AND run.git_ref = one.git_ref AND run.needs_approval
@@ -90,6 +92,7 @@ SELECT one.id, position, run.project, :task, approval.state, asked_at, until, de
   comment, message, terms, inputs
 {OF_SAME_COMMIT} LIMIT 1
 """
+# The values of a task's runtime expressions, and its definition.
 _LATE: Final = (
     f"SELECT late, {SPEC} FROM task JOIN task_values USING (run_id, position) WHERE run_id = ? AND position = ?"
 )
@@ -99,7 +102,8 @@ INSERT INTO approval (run_id, position, project, task, state, asked_at, until, c
 VALUES (?, ?, ?, ?, 'waiting', ?, ?, '', ?, ?, '{}', ?)
 """
 _ASKED: Final = "SELECT project, state, terms, first_approver FROM approval WHERE run_id = ? AND position = ?"
-# Subjects an approval that older masters requested to the environment's rule.
+# Older masters left `environment_approvers` NULL, which exempts an approval from the environment's rule. Setting it to
+# an empty list makes the rule apply.
 _COVER: Final = """
 UPDATE approval SET environment_approvers = COALESCE(environment_approvers, '[]') WHERE run_id = ? AND position = ?
 """
@@ -131,6 +135,14 @@ class ApprovalReview(NamedTuple):
     demands: dict[str, tuple[str, ...]]
 
 
+class _Request(NamedTuple):
+    """A row of the `_REQUEST` query."""
+
+    state: str
+    environment_approvers: str  # JSON list of the environment's approvers at the time of the request
+    approver: str | None  # JSON of the `Approver` who decided, if any
+
+
 def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
     """Return whether the task `key`, which is otherwise ready to run, must wait for approval.
 
@@ -141,14 +153,14 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
     `first`, which is `key` itself or, for a matrix, the job that would be queued first.
     """
     approvers = _environment_approvers(tx.db, key.id)
-    change = ""
-    request = tx.db.execute(_REQUEST, key.id).fetchone()
-    if request is not None:
+    change = ""  # why an existing request is outdated
+    row = tx.db.execute(_REQUEST, key.id).fetchone()
+    if row is not None:
+        request = _Request(*row)
         if approvers is not None:
             change = _outdated_by(tx, key, approvers, request)
         if not change:  # the existing request still stands
-            state = request[0]
-            return bool(state != ApprovalState.APPROVED)
+            return bool(request.state != ApprovalState.APPROVED)
         change = "; ".join(filter(None, (change, secret_versions.change_of(tx.db, key))))
         tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
@@ -164,31 +176,34 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
 
 
 def _environment_approvers(db: sqlite3.Connection, task_id: tuple[str, int]) -> tuple[str, ...] | None:
-    """Return the approvers of the environment that a task has yet to deploy to, or None if there is no such task."""
+    """Return the approvers of the environment that a task has yet to deploy to. They are empty if it needs none.
+
+    Return None if the task has no pending deployment, or if not all masters support the rules of environments.
+    """
     row = db.execute(_APPROVERS, task_id).fetchone()
     is_known = row is not None and command_version(db) >= versions.ENVIRONMENT_RULES_SINCE
     return tuple(json.loads(row[0])) if is_known else None
 
 
-def _outdated_by(
-    tx: Transaction, key: TaskKey, approvers: tuple[str, ...], request: tuple[str, str, str | None]
-) -> str:
+def _outdated_by(tx: Transaction, key: TaskKey, approvers: tuple[str, ...], request: _Request) -> str:
     """Explain why a deployment's approval request does not meet the rule of its environment, or return "" if it does.
 
-    `approvers` are the environment's current approvers, and `request` is a row of the `_REQUEST` query.
+    `approvers` are the environment's current approvers.
     """
-    state, asked_of, approver = request
-    change = "" if set(approvers) == set(json.loads(asked_of)) else "the approvers of the environment have changed"
-    if state == ApprovalState.WAITING:
+    is_same_rule = set(approvers) == set(json.loads(request.environment_approvers))
+    change = "" if is_same_rule else "the approvers of the environment have changed"
+    if request.state == ApprovalState.WAITING:
         return change
-    if state != ApprovalState.APPROVED or not approvers:
+    if request.state != ApprovalState.APPROVED or not approvers:
         return ""
+    # The request was approved. It stands only if its approver satisfies the current rule.
     tx.db.execute(_COVER, key.id)
-    who = codec.from_json_or_none(Approver, approver or "")
-    now = review(tx, key)
-    if who is None or not satisfies_approved_by(who, now.terms, approvers):
+    approver = codec.from_json_or_none(Approver, request.approver or "")
+    current = review(tx, key)
+    if approver is None or not satisfies_approved_by(approver, current.terms, approvers):
         return change or "the approver turned out to have started the run"
-    return change if now.takes_two else ""  # the first of two approvers was checked against the earlier rule
+    # Of two approvers, the first was checked only against the earlier rule, so a changed rule needs a new request.
+    return change if current.takes_two else ""
 
 
 def ask_again(tx: Transaction, key: TaskKey, change: str) -> None:
@@ -221,11 +236,14 @@ def may_fail_unapproved(db: sqlite3.Connection, key: TaskKey) -> bool:
     """
     if (row := db.execute(_MAY_FAIL, key.id).fetchone()) is None:
         return False
-    asker = (key.run_id, row[0])
-    if (known := db.execute(_STATE, asker).fetchone()) is not None:
-        return bool(known[0] != ApprovalState.APPROVED)
-    task = _planned(db, asker)
-    return task is not None and (task.approval is not None or bool(_environment_approvers(db, asker)))
+    (approval_position,) = row
+    holder_id = (key.run_id, approval_position)
+    if (request := db.execute(_STATE, holder_id).fetchone()) is not None:
+        (state,) = request
+        return bool(state != ApprovalState.APPROVED)
+    # No approval has been requested, so look up whether the task needs one.
+    task = _planned(db, holder_id)
+    return task is not None and (task.approval is not None or bool(_environment_approvers(db, holder_id)))
 
 
 def _planned(db: sqlite3.Connection, task_id: tuple[str, int]) -> Task | None:
@@ -252,10 +270,11 @@ def _ask(tx: Transaction, key: TaskKey, task: Task | None, approval: Approval, m
         is_of_fork=approval.is_of_fork,
     )
     message = shortened(message, limits.APPROVAL_TEXT_CHARS_MAX)
-    times = (tx.at, tx.at + round(1000 * approval.timeout_s))
+    until = tx.at + round(1000 * approval.timeout_s)
     approvers = None if task is None else _environment_approvers(tx.db, key.id)
-    rules = (codec.to_json(ApprovalTerms, terms), None if approvers is None else codec.canonical_json(approvers))
-    tx.db.execute(_ASK, (*key.id, project, key.name, *times, message, *rules))
+    terms_json = codec.to_json(ApprovalTerms, terms)
+    approvers_json = None if approvers is None else codec.canonical_json(approvers)
+    tx.db.execute(_ASK, (*key.id, project, key.name, tx.at, until, message, terms_json, approvers_json))
     secret_versions.record_secret_versions(tx.db, key)
     asked = review(tx, key)
     is_explained = command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE  # every master must store the same event
@@ -285,8 +304,8 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     Those users cannot be independent approvers. An existing approval remains valid even if the approver turns out to
     have caused the run. In that case, however, the approval gives the task no access to secrets.
     """
-    project, state, text, first = tx.db.execute(_ASKED, key.id).fetchone()
-    terms: ApprovalTerms = codec.from_json(ApprovalTerms, text)
+    project, state, terms_json, first_approver = tx.db.execute(_ASKED, key.id).fetchone()
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, terms_json)
     note_causes(tx, key.run_id, causes_of(tx.db, key.run_id))
     starters = starters_of_rollback(tx.db, key.id) or starters_of(
         tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork
@@ -297,10 +316,12 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     if not (are_there_people and needs_second_person(terms, demands)):
         starters = Starters(starters.names)  # no independent approver is needed, so unknown starters do not matter
     tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
+    # `starters.unknown` explains why some starters may be unknown. It is "" if all are known.
     takes_two = bool(starters.unknown) and (is_strict(tx.db, project) or _needs_proof(tx.db, starters, terms, demands))
     about_starters = starters.unknown
     if takes_two:
-        about_starters += f", so it takes two approvers{f', and {first} is the first' if first else ''}"
+        about_first = f", and {first_approver} is the first" if first_approver else ""
+        about_starters += f", so it takes two approvers{about_first}"
         if not is_strict(tx.db, project):
             about_starters += " (an admin can waive the second: --waive-second-approval of `pistage repo add`)"
     reason = waiting_text(terms, demands, has_people=are_there_people)
@@ -335,7 +356,10 @@ def _needs_proof(
 
 
 def _unlinked_fields(db: sqlite3.Connection, starters: Starters) -> dict[str, object]:
-    """Return the fields of a reason that name the accounts whose links would make all starters known."""
+    """Return the fields of a wait reason that list the Git provider accounts that are not linked to a user.
+
+    These accounts are `starters.strangers`. Linking them would make all starters known.
+    """
     if command_version(db) < versions.SELF_LINKS_SINCE or not starters.strangers:
         return {}
     accounts = sorted({(one.login, one.id) for one in starters.strangers})
@@ -358,7 +382,7 @@ def shortage_of(tx: Transaction, project: str, asked: ApprovalReview) -> str:
     """Explain that too few users can give an approval at present, and what to do. Return "" if there are enough."""
     named = json.dumps([one for by in (asked.terms.by, *asked.demands.values()) for one in by])
     users = approver_pools.approvers_in(tx.db.execute(approver_pools.USERS, (project, named, tx.at)).fetchall())
-    is_old = command_version(tx.db) < versions.SELF_LINKS_SINCE
+    is_old = command_version(tx.db) < versions.SELF_LINKS_SINCE  # then the wording must match that of older masters
     pool = ApproverPool(project=project, users=users, has_people=has_people(tx.db), has_released_wording=is_old)
     return pool.shortage_for(asked.terms, asked.demands, takes_two=asked.takes_two and is_strict(tx.db, project))
 
@@ -436,7 +460,8 @@ def load_demands(
 ) -> dict[str, tuple[str, ...]]:
     """Return who must approve a task before it gets each of its secrets, as a mapping from secret name to approvers.
 
-    The secrets' current rules are used. Secrets that need no approval are omitted.
+    The secrets' current rules are used. Secrets that need no approval are omitted. `task_id` is a run id and position,
+    which select among a secret's values for different environments and repositories. The default matches no task.
     """
     return demands_in(db.execute(RULES, (project, json.dumps(terms.secrets), *task_id)).fetchall())
 
@@ -451,6 +476,7 @@ def demands_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
 
 
 def _push_logins(db: sqlite3.Connection, project: str) -> list[str]:
+    """Return the names of the project's logins for pushing images. Older masters return the stored keys as they are."""
     keys = [key for (key,) in db.execute(_PUSH_LOGINS, (project,))]
     if command_version(db) < versions.REPOSITORY_VALUES_SINCE:  # every master must store the same rows
         return keys

@@ -71,19 +71,21 @@ async def assignments(
         if isinstance(made, Result):
             ends.append(Finished(at=wire.now_ms(), attempt_id=row["id"], fence=row["fence"], result=made))
         else:
-            messages.append(
-                replace(made, is_traced=True) if is_traced and _supports(row["info"], Feature.TRACES) else made
-            )
+            if is_traced and _supports(row["info"], Feature.TRACES):
+                made = replace(made, is_traced=True)
+            messages.append(made)
     return messages, ends
 
 
 async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun | None) -> wire.Assign | Result:
+    """Return the assignment for a row of `_ASSIGNMENTS`, or the result that ends the attempt if it cannot start."""
     try:
         mismatch = _mismatch(row["demand"], row["info"], is_untrusted=bool(row["is_untrusted"]))
         if mismatch is not None:
             return Result(state=State.LOST, failure=FailureClass.LOST, reason=f"its agent has changed: {mismatch}")
         assign = _assignment(row)
         if row["retry_of"] and assign.git is not None and assign.task.reuse is None:
+            # In a retry, the triggering actor of `compat: github` is the user who started the retry.
             actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
             assign = replace(assign, task=with_triggering_actor(assign.task, actor))
         if assign.volumes and row["checks_volumes"] and _supports(row["info"], Feature.VOLUME_CHECKS):
@@ -115,12 +117,12 @@ def _for_older_agent(files: Sequence[wire.StoredFiles]) -> Iterator[wire.StoredF
     """Yield the files for an older agent, which can neither link directories nor restore a part of an artifact."""
     for one in files:
         yield replace(one, alias="", is_foreign=False)
-        if one.alias:
+        if one.alias:  # a second copy replaces the link
             yield replace(one, directory=one.alias, alias="")
 
 
 # When a run's ref was created, and when its layers were last removed. There is no row if the run may not store caches:
-# it was debugged or started manually, or its ref was deleted.
+# it was debugged or started manually, or its ref was deleted. A run without a repository gets a row of two NULLs.
 _CACHING_RUN = """
 SELECT head.created_at, head.layers_removed_at
 FROM run LEFT JOIN head ON head.repository_id = run.repository_id AND head.ref = run.git_ref
@@ -135,6 +137,7 @@ async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row)
     The layers are kept in a "data root", the build engine's storage on the agent, which `layer_cache` names.
     """
     task = assign.task
+    # Whether all masters and this agent support storing layers and images.
     can_store = bool(row["has_images"]) and _supports(row["info"], Feature.STORED_IMAGES)
     if task.renews_layers and not can_store:
         # An older agent does not know this flag. Giving it no data root has the same effect: it rebuilds every layer.
@@ -158,13 +161,15 @@ async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
     """
     if (run := await snapshot.row(_CACHING_RUN, (assign.run_id,))) is None:
         return ""
+    # `run` has the two times of `_CACHING_RUN`, so a change of either changes the hash.
     [about] = await snapshot.rows(OWNER_OF_ATTEMPT, (assign.attempt_id,))
     owner = asdict(cache_owner(tuple(about)))
     return short_hash(assign.cluster_id, *run, owner, layers_prefix(assign.task))
 
 
 # The plan of each finished task with volumes in a gang (a group of co-located tasks), with the ids of the steps that
-# started. Matrix jobs that share their matrix's plan (`spec = ''`) are merged into one row.
+# started. Matrix jobs that share their matrix's plan (`spec = ''`) are merged into one row, by the matrix's position
+# (`leg_of`). CROSS JOIN is an inner join that makes SQLite read `task` first.
 _STARTED_STEPS = f"""
 SELECT {SPEC}, json_group_array(DISTINCT step.id)
 FROM task CROSS JOIN step ON step.attempt_id = task.attempt_id
@@ -217,8 +222,13 @@ def _supports(info: str, feature: Feature) -> bool:
 
 # One row for each queued attempt in a JSON list of ids, in that order.
 # - `checks_volumes`, `has_service_logs`, `has_digests` and `has_images`: all masters support that feature.
+# - `nominal`: the scheduled time, if a schedule created the run.
+# - `late`: the values of the task's runtime expressions. `demand`: its requirements. `info`: the agent's `AgentInfo`.
+# - `decided_by` and `inputs`: who approved the task, and with which values. A matrix job uses its matrix's approval.
+# - `runs_without_volumes`: the task's volumes were lost, but it is a cleanup task, which runs anyway.
 # - `has_walls`: projects are isolated from each other.
-# - `is_never_held`: a failed step must not be paused for debugging.
+# - `is_never_held`: a failed step must not be paused for debugging, because the task has `may_fail`, or because an
+#   earlier pause of the task ended in failure or expired.
 # - `logins`: the project's secrets whose names start with "registry:". (";" is the character after ":".)
 _ASSIGNMENTS = f"""
 SELECT attempt.id, attempt.fence, attempt.number, run.id AS run_id, run.number AS run_number, run.name, run.nominal,
@@ -246,13 +256,15 @@ ORDER BY asked.key
 
 
 def _assignment(row: Row) -> wire.Assign:
-    head = _plan_from(row["plan"])
+    """Build the part of an assignment that needs no further query."""
+    plan = _plan_from(row["plan"])
     task = with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
-    task = replace(task, called_by=None, item=task.item if task.has_storage else 0)  # older agents know neither
+    # Older agents know neither field, and a field at its default is not sent. `item` matters only for storage.
+    task = replace(task, called_by=None, item=task.item if task.has_storage else 0)
     if task.matrix is not None and task.matrix.computed:  # only the leader reads it
         task = replace(task, matrix=replace(task.matrix, computed=()))
     if row["has_walls"]:
-        head, task = with_external_names(head, task, row["project"])
+        plan, task = with_external_names(plan, task, row["project"])
     # Send the resolved agent labels, because the agent may use them to select a Kubernetes pod template.
     if any(one.kind is LateKind.AGENT for one in _task_from(row["spec"]).late):
         task = replace(task, constraints=demands.from_json(row["demand"]).constraints)
@@ -266,12 +278,8 @@ def _assignment(row: Row) -> wire.Assign:
     if task.hold_s and row["is_never_held"]:
         task = replace(task, hold_s=0)
     if row["is_untrusted"]:
-        task = with_shared_mounts_read_only(task, head.volumes)
-    if head.scheduled is not None and not _supports(row["info"], Feature.DAYS if head.scheduled.day else Feature.DATES):
-        task = with_date_exported(task, head.scheduled)
-        head = replace(head, scheduled=None)
-    elif task.reuse is not None and not _supports(row["info"], Feature.DATED_REUSE):
-        task = with_exports(task, date_variables(task, head.scheduled, head.git))
+        task = with_shared_mounts_read_only(task, plan.volumes)
+    plan, task = _with_dates_for_older_agent(plan, task, row["info"])
     return wire.Assign(
         attempt_id=row["id"],
         fence=row["fence"],
@@ -282,13 +290,13 @@ def _assignment(row: Row) -> wire.Assign:
         cluster_id=row["cluster_id"] or "",
         task=with_shared_parameters(replace(task, name=row["task_name"], concurrency=None)),
         matrix=texts_of(loads(row["matrix"] or "{}")),
-        networks=head.networks,
-        volumes=head.volumes,
+        networks=plan.networks,
+        volumes=plan.volumes,
         scheduled_at=row["nominal"],
         masks=task.credentials(),
         registries=_registries_with_login(row["logins"], task),
-        git=head.git,
-        scheduled=head.scheduled,
+        git=plan.git,
+        scheduled=plan.scheduled,
         keeps_service_logs=bool(task.services and row["has_service_logs"] and _supports(row["info"], Feature.SERVICES)),
         # `has_service_logs` also applies here, because reporting image pulls needs the same Raft command version as
         # service logs.
@@ -300,19 +308,33 @@ def _assignment(row: Row) -> wire.Assign:
     )
 
 
+def _with_dates_for_older_agent(plan: Plan, task: Task, info: str) -> tuple[Plan, Task]:
+    """Add the run's date variables to the task, if the agent that `info` describes is too old to set them itself."""
+    if plan.scheduled is not None and not _supports(info, Feature.DAYS if plan.scheduled.day else Feature.DATES):
+        task = with_date_exported(task, plan.scheduled)
+        plan = replace(plan, scheduled=None)
+    elif task.reuse is not None and not _supports(info, Feature.DATED_REUSE):
+        task = with_exports(task, date_variables(task, plan.scheduled, plan.git))
+    return plan, task
+
+
 def uses_built_images(task: Task) -> bool:
     """Return whether a task may make or use an unpushed image."""
     return task.needs_engine or task.has_publish or any(built_digest(one.image) for one in task.containers)
 
 
 def _image_owner(row: Row, task: Task) -> str:
-    """Return the owner of the unpushed images that an attempt may use. Logs show digests, so those grant no access."""
+    """Return the owner of the unpushed images that an attempt may use, or "" if it uses none.
+
+    Knowing an image's digest must not be enough to use the image, because logs show digests.
+    """
     if not uses_built_images(task):
         return ""
     return short_hash(row["project"], bool(row["is_untrusted"]))
 
 
 def _registries_with_login(logins: str, task: Task) -> tuple[str, ...]:
+    """Return the registries that the task may contact and for which the project has a login secret."""
     known = {name.removeprefix(SECRET_OF_REGISTRY) for name in json.loads(logins)}
     may_use_any = task.needs_engine or task.has_publish
     if known and not may_use_any:

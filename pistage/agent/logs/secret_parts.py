@@ -114,12 +114,13 @@ def parts_of(secret: str) -> set[str]:
 
 
 def _of_secret(text: str, depth: int) -> set[str]:
+    """Return `text` itself, and the sensitive parts that it has if it is read as a document, as lines or as base64."""
     parts = {text, text.strip()}
     if depth and len(text) >= limits.MASK_CHARS_MIN:
         parts |= _of_document(text, _Key.NOTHING, depth - 1) or set()
         for line in text.split("\n"):
             parts |= _of_line(line.strip(), depth - 1)
-        with suppress(ValueError):
+        with suppress(ValueError):  # the text is not base64 of UTF-8
             decoded = base64.b64decode("".join(text.split()), validate=True).decode()
             if "".join(decoded.split()).isprintable():
                 parts |= _of_secret(decoded, depth - 1)
@@ -136,7 +137,10 @@ def _of_document(text: str, key: _Key, depth: int) -> set[str] | None:
         documents = list(yaml.load_all(re.sub(r"(?m)^\t+", " ", text), yaml.BaseLoader))
         if all(isinstance(document, str) for document in documents):
             return None
-        return {part for one, value in _fields_of(documents, key, set()) for part in _of_field(one, value, depth)}
+        parts: set[str] = set()
+        for field_key, value in _fields_of(documents, key, seen=set()):
+            parts |= _of_field(field_key, value, depth)
+        return parts
     except (yaml.YAMLError, ValueError, OverflowError, RecursionError):
         return None
 
@@ -148,7 +152,7 @@ def _fields_of(node: object, key: _Key, seen: set[tuple[int, _Key]]) -> Iterator
     A field with a neutral name counts as secret if its parent does, as in `passwords: {ada: …}`.
     """
     if isinstance(node, str):
-        # JSON escapes emoji as surrogate pairs.
+        # JSON escapes an emoji as two surrogates. The round trip through UTF-16 joins them into one character.
         yield key, node.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
     elif (id(node), key) not in seen:  # YAML aliases can repeat a node endlessly
         seen.add((id(node), key))
@@ -181,16 +185,19 @@ def _of_line(line: str, depth: int) -> set[str]:
     if field := _field_in(line):
         key = _key_of(field["key"])
         value = _unquoted(field["value"])
-        parts |= _of_field(_Key.SETTING, field["key"], 0) | _of_field(key, value, depth)
+        parts |= _of_field(_Key.SETTING, field["key"], depth=0)  # the name itself may be a token
+        parts |= _of_field(key, value, depth)
         if "\\" in value:  # dotenv and TOML use JSON's escapes
             with suppress(ValueError):  # also raised for a lone surrogate
-                parts |= _of_field(key, json.loads(f'"{value}"').encode().decode(), depth)
+                unescaped = json.loads(f'"{value}"').encode().decode()
+                parts |= _of_field(key, unescaped, depth)
         # A password such as `ada=swordfish` cannot be distinguished from a setting such as `tier=frontend`. The whole
         # line is therefore masked. Its value is not masked on its own, because the word may occur in unrelated output.
         may_be_password = key is _Key.NOTHING and len(value) >= limits.MASK_CHARS_MIN and bool(_WORDS.fullmatch(value))
         is_ordinary = not may_be_password
     elif item := _ITEM.fullmatch(line):
-        is_ordinary = _WORDS.fullmatch(_unquoted(item[1] or item[2] or "")) is not None
+        yaml_item, json_item = item.groups()
+        is_ordinary = _WORDS.fullmatch(_unquoted(yaml_item or json_item or "")) is not None
     else:
         is_ordinary = False
     return set() if is_ordinary and not parts else {line, *parts}
@@ -214,13 +221,15 @@ def _of_field(key: _Key, value: str, depth: int) -> set[str]:
         return set()
     if depth and value.startswith(("[", "{")):
         parts = _of_document(value, key, depth - 1)
-        if parts is not None:
-            return {value, *parts} if parts or key is _Key.SECRET else parts
+        if parts is not None:  # the value is a nested document
+            is_sensitive = bool(parts) or key is _Key.SECRET
+            return {value, *parts} if is_sensitive else set()
     if key is _Key.SECRET:
         is_ordinary = False
     elif url := _URL.fullmatch(value):
         url_secrets = _of_url(url)
         if not url_secrets and url["query"]:
+            # One level finds a pair such as `password=…`. `_of_secret` below unpacks the URL if there is any.
             url_secrets = _embedded_secrets(url["query"], min(depth, 1))
         is_ordinary = not url_secrets
     elif key is _Key.SETTING or _PATH_OR_ADDRESS.fullmatch(value):
@@ -234,20 +243,25 @@ def _embedded_secrets(line: str, depth: int) -> set[str]:
     """Return the secrets embedded in a line: in URLs, `name=value` pairs and `user:password` logins."""
     parts = {part for url in _URL.finditer(line) for part in _of_url(url)}
     if depth:
-        for name, word, value in _INLINE.findall(line):
-            parts |= _of_field(_Key.SECRET if word else _key_of(name), _unquoted(value), depth - 1)
+        for name, keyword, value in _INLINE.findall(line):
+            key = _Key.SECRET if keyword else _key_of(name)  # the keyword is `password`, `Bearer` or `Basic`
+            parts |= _of_field(key, _unquoted(value), depth - 1)
     if login := _LOGIN.fullmatch(line):
         password = login[1]
         is_path = password.startswith(("/", "~/")) and _is_name(password)
         if not is_path:
-            parts |= {password, password.rpartition("@")[0]} - {""}  # MySQL's `user:password@tcp(host)/shop`
+            parts.add(password)
+            before_host, _, _ = password.rpartition("@")  # MySQL's `user:password@tcp(host)/shop`
+            if before_host:
+                parts.add(before_host)
     return parts
 
 
 def _of_url(url: re.Match[str]) -> set[str]:
     """Return a URL's password and any tokens in its user, path or query, both as written and percent-decoded."""
     pieces = (url["user"] or "", *url["path"].split("/"), *re.split("[?&#=]", url["query"]))
-    parts = {piece for piece in pieces if not _is_name(unquote(piece)) or _UUID.fullmatch(piece)}
+    # A UUID passes `_is_name`, but in a URL it may be a token.
+    parts = {piece for piece in pieces if _UUID.fullmatch(piece) or not _is_name(unquote(piece))}
     if url["password"]:
         parts.add(url["password"])
     return parts | set(map(unquote, parts))

@@ -36,7 +36,7 @@ class _Use(Enum):
     nothing expands `$HOME` in literal text.
     """
 
-    OTHER = auto()
+    OTHER = auto()  # no special rule applies
     SCRIPT = auto()  # a shell or an interpreter reads it
     LITERAL = auto()  # passed on without expansion
     NAME = auto()
@@ -44,7 +44,7 @@ class _Use(Enum):
     UNREAD = auto()  # a note, or a condition, which has its own checks
 
 
-#: The use of all strings below each of these keys, in Pistage and in other tools.
+#: Maps a key of Pistage or another tool to the use of all strings below it, for example "workdir" to `_Use.LITERAL`.
 _USES: Final = {
     key: use
     for use, keys in (
@@ -127,9 +127,9 @@ class _Place(Frozen):
     use: _Use | None = None  # None at the structural levels: pipelines, groups and steps
     section: str = ""  # the enclosing key of the pipeline, task or step: "env" in `env: {TOKEN: …}`
     key: str = ""  # the innermost key: "TOKEN" in that example
-    variables: frozenset[str] = frozenset()
-    is_plugin: bool = False
-    compat: str = ""
+    variables: frozenset[str] = frozenset()  # the names of the variables that the file itself sets for this place
+    is_plugin: bool = False  # the enclosing step has `settings`, so it is a plugin
+    compat: str = ""  # the text of the nearest `compat` key, which asks for another tool's variables; "" if none
 
 
 def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = None) -> None:
@@ -175,7 +175,9 @@ def _findings(root: MapNode, top: _Place) -> Iterator[tuple[ScalarNode, bool, tu
             continue
         text = node.text if top.tool is not None else _RAW.sub("", node.text)
         for check in (_expressions, _variables, _references, _signs, _guesses):
-            yield from ((node, check is not _guesses, found) for found in check(text, place))
+            is_sure = check is not _guesses
+            for message_and_hint in check(text, place):
+                yield node, is_sure, message_and_hint
 
 
 def _texts_in(node: Node, place: _Place, *, has_names: bool = False) -> Iterator[tuple[ScalarNode, _Place]]:
@@ -187,9 +189,11 @@ def _texts_in(node: Node, place: _Place, *, has_names: bool = False) -> Iterator
         if _MAY_HAVE_ANY.search(node.text):
             yield node, place
     elif isinstance(node, ListNode):
-        yield from (found for item in node.items for found in _texts_in(item, place))
-    elif place.use is not None:
-        yield from (found for key, item in node.entries.items() for found in _texts_in(item, replace(place, key=key)))
+        for item in node.items:
+            yield from _texts_in(item, place)
+    elif place.use is not None:  # a mapping below a key such as `env`, whose strings all have that key's use
+        for key, item in node.entries.items():
+            yield from _texts_in(item, replace(place, key=key))
     else:
         yield from _texts_of_work(node, place, has_names=has_names)
 
@@ -201,22 +205,28 @@ def _texts_of_work(node: MapNode, place: _Place, *, has_names: bool) -> Iterator
         setting = node.get(key)
         if isinstance(setting, MapNode):
             own.update(setting.entries)
+    # For another tool's file, `check_texts` has already collected all variables.
     variables = place.variables if place.tool is not None else place.variables | own
-    is_plugin = "settings" in node.entries
-    place = replace(place, compat=getattr(node.get("compat"), "text", place.compat))
+    compat = getattr(node.get("compat"), "text", place.compat)  # inherited, unless the node has a scalar `compat`
+    place = replace(place, variables=variables, is_plugin="settings" in node.entries, compat=compat)
     for key, item in node.entries.items():
-        use = None if has_names else _use_of(key, node, place.tool)
-        is_ignored_key = not has_names and re.match(NOTE, key) is not None
+        if has_names:  # `key` is a name, such as that of a task, so it implies no use
+            yield from _texts_in(item, replace(place, use=None, section=key, key=key))
+            continue
+        use = _use_of(key, node, place.tool)
+        is_ignored_key = re.match(NOTE, key) is not None
         if use is not _Use.UNREAD and not is_ignored_key:
-            inner = replace(place, use=use, section=key, key=key, variables=variables, is_plugin=is_plugin)
-            yield from _texts_in(item, inner, has_names=key in _OF_NAMES and not has_names)
+            inner = replace(place, use=use, section=key, key=key)
+            yield from _texts_in(item, inner, has_names=key in _OF_NAMES)
 
 
 def _use_of(key: str, owner: MapNode, tool: OtherTool | None) -> _Use | None:
+    """Return the use of the strings below `key` of the mapping `owner`, or None if the key implies no use."""
     if key == "variables" and tool is OtherTool.WOODPECKER:
         return _Use.UNREAD  # YAML anchors, which are checked where they are used
     has_entrypoint = "entrypoint" in owner.entries or "entryPoint" in owner.entries
     if key == "command" and tool is None and not has_entrypoint:
+        # No shell reads Pistage's `command`, unless the command itself starts one, as in `sh -c …`.
         words = " ".join(one.text for one in walk_nodes(owner.entries[key]) if isinstance(one, ScalarNode))
         return _Use.SCRIPT if _HAS_CODE.search(words) else _Use.LITERAL
     return _USES.get(key)
@@ -252,14 +262,16 @@ def _assigned_in(text: str) -> set[str]:
 
 
 def _wrong_expressions(text: str, place: _Place) -> dict[str, str]:
-    """Return the source of each `${{ … }}` that gives a wrong string, by how it is written."""
+    """Map each `${{ … }}` that gives a wrong string to its source, as in `{"${{ github.sha }}": "github.sha"}`."""
     shell = ShellReader(text)
     wrong = {}
     for found in islice(EXPRESSION.finditer(text), PORTING_FINDINGS_MAX):
         is_expanded = place.section == "run" and shell.expands_at(found.start())
-        without_strings = re.sub(r"'[^']*'", "", found[1])
+        written = found[0]
+        source = found[1]
+        without_strings = re.sub(r"'[^']*'", "", source)
         if is_expanded or _OF_GITHUB.search(without_strings):
-            wrong[found[0]] = found[1].strip()
+            wrong[written] = source.strip()
     return wrong
 
 
@@ -279,32 +291,35 @@ def _explained(written: str, source: str, text: str, place: _Place) -> Iterator[
     """
     translation = translated(source)
     message = f"'{shortened(written)}' is how GitHub Actions writes a value: here the '$' stays in the string"
+    # A secret has its own hint only if it is the whole string, as in `TOKEN: ${{ secrets.NPM_TOKEN }}`.
     secret = re.fullmatch(r"secrets\.([\w-]+)", source) if written == text else None
     if place.use is _Use.NAME:
         yield message, "write a plain name: names cannot be templates, and a matrix job's name includes its values"
     elif secret and place.section in {"env", "settings"}:
         yield message, _for_secret(place, secret[1])
     elif place.section == "script" and place.tool is None and _OF_GITHUB.search(source):
+        # A value of GitHub's in a Pistage `script`, whose author may really want this text.
         if translation.text is not None:
             way = _how_to_write(translation.text, place)
         else:
             way = "; ".join(translation.notes) or "read a variable"
         yield message, f"{way}; if the text is intended, join it from two strings"
-    elif translation.text is not None:
+    elif translation.text is not None:  # Pistage has an equivalent expression
         yield message, "; ".join((_how_to_write(translation.text, place), *translation.notes))
-    elif translation.notes or place.tool is not None:
+    elif translation.notes or place.tool is not None:  # it has none, but the expression is surely another tool's
         yield message, "; ".join(translation.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
     elif place.section != "script":  # in `script`, braces belong to the script's own language
         yield message, "remove the '$'; if it is intended, write {{ '$' }} for it"
-    elif re.fullmatch(r"\.?\w+", source):
+    elif re.fullmatch(r"\.?\w+", source):  # in `script`, only what looks like a parameter: `${{ .region }}`
         yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
 
 
 def _for_secret(place: _Place, name: str) -> str:
     secret_name = name.lower().replace("_", "-")
-    how = (
-        f"{{from_secret: {secret_name}}}" if place.section == "settings" else f"secrets: {{{place.key}: {secret_name}}}"
-    )
+    if place.section == "settings":
+        how = f"{{from_secret: {secret_name}}}"
+    else:
+        how = f"secrets: {{{place.key}: {secret_name}}}"
     return f"write {how} instead, and store it with pistage secret set {secret_name}"
 
 
@@ -333,7 +348,7 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
         is_of_plugin = place.tool is None and place.is_plugin and name.startswith(("CI", "DRONE"))
         is_of_compat = place.compat in set(Compat) and is_set_by(Compat(place.compat), name)
         is_defined = name in place.variables or name in assigned or is_of_plugin or is_of_compat
-        if is_defined and not is_literal:
+        if is_defined and not is_literal:  # in literal text, even a defined variable is not expanded
             continue
         if hint := hint_for_variable(name, is_literal=is_literal):
             effect = "stays in the string" if is_literal else "is not set"
@@ -356,11 +371,17 @@ def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     distinct_references = dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text))
     for written, in_braces, bare in distinct_references:
         name = in_braces or bare
-        if hint_for_variable(name) is None and (in_braces or place.tool is not OtherTool.WOODPECKER):
+        is_predefined = hint_for_variable(name) is not None
+        is_literal_in_woodpecker = place.tool is OtherTool.WOODPECKER and not in_braces
+        if is_predefined or is_literal_in_woodpecker:
+            continue
+        if name in place.matrix:
+            hint = f"write {{{{ .matrix.{name} }}}}"
+        else:
             hint = f"write the value literally, or make it a parameter: {{{{ .{name} }}}}; or build it in the script"
-            hint = f"write {{{{ .matrix.{name} }}}}" if name in place.matrix else hint
-            meant = ". If that is intended, write {{ '$' }} for its '$'" if place.tool is None else ""
-            yield f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'", hint + meant
+        if place.tool is None:
+            hint += ". If that is intended, write {{ '$' }} for its '$'"
+        yield f"'{shortened(written, 40)}' stays in the string: no shell reads '{place.section}'", hint
 
 
 def _signs(text: str, place: _Place) -> Iterator[tuple[str, str]]:
@@ -383,5 +404,5 @@ def _guesses(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     if place.tool is None or place.use is not _Use.SCRIPT:
         return
     if found := _OF_BASH.search(EXPRESSION.sub("", text)):
-        hint = "write shell: bash"
-        yield f"'{found[0].strip(';& ') or found[0]}' needs bash, and 'run' is a script for /bin/sh", hint
+        syntax = found[0].strip(";& ") or found[0]  # "source" for the match "; source "
+        yield f"'{syntax}' needs bash, and 'run' is a script for /bin/sh", "write shell: bash"

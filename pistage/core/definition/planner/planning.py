@@ -190,8 +190,8 @@ def build_plan(
     tasks get a checkout. The event is not matched against `on`. Set `has_fingerprints` so that `with_skips` can apply
     the file's path filters later.
     """
-    is_stored = (is_stored or is_unattended) and commit is None
-    lint_report = LintReport(is_stored=is_stored, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
+    forgives_mistakes = (is_stored or is_unattended) and commit is None
+    lint_report = LintReport(is_stored=forgives_mistakes, homes=HOMES, rejects_unknown_keys=rejects_unknown_keys)
     planner = _Planner(lint_report, actions, languages, bytes_max, is_strict=True, is_unattended=is_unattended)
     planner.check_import = check_import
     planner.library.default_image = default_image
@@ -243,10 +243,10 @@ def lint_pipeline(
         planner.renderer.time = time
         planner.renderer.assumes_text = assumes_text
         planner.check_import = check_import
-        planner.plan(text, {}, None, given)
+        planner.plan(text, parameters={}, start_node=None, names=given)
         return planner
 
-    planner = check(lint_report, None)
+    planner = check(lint_report, time=None)
     # The first pass could not evaluate templates that read the date, so check again with a sample date.
     if planner.renderer.is_dated and not lint_report.errors:
         dated = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), SAMPLE_TIME)
@@ -255,7 +255,7 @@ def lint_pipeline(
                 lint_report.add(finding)
     # If whoever starts a run can give an input free text, check again as if they had, and warn of what would fail.
     if planner.renderer.takes_text and not lint_report.errors:
-        started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), None, assumes_text=True)
+        started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), time=None, assumes_text=True)
         for finding in started.lint_report.errors:
             if finding.code == "free-text":
                 message = f"a start that gives free text to an input will be rejected: {finding.message}"
@@ -327,14 +327,15 @@ class _Planner:
         self.lint_report = lint_report
         self._is_unattended = is_unattended
         self.names_secrets = False
-        self.now_ms = 0
+        self.now_ms = 0  # the current time, for a run that has no logical date of its own; otherwise 0
         self.foreign: frozenset[str] = frozenset()
         self.knows_approvals = True
         self.check_import: ImportCheck = suggest_import
-        self.is_cut = False
+        self.is_cut = False  # a result: the pass stopped at the error limit
         self.renderer = Renderer(is_strict)
         self.library = Library(actions, lint_report, is_strict, languages=languages)
         self._bytes_max = bytes_max
+        # The remaining attributes are results, which `plan` fills in.
         self.document: Document | None = None
         self.name: str | None = None
         self.dialect: str | None = None
@@ -342,8 +343,8 @@ class _Planner:
         self.schedules: Schedules = {}
         self.afters: tuple[After, ...] = ()
         self.events: Events | None = None
-        self.paths: Mapping[str, NameFilter] = {}
-        self.with_changed: frozenset[str] = frozenset()
+        self.paths: Mapping[str, NameFilter] = {}  # the `paths` filter of each task that has one
+        self.with_changed: frozenset[str] = frozenset()  # the names of the tasks that have the key `changed`
         self.caption: Caption | None = None
         self.parameters: Mapping[str, str] = {}
         self.approvers: tuple[str, ...] = ()
@@ -451,6 +452,7 @@ class _Planner:
                     self.library.is_of_repository = True
                     self.renderer.git = git_parameter(None)
                 _plan_fields(draft.without("notify"), report, "pistages")  # other tools have a `notify` of their own
+                # The draft is planned only to report its problems.
                 parts = self._parts_of_pistages(draft, report, Scope())
                 check_legs(parts.tasks if parts else (), {}, report, tries_values=False)
         finally:
@@ -477,10 +479,12 @@ class _Planner:
         if self.dialect == "pistages" and not report.forgives_slips:
             triggers, _ = parts_of_on(root)
         # Without a commit, only lint concludes from the triggers in `on` that the file belongs to a repository.
-        if commit is None and (triggers is None or is_strict):
+        is_lint_with_triggers = not is_strict and triggers is not None
+        if commit is None and not is_lint_with_triggers:
             return
         self.library.is_of_repository = True
-        self.renderer.git = git_parameter(commit.git if commit is not None and is_strict else None)
+        git = commit.git if commit is not None and is_strict else None  # in lint, `.git` stays unknown
+        self.renderer.git = git_parameter(git)
         if root.get("after") is not None:
             hint = "write both as tasks of one file, with 'needs'; or submit a file outside .pistage/ with pistage run"
             report.error(root.keys["after"], "after-in-repository", "a repository's file cannot have 'after'", hint)
@@ -495,7 +499,8 @@ class _Planner:
         """
         if self.renderer.is_strict and self.renderer.time is None:
             found = schedules_field(LintReport().for_document(), root.get("schedule"), "", has_group=False)
-            self.renderer.time = logical_time(next(iter(found.values()), None), self.now_ms)
+            first_schedule = next(iter(found.values()), None)  # if there is one, it supplies the time zone
+            self.renderer.time = logical_time(first_schedule, self.now_ms)
 
     def _given(self, parameters: Mapping[str, object], report: DocumentReport) -> Scope:
         """Convert the run's parameters into a template scope. A parameter whose value is None counts as absent."""
@@ -514,6 +519,7 @@ class _Planner:
         """Convert a parameter of the run, and record who supplied it for the check of script injection."""
         given = given_value(value)
         if name in self.foreign:
+            # In a repository's file, also mark the value as free text, so that it cannot be used to select code.
             input_text = "" if self.library.commit is None else name
             parameter = ScopedParameter(given, GIVEN_TO_RUN, input_text=input_text)
             return mark_tainted(name, parameter, ValueSupplier.STRANGER)
@@ -529,8 +535,9 @@ class _Planner:
         """
         if self.dialect is None or root.get("inputs") is not None:
             return
-        check_given(root, names, self.renderer, report.warn if self._is_unattended else report.error, report.warn)
-        check_schedules(root, self.renderer, report.slip, report.warn)
+        report_typo = report.warn if self._is_unattended else report.error
+        check_given(root, names, self.renderer, refuse=report_typo, warn=report.warn)
+        check_schedules(root, self.renderer, refuse=report.slip, warn=report.warn)
 
     def _parts(self, root: MapNode, report: DocumentReport, given: Scope) -> PlanParts | None:
         if self.dialect == "pipeline":
@@ -538,6 +545,7 @@ class _Planner:
         return self._parts_of_pistages(root, report, given) if self.dialect == "pistages" else None
 
     def _parts_of_pistages(self, root: MapNode, report: DocumentReport, given: Scope) -> PlanParts | None:
+        """Plan the tasks of a file in the YAML dialect, and check its triggers. Return None if it cannot be parsed."""
         commit = self.library.commit
         name = self.name
         if commit is None and self.library.is_of_repository:
@@ -547,7 +555,7 @@ class _Planner:
             return None
         parts = plan_groups(definition, given, self.library, self.renderer)
         reason = definition.events.reason_to_skip_tree(commit) if commit and definition.events else None
-        if reason:
+        if reason:  # a remote run whose changes do not match `on.changed` skips every task
             self.renderer.skips_unchanged = True
             skipped = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in parts.tasks)
             parts = replace(parts, tasks=skipped)
@@ -577,7 +585,7 @@ class _Planner:
         self.parameters = parts.parameters
         approvals = [task.approval for task in parts.tasks if task.approval]
         self.approvers = tuple(dict.fromkeys(approver for approval in approvals for approver in approval.by))
-        start, at = (with_plain_spaces(start_node), NOT_IN_THE_DOCUMENT) if start_node is not None else _start_of(parts)
+        start, at = _start_of(parts, start_node)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
         fields = _plan_fields(root, report, dialect)
         if len(parts.tasks) > limits.PLAN_TASKS_MAX:
@@ -603,6 +611,7 @@ class _Planner:
             **fields,
         )
         plan = plan if self.library.commit is None else _of_commit(plan, self.library.commit)
+        # Lint cannot tell which tasks are skipped if that may depend on parameters, on a commit or on the date.
         has_unknowns = self.renderer.needed or self.library.commit or root.get("on") or parts.schedules
         check_agent_labels(plan.tasks, report, root, is_certain=self.renderer.is_strict or not has_unknowns)
         check_approvals(plan, report, root, are_known=self.knows_approvals)
@@ -615,9 +624,10 @@ class _Planner:
         return plan
 
     def _check_legs(self, tasks: Sequence[Task], root: MapNode, report: DocumentReport) -> None:
+        """Check the number of matrix jobs. If lint lacks no parameter, also try each job's values in the templates."""
         groups = root.get(tasks_key_of(root) or "uses")
-        is_all_known = not self.renderer.is_strict and not self.renderer.needed
-        check_legs(tasks, groups.keys if isinstance(groups, MapNode) else {}, report, tries_values=is_all_known)
+        tries_values = not self.renderer.is_strict and not self.renderer.needed
+        check_legs(tasks, groups.keys if isinstance(groups, MapNode) else {}, report, tries_values=tries_values)
 
     def _skip_before_start(
         self, parts: PlanParts, start: str | None, at: SourcePosition, report: DocumentReport
@@ -634,11 +644,13 @@ class _Planner:
             )
             return parts.tasks
         upstream = upstream_of(start, parts.needs)
-        # A task with a `todo` has lost its dependencies and its `approve`, so `check_start` cannot tell whether
-        # skipping it bypasses an approval. If one may come before the start, such tasks are not skipped, and fail.
+        # Starting at `deploy` must not bypass an approval that comes before it, which `check_start` verifies below. But
+        # a task with a `todo` has lost its dependencies and its `approve`, so that check could miss the approval.
+        # If any approval may come before the start, the tasks with a `todo` are therefore not skipped, and will fail.
         possibly_earlier_approvals = parts.with_approve - {start} - set(dependents_of([start], parts.needs))
         if possibly_earlier_approvals:
             upstream -= {task.name for task in parts.tasks if task.has_todo}
+        # If `start` is a call, its own members must still run.
         upstream -= tasks_within({start}, {task.name: task.called_by for task in parts.tasks})
         check_start(parts.tasks, upstream, start, report, at)
         reason = f"the run starts at '{start}', which comes after it"
@@ -669,9 +681,12 @@ def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprint
     plan = settle_optional_secrets(plan, actions, planner.lint_report.for_document())
     commit = planner.library.commit
     injected = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
-    if injected is not None:  # never treat the run as a registered action, even if this source is registered later
+    if injected is not None:
         why = f"the value of '{shortened(injected.name, 40)}' is code: shell syntax in a script, or an image"
-        plan = with_exposed_secrets(plan if actions(plan.name) is None else without_caches(plan), why)
+        if actions(plan.name) is not None:  # the injected code must not use the caches of the action with this name
+            plan = without_caches(plan)
+        # The secrets are withheld in any case, because this source may be registered as an action later.
+        plan = with_exposed_secrets(plan, why)
     if has_fingerprints and commit is not None and _has_path_filters(commit.git):
         plan = replace(
             plan, fingerprints=with_changed_tasks(plan, fingerprints_of(plan, planner.paths), planner.with_changed)
@@ -717,7 +732,12 @@ def _plan_fields(root: MapNode, report: DocumentReport, dialect: str) -> dict[st
 
     Return their values by field name.
     """
-    return {key.sets[1]: value for key, value in read_keys(report, root, OF_PLAN[dialect]) if key.sets}
+    fields = {}
+    for key, value in read_keys(report, root, OF_PLAN[dialect]):
+        if key.sets:
+            _, field_name = key.sets
+            fields[field_name] = value
+    return fields
 
 
 def _of_commit(plan: Plan, commit: Commit) -> Plan:
@@ -733,7 +753,10 @@ def _has_no_start(root: MapNode, commit: Commit) -> bool:
     """Return whether a repository's pipeline file appears never to run: it declares inputs but has no trigger, and no
     other file mentions it.
     """
-    if root.get("inputs") is None or parts_of_on(root)[0] is not None or root.get("schedule") is not None:
+    if root.get("inputs") is None:
+        return False
+    triggers, _ = parts_of_on(root)
+    if triggers is not None or root.get("schedule") is not None:
         return False
     file = commit.git.file
     if file not in commit.pipelines:
@@ -742,5 +765,10 @@ def _has_no_start(root: MapNode, commit: Commit) -> bool:
     return not any(name in text for path, text in commit.files.items() if path != file)
 
 
-def _start_of(parts: PlanParts) -> tuple[str | None, SourcePosition]:
-    return (parts.start_node.text, parts.start_node) if parts.start_node is not None else (None, SourcePosition())
+def _start_of(parts: PlanParts, override: str | None) -> tuple[str | None, SourcePosition]:
+    """Return the task at which the run starts, or None to run all tasks, and the position for errors about it."""
+    if override is not None:
+        return with_plain_spaces(override), NOT_IN_THE_DOCUMENT
+    if parts.start_node is not None:
+        return parts.start_node.text, parts.start_node
+    return None, SourcePosition()

@@ -131,9 +131,9 @@ class DockerExecutor:
         self.pulls = self._images.pulls
         self._attachments = AttemptAttachments(resources, assign, self._prefix, self._labels)
         self._gpus = AttemptGpus(pool, assign.attempt_id, notebook)
-        self._created: set[str] = set()
-        self._removals: dict[str, asyncio.Task[bool]] = {}
-        self._shared: dict[str, SharedContainer] = {}
+        self._created: set[str] = set()  # the names of the containers that `close` must remove
+        self._removals: dict[str, asyncio.Task[bool]] = {}  # by container name; True once the container is removed
+        self._shared: dict[str, SharedContainer] = {}  # by context id
         self._trees: dict[str, FileTree] = {}  # by step id
         # The single-command containers into which the supervisor was copied for a debug shell.
         self._supervised: set[str] = set()
@@ -151,6 +151,7 @@ class DockerExecutor:
             is_podman=resources.is_podman,
         )
         engine_context = engine_of(assign.task)
+        # The container of the task's private container engine, if it has one. `_engine` is the agent's own engine.
         self._private = self._engine_container(engine_context) if engine_context else None
         # The agent reaches the workspace through the task's only step container if it can, or else through a helper.
         needs_no_helper = can_serve_workspace(assign.task) and not notebook.is_inherited
@@ -230,15 +231,17 @@ class DockerExecutor:
                 # An init such as systemd must be PID 1. The engine stores that process's variables, so omit the secret.
                 service = replace(service, secrets=())
                 command = replace(service_command(service, index), is_resumed=command.is_resumed)
-            was_supervised = await self._was_supervised(name)  # None if the container has never started
-            is_supervised = was_supervised
-            if was_supervised is None:
+            was_supervised = await self._was_supervised(name)
+            has_started = was_supervised is not None
+            if has_started:
+                is_supervised = bool(was_supervised)
+            else:
                 is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)
             if is_supervised:
                 shared = self._shared_of_service(service, command.key)
                 kept = self._services.kept[name] = ExecService(service, name, shared, image, self._notes)
                 await kept.start(command, follow)
-            elif command.is_resumed and was_supervised is not None:
+            elif command.is_resumed and has_started:
                 follow(await self._found(name, command))  # it may have exited since, and must not run again
             else:
                 await self._services.launch(name)
@@ -262,6 +265,7 @@ class DockerExecutor:
         )
 
     async def _forward_ports(self, context: Context) -> None:
+        """Start forwarding the services' ports in a step container, unless the journal shows that this was done."""
         if self._private is not None and reaches_engine(self._assign.task, context):
             context = self._private.context  # they share one network namespace
         async with self._ports_locks[context.id]:
@@ -301,7 +305,7 @@ class DockerExecutor:
                 if name not in self._supervised:
                     await self._engine.unpack(name, supervisor.archive(self._engine.architecture))
                     self._supervised.add(name)
-            pipes = await ShellExec.start(self._engine, name, "")
+            pipes = await ShellExec.start(self._engine, name, "")  # as the container's default user
         return ShellLauncher(pipes=pipes, env=command.env, workdir=command.workdir)
 
     def _is_always_supervised(self, context: Context) -> bool:
@@ -320,9 +324,12 @@ class DockerExecutor:
     async def _needs_supervisor(self, context: Context, command: StepCommand) -> bool:
         """Return whether a single-command container needs the step supervisor as its main process.
 
-        The supervisor is needed if the container engine provides no init process. The supervisor is also needed if the
-        command runs as a non-root user, because the engine creates directories and volumes owned by root. In both
-        cases, the result is still False if the command is itself an init program. See also `_needs_wrapper`.
+        It does if the agent reaches the workspace through the container, if `_needs_wrapper` says so, or if the script
+        is too long for an environment variable.
+
+        Two more reasons apply unless the command is itself an init program. One is that the container engine provides
+        no init process. The other is that the command runs as a non-root user, because the engine creates directories
+        and volumes owned by root.
         """
         was_supervised = await self._was_supervised(f"{self._prefix}-{context.id}")
         if was_supervised is not None:
@@ -360,6 +367,8 @@ class DockerExecutor:
     def _shared_container(self, context: Context) -> SharedContainer:
         if context.id not in self._shared:
             steps = self._assign.task.steps_in(context)
+            # A lone script may expect to be the main process, so its log also gets what is written to /proc/1/fd/1.
+            acts_as_main = is_lone_script(self._assign.task) and not self._is_always_supervised(context)
             self._shared[context.id] = SharedContainer(
                 self._engine,
                 self._notes,
@@ -376,9 +385,7 @@ class DockerExecutor:
                 archives=self._output_archives(context),
                 timed=lambda: self.pulls.time_pull_or_start(Phase.CONTAINER),
                 starts_early=can_serve_workspace(self._assign.task),
-                main_key=steps[0].id
-                if is_lone_script(self._assign.task) and not self._is_always_supervised(context)
-                else "",
+                main_key=steps[0].id if acts_as_main else "",
             )
         return self._shared[context.id]
 
@@ -401,6 +408,7 @@ class DockerExecutor:
             return str((await self._images.ensure(context.image, context.auth))["Id"])
 
     async def known_user(self, step: Step) -> str | None:
+        """Return the user that a step runs as, or None if only an image that is not on the engine yet can tell."""
         if step.user:
             return step.user
         name = self._assign.task.context_of(step).image
@@ -438,7 +446,7 @@ class DockerExecutor:
         spec = policy.ContainerSpec(
             image=context.image,
             entrypoint=(supervisor.PATH, "init"),
-            command=("",),
+            command=("",),  # the OWNER argument of `init`, where "" means root
             user="0",
             workdir="/",
             has_network=False,
@@ -459,17 +467,17 @@ class DockerExecutor:
             self._created.add(name)
             return await self._found(name, command)
         image = await self._images.ensure(context.image, context.auth)
-        has_init = not brings_init(command, image)
+        adds_engine_init = not brings_init(command, image)
         config = image.get("Config") or {}
         main = as_main_process(command, prelude=RAISE_IN_SHELL)
-        is_shell = main is not command  # `as_main_process` returns any other command unchanged
+        is_shell = main is not command  # `as_main_process` wraps a script in a shell, and changes nothing else
         if not self._resources.is_podman:  # as in Docker's API, an empty list selects the image's value
             main = replace(main, entrypoint=main.entrypoint or None, command=main.command or None)
         entrypoint = main.entrypoint
         words = main.command
         # Podman's init exits with 1 if it cannot run the command. The supervisor exits with 127 or 126 instead.
-        has_podman_init = has_init and self._resources.is_podman
-        if not is_shell or command.input or has_podman_init:
+        has_podman_init = adds_engine_init and self._resources.is_podman
+        if not is_shell or command.input or has_podman_init:  # launch it through the supervisor's `feed`
             argv = container_argv(main, config.get("Entrypoint") or (), config.get("Cmd") or ())
             entrypoint = (supervisor.PATH,)
             words = feed_words(argv, command.input or "")
@@ -480,7 +488,7 @@ class DockerExecutor:
             env=output_files.with_summary(main, _OWN_SUMMARIES).env,
             workdir=command.workdir,
             user=command.user or "",
-            has_init=has_init,
+            has_init=adds_engine_init,
         )
         try:
             return await self._create_and_start(
@@ -528,7 +536,7 @@ class DockerExecutor:
         inspected = await self._engine.inspect(name)
         if inspected is None:
             raise removed_externally()
-        return MainProcess(self._engine, self._log_of(inspected["Id"], command), None)
+        return MainProcess(self._engine, self._log_of(inspected["Id"], command), stream=None)
 
     async def _create_step(self, context: Context, spec: policy.ContainerSpec) -> str | None:
         """Create the container in which the steps of `context` run, with its mounts, networks and GPUs, and return its
@@ -619,11 +627,13 @@ class DockerExecutor:
         """
         image = await self._images.ensure(spec.image, auth)
         pin = self._images.reference_of(spec.image)
-        # Prefer the tag, which is more useful than an id in `docker ps`, but check that it has not moved.
+        # Prefer the tag, which is more useful than an id in `docker ps`. If the tag has meanwhile moved to another
+        # image, remove that container and create one from `pin`.
         if not digest_in(pin):
             container = await self._create_from(spec.image, name, spec, auth, vetted)
             created = await self._engine.inspect(container) if container else None
-            if not created or created.get("Image") in {None, image["Id"]}:
+            has_tag_moved = created and created.get("Image") not in {None, image["Id"]}
+            if not has_tag_moved:
                 return container
             await self._engine.remove(name)
         return await self._create_from(pin, name, spec, auth, vetted)
@@ -726,6 +736,7 @@ class DockerExecutor:
         """Return the names or ids of all the attempt's containers, including those created before an agent restart."""
         names = set(self._created)
         if self._notes.is_inherited:
+            # The private engine is listed by name, because `close` recognizes it by its suffix.
             found = await self._engine.listed("containers", [f"pistage.attempt={self._assign.attempt_id}"])
             names |= {f"{self._prefix}-{ENGINE}" if is_engine(one) else str(one["Id"]) for one in found}
         return names

@@ -6,6 +6,10 @@ other tasks then continue, and the run fails.
 In this module, a `group` is a task as its file writes it (`TaskSource`), and a `task` is the planned result. A group
 with `call` yields several tasks: first the call itself, and then the tasks of the called file. `use` is the context in
 which a file is planned (`CallSite`), and `needed` holds the groups that a group lists in `needs`.
+
+`is_strict` is true when a run is planned, and false in lint. Lint tolerates what it cannot know: parameters without a
+value (`renderer.needed`) and actions that were not found (`library.missing`). `renderer.matrix.is_needed` is unrelated:
+it means that the task still has placeholders for matrix values, and will be planned again for each variant.
 """
 
 from __future__ import annotations
@@ -81,7 +85,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     sizes.check(definition)
     check_indentation(definition)
     admitted = validate_run_inputs(definition.inputs, given, report, renderer)
-    given = _with_texts(definition, admitted, library, renderer)
+    given = _with_free_text_marked(definition, admitted, library, renderer)
     given = renderer.with_upstream(definition.node, definition.with_, given)
     given = renderer.with_time(definition.node, definition.with_, given)
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
@@ -96,7 +100,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     use = CallSite(definition=definition, scope=scope, when=verdict.when).skipped(verdict.skip_reason)
     graph = JoinedPipelines()
     calls = CallPlanner(expander, sizes, graph, _plan_file)
-    tasks = tuple(sorted(map(with_sources_needed, _plan_file(calls, use)), key=lambda task: task.is_template))
+    planned = map(with_sources_needed, _plan_file(calls, use))
+    tasks = tuple(sorted(planned, key=lambda task: task.is_template))  # templates go last; the sort is stable
     for name, count in Counter(task.name for task in tasks).items():
         if count > 1:
             message = f"a call adds a second task with the name '{shortened(name)}'"
@@ -132,6 +137,7 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
     definition = use.definition
     library = calls.expander.library
     needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
+    # Each file collects its own volumes, networks and uses of actions. `calls.graph.add` then adds them to the plan.
     expander = replace(
         calls.expander, volumes={}, networks={}, action_uses=[], declared_in={}, storage_users=StorageUsers()
     )
@@ -140,8 +146,8 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
         _with_action(_with_outputs(_with_paths(one, use)), library, definition.report) for one in definition.groups
     )
     group_of = {group.name: group for group in groups}
-    planned = _plan_calls(calls, use, group_of, needs)
-    own = [group for group in group_of.values() if group.call is None]
+    tasks_by_group = _plan_calls(calls, use, group_of, needs)
+    plain_groups = [group for group in group_of.values() if group.call is None]
     changed = ChangedFiles(library.commit)
     matcher = _matcher_of(use, library)
     tasks = tuple(
@@ -153,29 +159,36 @@ def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
             use.when,
             matcher=matcher,
         )
-        for group in own
+        for group in plain_groups
     )
     expander.check_shared_storage(use)
-    as_written = (replace(call, name=name, needs=needs[name]) for name, (call, *_) in planned.items())
-    check_when_has_needs(definition, [*(task for task in tasks if not task.has_todo), *as_written])
+    # The calls already have their names in the run, but this check needs the names that the file uses.
+    calls_as_written = [replace(call, name=name, needs=needs[name]) for name, (call, *_) in tasks_by_group.items()]
+    without_todo = [task for task in tasks if not task.has_todo]
+    check_when_has_needs(definition, [*without_todo, *calls_as_written])
     parts = PlanParts(
         tasks=tasks,
         needs=needs,
         networks=expander.networks,
         volumes=expander.volumes,
         concurrency=None,
-        paths={group.name: group.paths for group in own if group.paths is not None},
-        with_changed=frozenset(group.name for group in own if group.changed is not None),
-        with_approve=frozenset(group.name for group in own if group.approve is not None),
+        paths={group.name: group.paths for group in plain_groups if group.paths is not None},
+        with_changed=frozenset(group.name for group in plain_groups if group.changed is not None),
+        with_approve=frozenset(group.name for group in plain_groups if group.approve is not None),
     )
-    planned |= {group.name: [task] for group, task in zip(own, calls.graph.add(use, parts, expander), strict=True)}
-    return [task for name in needs for task in planned[name]]
+    added = calls.graph.add(use, parts, expander)
+    for group, task in zip(plain_groups, added, strict=True):
+        tasks_by_group[group.name] = [task]
+    return [task for name in needs for task in tasks_by_group[name]]
 
 
 def _plan_calls(
     calls: CallPlanner, use: CallSite, group_of: dict[str, TaskSource], needs: Needs
 ) -> dict[str, list[Task]]:
-    """Plan the calls of a file, and note in `group_of` which outputs and artifacts each of them exports."""
+    """Plan the calls of a file, and return the tasks of each by its name.
+
+    This also updates `group_of` with the outputs and artifacts that each call exports.
+    """
     planned = {}
     library = calls.expander.library
     # Dependencies come first, because a call may read what the calls that it needs export.
@@ -190,8 +203,9 @@ def _plan_calls(
         tasks = calls.plan(site, group, _enclosing(calls.expander, site, group, needed))
         planned[group.name] = tasks
         is_known = all(one.call.pipeline not in library.missing for one in tasks if one.call)
-        exported = frozenset(tasks[0].call.artifacts) if tasks[0].call and is_known else None
-        group_of[group.name] = replace(group, outputs=tasks[0].outputs, exported_artifacts=exported)
+        caller = tasks[0]
+        exported = frozenset(caller.call.artifacts) if caller.call and is_known else None  # None means unknown
+        group_of[group.name] = replace(group, outputs=caller.outputs, exported_artifacts=exported)
     return planned
 
 
@@ -199,7 +213,7 @@ def _enclosing(expander: Expander, use: CallSite, group: TaskSource, needed: Seq
     """Return what the members of the call `group` inherit."""
     outer = use.call
     reader = FilesReader(use.definition.report, expander.renderer, use.scope)
-    files = reader.of_group(None, group.files, None, _artifacts_of(needed)).files
+    files = reader.of_group(None, group.files, None, _artifacts_of(needed)).files  # without artifacts and reports
     return replace(
         outer,
         name=member_name(outer.name, group.name),
@@ -227,8 +241,12 @@ def _with_paths(group: TaskSource, use: CallSite) -> TaskSource:
     return replace(group, paths=use.call.paths)
 
 
-def _with_texts(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> Scope:
-    """Return the run's parameters, with the inputs marked for which a user without push access can give free text."""
+def _with_free_text_marked(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> Scope:
+    """Return the run's parameters, with the free-text inputs marked as untrusted.
+
+    A user without push access may be able to set such an input. In a repository's file, that takes a manual run or a
+    schedule, so lint assumes no such value if the file has neither.
+    """
     if library.is_of_repository:
         is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
         given = with_text_inputs(definition.inputs, given, is_manual=is_manual)
@@ -263,10 +281,14 @@ def _with_action(group: TaskSource, library: Library, report: DocumentReport) ->
     A task inherits a matrix if it has none of its own, and its only step calls a single-task action that has one. The
     flag is None if the action cannot be loaded.
     """
-    dep = group.steps[0].dep if len(group.steps) == 1 and group.matrix is None else None
-    action = None if dep is None else library.definition_of(dep, report, (), group.steps[0].remote)
+    if len(group.steps) != 1 or group.matrix is not None:
+        return group
+    step = group.steps[0]
+    if step.dep is None:
+        return group
+    action = library.definition_of(step.dep, report, (), step.remote)
     if action is None:
-        return group if dep is None else replace(group, has_matrix_of_action=None)
+        return replace(group, has_matrix_of_action=None)
     return replace(group, has_matrix_of_action=len(action.groups) == 1 and action.groups[0].matrix is not None)
 
 
@@ -277,11 +299,15 @@ def _unless_unchanged(use: CallSite, group: TaskSource, changed: ChangedFiles) -
 
 
 def _matcher_of(use: CallSite, library: Library) -> PushMatcher | None:
-    """Return the matcher for the run's `changed` filters, and report an error if that of `on` cannot be decided."""
+    """Return the matcher for the run's `changed` filters, or None in lint and in a run without a commit.
+
+    Report an error if the root file has a `changed` filter in `on`, and it is unknown whether that filter matches.
+    """
     if library.commit is None or not library.is_strict:
         return None
     matcher = PushMatcher(library.commit)
-    events = None if use.chain else use.definition.events
+    is_root_file = not use.chain
+    events = use.definition.events if is_root_file else None
     if events and matcher.matches(events.changed.get(library.commit.git.event)) is None:
         use.definition.report.error(use.definition.node.keys["on"], "unknown-changes", UNKNOWN_CHANGES)
     return matcher
@@ -289,8 +315,10 @@ def _matcher_of(use: CallSite, library: Library) -> PushMatcher | None:
 
 def _changed_filter(group: TaskSource, use: CallSite, renderer: Renderer) -> NameFilter | None:
     """Return the patterns of a task's `changed`, or None if it has none or its `unless` is true."""
-    if group.changed is None or group.changed.unless is None:
-        return group.changed.files if group.changed else None
+    if group.changed is None:
+        return None
+    if group.changed.unless is None:
+        return group.changed.files
     verdict = evaluate_when(group.changed.unless, use.scope, renderer, use.definition.report)
     if verdict.when is not None or verdict.late is not None:
         message = "'unless' must be a condition that is known before the run"
@@ -309,7 +337,10 @@ def _task_if_changed(
     *,
     matcher: PushMatcher | None,
 ) -> Task:
-    """Plan a task, and apply its `changed` unless a `when` skips the task anyway."""
+    """Plan a task, and apply its `changed` unless a `when` skips the task anyway.
+
+    The parameter `when` comes from the task's file, and is the default for the task's own.
+    """
     files = _changed_filter(group, use, expander.renderer)
     if files is None or matcher is None:
         return _task(expander, use, group, needed, when)
@@ -320,8 +351,8 @@ def _task_if_changed(
         task = _task(expander, use, group, needed, when)
         return task if task.skip_reason or task.refusal else replace(task, refusal=UNKNOWN_CHANGES)
     # No file matches, so the task is skipped. If that is the only reason, the skip must not hide an earlier failure.
-    own = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
-    other_reason = use.skip_reason or own.skip_reason
+    verdict = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
+    other_reason = use.skip_reason or verdict.skip_reason
     if not other_reason:
         expander.renderer.skips_unchanged = True
     task = _task(expander, use.skipped(other_reason or matcher.reason_to_skip(files)), group, needed, when)
@@ -366,14 +397,26 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
         names_in_matrix(group.matrix),
         may_have_legs=(one.name for one in needed if one.has_matrix_of_action is None),
     )
-    names = replace(names, with_runs=frozenset(one.name for one in needed if has_key(one.wait, "runs")))
-    names = replace(names, calls=frozenset(one.name for one in needed if one.call is not None))
-    names = replace(names, unknown_calls=frozenset(name for name, one in _artifacts_of(needed).items() if one is None))
+    names = replace(
+        names,
+        with_runs=frozenset(one.name for one in needed if has_key(one.wait, "runs")),
+        calls=frozenset(one.name for one in needed if one.call is not None),
+        unknown_calls=frozenset(name for name, artifacts in _artifacts_of(needed).items() if artifacts is None),
+    )
     if use.scope.has_given_text:
-        outputs = ((one.name, output) for one in needed for output in one.outputs)
-        not_free_text = ((task, "outputs", one.name) for task, one in outputs if not input_of(one).domain.is_free_text)
-        names = replace(names, closed=frozenset(not_free_text))
-    return replace(use, scope=replace(use.scope, late=replace(names, versions=versions_in_matrix(group.matrix))))
+        names = replace(names, closed=_outputs_without_free_text(needed))
+    names = replace(names, versions=versions_in_matrix(group.matrix))
+    return replace(use, scope=replace(use.scope, late=names))
+
+
+def _outputs_without_free_text(needed: Sequence[TaskSource]) -> frozenset[tuple[str, ...]]:
+    """Return the outputs that cannot hold free text, as paths below `.needs` such as ("build", "outputs", "count")."""
+    return frozenset(
+        (group.name, "outputs", output.name)
+        for group in needed
+        for output in group.outputs
+        if not input_of(output).domain.is_free_text
+    )
 
 
 def _has_jobs(group: TaskSource, *, may_split: bool) -> bool:
@@ -385,7 +428,12 @@ def _has_jobs(group: TaskSource, *, may_split: bool) -> bool:
 def _task(
     expander: Expander, use: CallSite, group: TaskSource, needed: Sequence[TaskSource], when: When | None
 ) -> Task:
-    return plan_with_variants(expander, use, group, lambda site, own: _one_task(expander, site, own, needed, when))
+    """Plan a task, and its variants if it needs any."""
+
+    def plan_one(site: CallSite, source: TaskSource) -> Task:
+        return _one_task(expander, site, source, needed, when)
+
+    return plan_with_variants(expander, use, group, plan_one)
 
 
 def _one_task(
@@ -413,7 +461,7 @@ def _one_task(
     kept = FilesReader(use.definition.report, expander.renderer, scope, steps=steps).of_group(
         group.artifacts, group.files, group.reports, _artifacts_of(needed)
     )
-    matrix, lists = builder.matrix
+    matrix, late_lists = builder.matrix
     parameters = builder.shared_parameters()  # must precede reading `builder.late`, which this may extend
     task = Task(
         name=group.name,
@@ -430,26 +478,27 @@ def _one_task(
         artifacts=kept.artifacts,
         files=kept.files,
         reports=kept.reports,
-        late=() if skip_reason else (*lists, *_late_values(builder, expanded.verdict), *kept.late),
+        late=() if skip_reason else (*late_lists, *_late_values(builder, expanded.verdict), *kept.late),
         matrix=_with_limits(matrix, group, use.definition.report),
         may_fail=group.may_fail,
         names_env=names_env(body.steps()),
         names_mask_or_summary=names_mask_or_summary(body.steps()),
         **builder.task_fields(expanded.settings, body),
     )
-    own = f"{expander.library.full_name(use.definition.name, use.chain)}/{group.name}"
+    full_name = f"{expander.library.full_name(use.definition.name, use.chain)}/{group.name}"
     task = with_concurrency(
-        task, group.concurrency, scope, use.definition.report, renderer=expander.renderer, default_group=own
+        task, group.concurrency, scope, use.definition.report, renderer=expander.renderer, default_group=full_name
     )
     task = with_wait(task, group, scope, expander, use.definition.report)
     task = without_containers(task, use.definition.report, group.node, has_split=group.split is not None)
     task = with_engine(task, expanded.settings.workspace, use.definition.report, group.node)
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
-    task = _with_files(task, group, expander, use.definition.report, builder)
+    task = _with_reuse_and_split(task, group, expander, use.definition.report, builder)
     return _skipped_without_an_image(task) if expander.renderer.is_strict else task
 
 
 def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBuilder:
+    has_events = use.definition.events is not None or use.call.has_events
     return TaskBuilder(
         expander.budget,
         name=group.name,
@@ -459,7 +508,7 @@ def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBui
         has_reuse=group.reuse is not None,
         parameter_names=parameter_names(group.reuse, use.scope, use.definition.report),
         checkout=_checkout(use, group, expander.library),
-        retry=Retry() if use.definition.events is None and not use.call.has_events else WITHOUT_FAILURES,
+        retry=WITHOUT_FAILURES if has_events else Retry(),  # with events in `on`, failures are not retried by default
         written_keys=frozenset(use.definition.node.entries).union(
             group.node.entries if isinstance(group.node, MapNode) else ()
         ),
@@ -468,7 +517,11 @@ def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBui
 
 
 def _skipped_without_an_image(task: Task) -> Task:
-    """Skip a task whose steps are all skipped, if the image in which it would handle its files is a placeholder."""
+    """Skip a whole task if its steps are all skipped and it has no usable image.
+
+    A task handles its files in the image of its first step, even if that step is skipped. The image of a skipped step
+    may be only a placeholder for a template, from which no container can start.
+    """
     unknown = {one.id for one in task.contexts if one.image.startswith("<")}  # a placeholder is `<TEMPLATE>`
     if task.skip_reason or not unknown or not task.has_files:
         return task
@@ -478,7 +531,7 @@ def _skipped_without_an_image(task: Task) -> Task:
     return task
 
 
-def _with_files(
+def _with_reuse_and_split(
     task: Task, group: TaskSource, expander: Expander, report: DocumentReport, builder: TaskBuilder
 ) -> Task:
     """Check the task's `paths`, and read its `reuse` and `split`. All may use the values of its matrix."""
@@ -491,11 +544,11 @@ def _with_files(
     task = with_reuse(
         task, group.reuse, report, actions_with_effects=effects, knows_matrix=knows_matrix, parameters=names
     )
-    around = task.matrix or Matrix(lists=(), max_parallel=group.max_parallel, fail_fast=group.fail_fast)
-    made = with_split(task, group.split, around, report, is_run=expander.renderer.is_strict)
-    if made.split is not None and knows_matrix:
-        check_job_paths(task, made.split.patterns, "split.files", group.node, report)
-    return made
+    base_matrix = task.matrix or Matrix(lists=(), max_parallel=group.max_parallel, fail_fast=group.fail_fast)
+    split_task = with_split(task, group.split, base_matrix, report, is_run=expander.renderer.is_strict)
+    if split_task.split is not None and knows_matrix:
+        check_job_paths(task, split_task.split.patterns, "split.files", group.node, report)
+    return split_task
 
 
 def _check_containers(
@@ -516,9 +569,10 @@ def _with_limits(matrix: Matrix | None, group: TaskSource, report: DocumentRepor
     If the matrix comes from a called action, the task's settings override the action's.
     """
     if matrix is not None:
-        most = group.max_parallel or matrix.max_parallel
-        is_fast = group.fail_fast or matrix.fail_fast
-        return replace(matrix, max_parallel=most, fail_fast=is_fast)
+        max_parallel = group.max_parallel or matrix.max_parallel
+        fail_fast = group.fail_fast or matrix.fail_fast
+        return replace(matrix, max_parallel=max_parallel, fail_fast=fail_fast)
+    # `has_matrix_of_action` is None if the action is unknown. The task may then have a matrix after all.
     is_single = group.matrix is None and group.split is None and group.has_matrix_of_action is False
     if is_single and (group.max_parallel or group.fail_fast):
         report.error(group.node, "no-effect", "'max_parallel' and 'fail_fast' require a 'matrix'", "add one")

@@ -470,7 +470,7 @@ class DockerExecutor:
         adds_engine_init = not brings_init(command, image)
         config = image.get("Config") or {}
         main = as_main_process(command, prelude=RAISE_IN_SHELL)
-        is_shell = main is not command  # `as_main_process` wraps a script in a shell, and changes nothing else
+        is_shell = main is not command  # `as_main_process` changes only scripts and shell programs
         if not self._resources.is_podman:  # as in Docker's API, an empty list selects the image's value
             main = replace(main, entrypoint=main.entrypoint or None, command=main.command or None)
         entrypoint = main.entrypoint

@@ -115,7 +115,7 @@ class Submission(Frozen, kw_only=False):
     # The parameters will be stored, so they must reference secrets instead of containing them.
     keeps_parameters: bool = False
     is_untrusted: bool = False  # creates an untrusted run
-    hold_s: int = 0  # how long a failed step is paused for debugging
+    hold_s: int = 0  # how long a failed step is paused for debugging; 0 for no pause
     is_of_runner: bool = False  # submitted with the `runner` role; see `of_runner`
     # The commit whose file `commit.git.file` is planned. Clients can submit only commits with the event `local`.
     commit: Commit | None = None
@@ -271,7 +271,8 @@ def _commit_of(tree: WorkingTreeBody | UploadedTreeBody, definition: str | None)
 
 #: Takes a project, a plan and its tasks' `paths`, and returns a plan in which tasks with stale patterns fail.
 CheckPaths = Callable[[str, Plan, Mapping[str, tuple[str, ...]]], Awaitable[Plan]]
-#: Takes a project and a submission, and returns the function that fetches a called ref; see `CallResolver`.
+#: Takes a project and a submission, and returns the function that fetches a called ref; see `CallResolver`. That
+#: function takes a repository and a ref, and returns the commit, or a message that says why it cannot be called.
 ResolveCalls = Callable[[str, Submission], Callable[[str, str], Awaitable[CalledCommit | str]]]
 
 
@@ -357,13 +358,15 @@ class Planner:
         known: dict[tuple[str, str], CalledCommit | str] = {}
 
         def commit_of(repository: str, ref: str) -> CalledCommit | str:
-            if (repository, ref) not in known and len(known) < limits.CALLED_REFS_MAX:
-                raise _UnresolvedRefError(repository, ref)
-            return known.get((repository, ref), f"a run can call at most {limits.CALLED_REFS_MAX} different refs")
+            if (repository, ref) in known:
+                return known[repository, ref]
+            if len(known) >= limits.CALLED_REFS_MAX:
+                return f"a run can call at most {limits.CALLED_REFS_MAX} different refs"
+            raise _UnresolvedRefError(repository, ref)
 
         def with_commits(actions: Catalogue) -> T:
             if submission.is_untrusted or submission.has_untrusted_trigger:
-                actions = replace(actions, secret_rules=None)
+                actions = replace(actions, secret_rules=None)  # an untrusted run is planned without the secrets' rules
             return work(replace(actions, commits=commit_of) if fetch else actions)
 
         is_stranger = submission.has_text_of_stranger
@@ -372,7 +375,8 @@ class Planner:
                 return await self._with_actions(project, with_commits, size=size, is_for_stranger=is_stranger)
             except _UnresolvedRefError as wanted:
                 assert fetch is not None, "a ref was requested without a resolver"
-                known[wanted.args] = await fetch(*wanted.args)
+                repository, ref = wanted.args
+                known[repository, ref] = await fetch(repository, ref)
             except PistageError as refusal:
                 if any(isinstance(one, CalledCommit) and one.is_private for one in known.values()):
                     refusal.details = {**refusal.details, "has_private_files": True}
@@ -398,8 +402,8 @@ class Planner:
             knows_approvals=self._knows_approvals(),
             may_refuse_tasks=self._knows_warnings(),
             bytes_max=submission.bytes_max,
-            is_stored=submission.has_stored_text,
-            is_unattended=submission.is_stored,
+            is_stored=submission.has_stored_text,  # the text is stored, as that of a registered action is
+            is_unattended=submission.is_stored,  # the whole submission is stored, and a trigger starts it
             names_secrets=submission.names_secrets,
             keeps_parameters=submission.keeps_parameters,
             scheduled=submission.scheduled,
@@ -411,24 +415,28 @@ class Planner:
             check_import=check_import,
             secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
         )
-        # `deploys` and fingerprints were introduced in the same version.
-        if not self._knows_fingerprints() and any(task.deploys for task in planned.plan.tasks):
-            raise PistageError(
-                Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
-            )
-        if not self._knows_warnings():  # warnings were introduced in command version 6
-            key = _key_of_version_6(planned.plan)
-            if key:
-                raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
+        self._refuse_unsupported_keys(planned.plan)
         plan = self._with_run_options(planned.plan, submission)
         registered = actions(plan.name) if submission.mounts else None
         if registered is not None and registered.text == text:
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
         # Drop notification events that older masters do not support. Otherwise, the trigger that stored this submission
-        # would be blocked until the upgrade finishes.
+        # would be blocked until the upgrade finishes. Support for captions stands in for support for these events.
         if submission.is_stored and not self._knows_captions():
             plan = replace(plan, notify=without_events(plan.notify))
         return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
+
+    def _refuse_unsupported_keys(self, plan: Plan) -> None:
+        """Raise PistageError `invalid` if the plan uses a key that an older master in the cluster does not support."""
+        # `deploys` and fingerprints were introduced in the same version.
+        if not self._knows_fingerprints() and any(task.deploys for task in plan.tasks):
+            raise PistageError(
+                Code.INVALID, "some masters do not support `deploys` yet", hint="upgrade the others first"
+            )
+        if not self._knows_warnings():  # warnings were introduced in command version 6
+            key = _key_of_version_6(plan)
+            if key:
+                raise PistageError(Code.INVALID, f"some masters do not support `{key}` yet", hint="upgrade them first")
 
     def _with_run_options(self, plan: Plan, submission: Submission) -> Plan:
         """Apply the submission's `only`, `mounts`, `hold_s` and `is_fresh` to a plan."""
@@ -519,7 +527,7 @@ class Planner:
         Raises PistageError if a run is invalid or a limit is exceeded. The error names the first invalid run, or the
         limit.
         """
-
+        # Parsing needs no actions, but must run in a worker thread too.
         batch = await self._with_actions(project, lambda _: parse_batch(body), size=len(body))
         if is_of_runner and batch.action is None:
             raise needs_editor("a pipeline file")
@@ -533,7 +541,7 @@ class Planner:
                 parameters = [run.parameters for run in batch.runs]
                 start_nodes = [run.start_node for run in batch.runs]
                 text = _text_for_runner(batch.action, actions, parameters, start_nodes)
-            plan = partial(
+            plan_one_run = partial(
                 build_plan,
                 text,
                 actions=actions,
@@ -554,8 +562,9 @@ class Planner:
                 may_refuse_tasks=self._knows_warnings(),
                 secret_suffix=None if self._secret_keeper is None else self._secret_keeper.name,
             )
-            return plan_batch(text, batch.runs, lambda **of_run: self.with_warnings(plan(**of_run)))
+            return plan_batch(text, batch.runs, lambda **of_run: self.with_warnings(plan_one_run(**of_run)))
 
+        # A batch has no commit and no options, hence the empty submission. The large size gives it a thread of its own.
         made = await self._with_calls(project, Submission(), work, size=limits.REQUEST_BODY_BYTES_MAX)
         await self._store_secrets(made.secrets, project, owner)
         return replace(made, plans=tuple(map(self._for_masters, made.plans)))
@@ -622,8 +631,9 @@ class Planner:
         """
         while self._waiting and self._running < _THREADS:
             jobs = [self._waiting.popleft()]
-            while jobs[0].is_small and self._waiting and self._waiting[0].is_small and len(jobs) < _JOBS_PER_THREAD_MAX:
-                jobs.append(self._waiting.popleft())
+            if jobs[0].is_small:
+                while self._waiting and self._waiting[0].is_small and len(jobs) < _JOBS_PER_THREAD_MAX:
+                    jobs.append(self._waiting.popleft())
             self._running += 1
             working = asyncio.get_running_loop().run_in_executor(None, self._run_jobs, jobs)
             working.add_done_callback(partial(self._on_worker_done, jobs))
@@ -667,6 +677,8 @@ class _Result(Frozen, kw_only=False):
 
 
 class _Job(Frozen, kw_only=False):
+    """Queued work. A worker thread calls `result`, and the event loop then passes that to `settle`."""
+
     project: str
     work: Callable[[Catalogue], Any]
     answer: asyncio.Future[Any]
@@ -747,7 +759,8 @@ def _document_of(submission: Submission, text: str) -> str | bytes:
 def _text_for_runner(
     name: str | None, actions: Actions, parameters: Sequence[Mapping[str, Any]], start_nodes: Sequence[str | None]
 ) -> str:
-    action = _action_named(name or "", actions)
+    """Return the text of the action `name`, after checking that the `runner` role may start it with these values."""
+    action = _action_named(name or "", actions)  # the callers have already rejected a request without an action
     refuse_unless_for_runner(action, parameters, start_nodes)
     return action.text
 
@@ -768,6 +781,7 @@ def finding_view(finding: Finding) -> FindingAnswer:
 
 def _key_of_version_6(plan: Plan) -> str:
     """Return a key of the plan that masters before command version 6 cannot follow, or ""."""
+    # `Task.refusal` is of version 6 too. Planning sets it, for example, if it cannot determine the files for `changed`.
     has_refusal = any(task.refusal for task in plan.tasks)
     if has_refusal or any(one.has_changed for one in plan.fingerprints):
         return "changed"

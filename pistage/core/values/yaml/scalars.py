@@ -43,11 +43,13 @@ _ESCAPES: Final = {
     "P": "\u2029",
 }
 _PAIR: Final = re.compile("[\ud800-\udbff][\udc00-\udfff]")  # a UTF-16 surrogate pair, as JSON escapes write it
-_AROUND: Final = f" \t{INVISIBLE}"
-_WITHIN: Final = {
+_BLANK_OR_INVISIBLE: Final = f" \t{INVISIBLE}"
+#: For each kind of quote, the hint on how to write it inside a string.
+_INNER_QUOTE_HINTS: Final = {
     "'": "within single quotes write an apostrophe as '', or use double quotes",
     '"': 'within double quotes write a quote as \\", or use single quotes',
 }
+#: Dashes, the minus sign and bullets, which look like the `-` of a list item.
 _DASHES: Final = frozenset("\u2010\u2011\u2012\u2013\u2014\u2212\u2022\u00b7")
 #: Indicators of unsupported features, each with its diagnostic code and the name of the feature.
 _PROPERTIES: Final = {"&": ("anchor", "anchors"), "*": ("alias", "aliases"), "!": ("tag", "tags")}
@@ -58,7 +60,8 @@ class ScalarReader(RowReader):
     """The part of the YAML parser that reads scalars: unquoted values, quoted strings, and `|` and `>` blocks.
 
     Each method parses from the current position, and moves that position past the scalar. The position is the index
-    `at` in the text `row`, which is line `n` counted from 0.
+    `at` in the text `row`, which is line `n` counted from 0. A parameter `parent` is the indentation of the enclosing
+    mapping or list.
     """
 
     def plain(self, parent: int, path: Path) -> ScalarNode:
@@ -70,9 +73,10 @@ class ScalarReader(RowReader):
         text = row[at:end].rstrip(" \t")
         if end < len(row) and row[end] == ":":
             raise self.colon(path, end)
-        has_comment = end < len(row)
+        has_comment = end < len(row)  # on the scalar's own line
         rows: tuple[str, ...] = ()
         self.next_row()
+        # A comment ends the scalar. `self.has_comment` tells whether `next_row` has skipped a line with one.
         if self.indent > parent and not has_comment and not self.has_comment:
             text, rows = self._continued(text, parent, path)
         if not text.isascii():
@@ -88,7 +92,7 @@ class ScalarReader(RowReader):
         """
         if text.isascii():
             return text
-        text = text.strip(_AROUND)
+        text = text.strip(_BLANK_OR_INVISIBLE)
         if text[:1] in TYPOGRAPHIC_QUOTES and text[-1] in TYPOGRAPHIC_QUOTES:
             self.remarks.append(office_quotes(place, text))
         return text
@@ -102,12 +106,13 @@ class ScalarReader(RowReader):
         parts = [text]  # lines alternate with their separators
         while self.indent > parent and not self.has_comment:
             row = self.row
-            end = match_end(_PLAIN, row, skip_blanks(row, self.at)) if ":" in row or "#" in row else len(row)
+            may_end_early = ":" in row or "#" in row
+            end = match_end(_PLAIN, row, skip_blanks(row, self.at)) if may_end_early else len(row)
             if end < len(row) and row[end] == ":":
                 if len(parts) > 1:
                     raise self.colon(path, end)
                 break  # an over-indented key, which the caller reports
-            blank_lines = self.n - self.before - 1
+            blank_lines = self.n - self.before - 1  # `before` is the line that was parsed last
             separator = "\n" * blank_lines if blank_lines > 0 else " "
             parts += (separator, row[:end].strip(" \t"))
             self.next_row()
@@ -150,7 +155,7 @@ class ScalarReader(RowReader):
                 raise self.fault(unclosed, "close the quotes", path, at=column, n=begun)
             self.row = self.rows[self.n]
             start = 0
-            if MARKER.match(self.row):
+            if MARKER.match(self.row):  # `---` or `...` ends the document
                 raise self.fault(unclosed, "close the quotes", path, at=column, n=begun)
         self.at = end + 1
         text = parts[0] if len(parts) == 1 else _folded(parts, has_escapes=quote == '"')
@@ -161,10 +166,13 @@ class ScalarReader(RowReader):
         return self._unescaped(text, path, begun, column)
 
     def _unescaped(self, text: str, path: Path, begun: int, column: int) -> str:
+        """Replace the escapes in a double-quoted string. Errors point at its opening quote, in the line `begun`."""
+
         def char(found: re.Match[str]) -> str:
-            code = found[1] or found[2] or found[3]
+            two_digits, four_digits, eight_digits, character = found.groups()
+            code = two_digits or four_digits or eight_digits
             if code is None:
-                made = _ESCAPES.get(found[4])
+                made = _ESCAPES.get(character)
             else:
                 code_point = int(code, 16)
                 made = chr(code_point) if code_point < 0x110000 else None
@@ -197,23 +205,16 @@ class ScalarReader(RowReader):
             raise self.fault(message, f"{QUOTE_IT}, or write the text below", path, at=rest)
         first = self.n + 1
         digit = header["digit"] or header["digit2"]
-        keep = header["keep"] or header["keep2"]
+        chomping = header["keep"] or header["keep2"]  # `+` keeps all final line breaks, `-` none, and the default one
         indent = max(parent, 0) + int(digit) if digit else self._indent_below(first, parent)
-        # `end` becomes the first line after the block, and `text_end` the first of its trailing blank lines.
-        end = text_end = first
-        while end < len(self.rows):
-            row = self.rows[end]
-            is_outdented = row[:indent].strip(" ") and row.strip(" \t")
-            if is_outdented or (indent == 0 and MARKER.match(row)):
-                break
-            end += 1
-            if row[indent:]:
-                text_end = end
+        text_end, end = self._block_ends(first, indent)
         lines = [row[indent:] for row in self.rows[first:text_end]]
-        text = "\n".join(lines) if header[0][0] == "|" else _folded_block(lines)
-        if keep != "-" and lines and text_end < len(self.rows):
+        is_literal = header[0].startswith("|")
+        text = "\n".join(lines) if is_literal else _folded_block(lines)
+        ends_with_break = bool(lines) and text_end < len(self.rows)
+        if ends_with_break and chomping != "-":
             text += "\n"
-        if keep == "+":
+        if chomping == "+":
             trailing_breaks = end - text_end
             if end == len(self.rows):  # the last line of the input has no line break
                 trailing_breaks -= 1
@@ -225,6 +226,19 @@ class ScalarReader(RowReader):
             raise self.fault(message, "indent all lines of the block equally", path)
         return text
 
+    def _block_ends(self, first: int, indent: int) -> tuple[int, int]:
+        """Return the line after a block's last text, and the line after the blank lines that follow that text."""
+        end = text_end = first
+        while end < len(self.rows):
+            row = self.rows[end]
+            is_outdented = row[:indent].strip(" ") and row.strip(" \t")  # a blank line is never outdented
+            if is_outdented or (indent == 0 and MARKER.match(row)):
+                break
+            end += 1
+            if row[indent:]:
+                text_end = end
+        return text_end, end
+
     def _indent_below(self, first: int, parent: int) -> int:
         """Return the indentation of the first non-blank line of a block scalar, and at least `parent` + 1.
 
@@ -233,8 +247,11 @@ class ScalarReader(RowReader):
         longest = parent + 1
         for row in self.rows[first:]:
             rest = row.lstrip(" ")
-            if rest and (len(row) - len(rest) > parent or rest.strip("\t")):
-                return max(len(row) - len(rest), parent + 1)
+            spaces = len(row) - len(rest)
+            # Tabs alone count as text only if they are indented enough to be inside the block.
+            has_text = rest if spaces > parent else rest.strip("\t")
+            if has_text:
+                return max(spaces, parent + 1)
             longest = max(longest, len(row))
         return longest
 
@@ -251,8 +268,8 @@ class ScalarReader(RowReader):
             if row[at] == ":" and row[at + 1 : at + 2] in BLANK:
                 raise self.colon(path, at)
             hint = QUOTE_IT
-            if at == self.at and row[at].isalnum():
-                hint = _WITHIN.get(row[at - 1], hint)
+            if at == self.at and row[at].isalnum():  # as in 'it's', where the quote was not meant to close the string
+                hint = _INNER_QUOTE_HINTS.get(row[at - 1], hint)
             raise self.fault(f"unexpected text after the closing {closed}", hint, path, at=at)
         self.next_row()
 
@@ -262,16 +279,18 @@ class ScalarReader(RowReader):
         at = self.at
         sign = row[at]
         word = row[at:].split()[0]
+        # `&` and `*` need a name after them, so that a value such as `*.py` is not taken for an alias.
         if sign in _PROPERTIES and (sign == "!" or _NAME.fullmatch(word, 1)):
             code, what = _PROPERTIES[sign]
-            word = word.replace("!!", "tag:yaml.org,2002:", 1) if word.startswith("!!") else word
-            if sign != "!":
-                hint = "write the value literally"
-            elif word.startswith("tag:"):
+            where = ""
+            if word.startswith("!!"):  # a standard tag, which the message shows in full
+                word = word.replace("!!", "tag:yaml.org,2002:", 1)
                 hint = "remove the tag"
-            else:
+            elif sign == "!":
                 hint = "put the value in quotes, or remove the tag"
-            where = "" if sign == "!" else " here"
+            else:  # an anchor or an alias, which other places allow
+                where = " here"
+                hint = "write the value literally"
             return UnreadableError(code, f"{what} ('{word}') are not supported{where}", hint, self.place(path))
         if sign == "-":
             message = "a list must start on the line below its key"
@@ -294,30 +313,34 @@ def _folded(parts: list[str], *, has_escapes: bool) -> str:
     without a space, and an escaped blank at its end is kept.
     """
     pieces: list[str] = []
-    breaks = 0
-    is_escaped = False
+    blank_lines = 0
+    separator = ""  # joins the previous line to the next one, unless blank lines are between them
     for number, part in enumerate(parts):
+        is_first = number == 0
         is_last = number == len(parts) - 1
-        text = part.lstrip(" \t") if number else part
-        ends_escaped = False
+        text = part if is_first else part.lstrip(" \t")
+        is_break_escaped = False
         if not is_last:
-            shorter = text.rstrip(" \t")
-            backslashes = len(shorter) - len(shorter.rstrip("\\"))
-            # With an odd number, the last backslash escapes the line break, or else the blank that follows it.
-            if has_escapes and backslashes % 2 == 1:
-                ends_escaped = shorter == text
-                shorter = text[:-1] if ends_escaped else text[: len(shorter) + 1]
-            text = shorter
-        if number and not is_last and not text and not ends_escaped:
-            breaks += 1
+            text, is_break_escaped = _without_line_end(text, has_escapes=has_escapes)
+        is_blank = not text and not is_break_escaped
+        if is_blank and not (is_first or is_last):
+            blank_lines += 1
             continue
-        if number:
-            separator = "" if is_escaped else " "
-            pieces.append("\n" * breaks if breaks else separator)
-        pieces.append(text)
-        breaks = 0
-        is_escaped = ends_escaped
+        pieces += ("\n" * blank_lines if blank_lines else separator, text)
+        blank_lines = 0
+        separator = "" if is_break_escaped else " "
     return "".join(pieces)
+
+
+def _without_line_end(line: str, *, has_escapes: bool) -> tuple[str, bool]:
+    """Return a line of a quoted scalar without its trailing blanks, and whether a backslash escapes its line break."""
+    stripped = line.rstrip(" \t")
+    backslashes = len(stripped) - len(stripped.rstrip("\\"))
+    if not has_escapes or backslashes % 2 == 0:  # an even number of backslashes escape only each other
+        return stripped, False
+    if stripped == line:  # the last backslash escapes the line break
+        return line[:-1], True
+    return line[: len(stripped) + 1], False  # it escapes the blank that follows it, which is kept
 
 
 def _folded_block(lines: list[str]) -> str:
@@ -327,16 +350,16 @@ def _folded_block(lines: list[str]) -> str:
     """
     pieces: list[str] = []
     breaks = 0
-    was_apart = True
+    was_indented = True
     for line in lines:
         if not line:
             breaks += 1
             continue
-        is_apart = line[0] in " \t"
-        if pieces and (is_apart or was_apart):
-            breaks += 1
+        is_indented = line[0] in " \t"
+        if pieces and (is_indented or was_indented):
+            breaks += 1  # the line break before or after an indented line is kept
         separator = " " if pieces else ""
         pieces += ("\n" * breaks if breaks else separator, line)
         breaks = 0
-        was_apart = is_apart
+        was_indented = is_indented
     return "".join(pieces)

@@ -38,11 +38,13 @@ from pistage.master.state.timestamps import rfc3339
 from pistage.value import replace
 from pistage.wire import now_ms
 
+# The columns of an approval row. `unknown_starter` says why a starter is unknown, and is '' if all of them are known.
 _COLUMNS: Final = f"""
 approval.run_id, approval.position, approval.project, approval.task, approval.state, approval.asked_at, approval.until,
 approval.decided_at, approval.decided_by, approval.comment, approval.message, approval.terms, approval.inputs,
 approval.unknown_starter, approval.first_approver, task.reason, run.name, run.number, run.owner, run.debugged,
-run.repository AS of_repository, approval.unknown_starter != '' AND {strict_sql("approval.project")} AS takes_two
+run.repository AS of_repository,
+approval.unknown_starter != '' AND {strict_sql("approval.project")} AS takes_two
 """
 _WITH_TASK: Final = """
 approval JOIN run ON run.id = approval.run_id
@@ -52,11 +54,13 @@ JOIN task ON task.run_id = approval.run_id AND task.position = approval.position
 # deployments is unknown. This confirmation is separate from the approval in the task's plan, and has no inputs.
 _IS_CONFIRMING: Final = "deployment.state IS 'confirming'"
 _DEPLOYMENT: Final = "LEFT JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = task.position"
+# Selects a task's definition, whether its deployment is confirming, and the state of its approval (NULL without one).
 _PLANNED: Final = f"""
 SELECT spec, {_IS_CONFIRMING}, approval.state FROM task {_DEPLOYMENT}
 LEFT JOIN approval ON approval.run_id = task.run_id AND approval.position = task.position
 WHERE task.run_id = ? AND name = ? AND leg_of IS NULL
 """
+# Selects a page of a project's waiting approvals. `declared` is the JSON of the inputs that the approver can set.
 _WAITING: Final = f"""
 SELECT {_COLUMNS}, {CAPTION_COLUMNS}, deployment.environment,
   CASE WHEN json_valid(task.spec) AND NOT {_IS_CONFIRMING} THEN json_extract(task.spec, '$.approval.inputs') END
@@ -72,23 +76,29 @@ SELECT {_COLUMNS} FROM task
 JOIN approval ON (approval.run_id, approval.position) = {ORIGINAL_TASK}
 JOIN run ON run.id = approval.run_id WHERE task.run_id = ?
 """
+# For a matrix job, `leg_of` is the position of its matrix, which holds the approval.
 _GIVEN: Final = """
 SELECT approval.approver, approval.terms FROM task
 JOIN approval ON approval.run_id = task.run_id AND approval.position = COALESCE(task.leg_of, task.position)
 WHERE task.run_id = ? AND task.name = ? AND approval.state = 'approved'
 """
+# Finds nothing for the approval of a fork's commit.
 _CAUSES: Final = """
 SELECT causes, repository_id FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.id = ? AND task = ? AND approval.state = 'waiting' AND NOT json_extract(terms, '$.is_of_fork')
 """
+# Lists the `by` entries of pending tasks. `late_state` is set for every task that the leader must release, so the
+# others need not be parsed. A `spec` that is not JSON is replaced by an empty object, because `json_each` would fail.
 _NAMED: Final = """
 SELECT DISTINCT entry.value
 FROM task, json_each(IIF(json_valid(task.spec), task.spec, '{}'), '$.approval.by') AS entry
 WHERE task.run_id = ? AND task.state = 'pending' AND task.late_state IS NOT NULL
 """
 _GUARDED: Final = "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
-# The chain of earlier runs that the run ?1 retries, latest first. Each row has an earlier run's id and title, and the
-# `earlier_owners` and creation time of its retry. A rollback gets no rows, because it does not inherit those starters.
+# Follows a chain of retries backwards from the run ?1. If C retries B, and B retries A, then C gets a row for B and
+# one for A. The id and the title are those of the retried run (`earlier`, such as B). `earlier_owners`, which lists
+# the inherited starters, and `created_at` are those of its retry (`run`, such as C).
+# A rollback gets no rows, because it does not inherit those starters.
 _RETRIED: Final = """
 WITH RECURSIVE chain (id, depth) AS (
   SELECT ?1, 0 UNION ALL SELECT retry_of, depth + 1 FROM chain JOIN run USING (id) WHERE depth < 10)
@@ -97,6 +107,7 @@ FROM chain CROSS JOIN run USING (id) CROSS JOIN run AS earlier ON earlier.id = r
 WHERE run.earlier_owners IS NOT NULL AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
 ORDER BY depth
 """
+# Selects those users of a JSON list who linked an account at or after the given time.
 _LINKED_SINCE: Final = "SELECT user FROM linked_account WHERE user IN (SELECT value FROM json_each(?)) AND at >= ?"
 _LINKED_LOGINS: Final = "SELECT login, user FROM linked_account WHERE user IN (SELECT value FROM json_each(?))"
 _OVERDUE: Final = """
@@ -155,7 +166,7 @@ async def given_to(snapshot: Snapshot, run_id: str, task: str) -> Row | None:
 async def causes_of_waiting(snapshot: Snapshot, run_id: str, task: str) -> Causes | None:
     """Return the Git pushes and accounts that caused a run, as input for an approval decision.
 
-    Return None unless the run's task `task` is waiting for approval.
+    Return None if the task is not waiting for approval, or if its approval is that of a fork's commit.
     """
     if (row := await snapshot.row(_CAUSES, (run_id, task))) is None:
         return None
@@ -178,7 +189,9 @@ async def demands(
 ) -> dict[str, tuple[str, ...]]:
     """Return who must give approval before a task may use each of the `secrets`, keyed by secret name.
 
-    Secrets that need no approval are omitted.
+    Secrets that need no approval are omitted. `task_id` is the task's run id and position. A secret can have a value
+    for each environment or repository, and the task determines which one applies. The default matches no task, so the
+    secret's first value applies.
     """
     return demands_in(await snapshot.rows(RULES, (project, json.dumps(sorted(secrets)), *task_id)))
 
@@ -186,7 +199,8 @@ async def demands(
 async def demands_of(snapshot: Snapshot, row: Row) -> dict[str, tuple[str, ...]]:
     """Return whose approval the secrets and the environment of a task require, given the task's approval."""
     task_id = (row["run_id"], row["position"])
-    of_secrets = await demands(snapshot, row["project"], codec.from_json(ApprovalTerms, row["terms"]).secrets, task_id)
+    terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
+    of_secrets = await demands(snapshot, row["project"], terms.secrets, task_id)
     return of_secrets | environment_demand_in(await snapshot.rows(ENVIRONMENT_DEMAND, task_id))
 
 
@@ -201,22 +215,26 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
 
     That part is not stored, because it changes with users, roles and rules.
     """
-    asked = {
-        at: await _open_approval(snapshot, row) for at, row in enumerate(rows) if row["state"] == ApprovalState.WAITING
+    open_approvals = {
+        index: await _open_approval(snapshot, row)
+        for index, row in enumerate(rows)
+        if row["state"] == ApprovalState.WAITING
     }
     views = [approval_view(row) for row in rows]
-    if not asked:
+    if not open_approvals:
         return views
     named: set[str] = set()
-    for one in asked.values():
+    for one in open_approvals.values():
         named.update(one.terms.by, *one.demands.values())
     users = await pool(snapshot, rows[0]["project"], named)
-    for at, one in asked.items():
-        needs_two = bool(rows[at]["takes_two"])
-        cleared = frozenset[str]() if needs_two else await _cleared_users(snapshot, one, users)
+    for index, one in open_approvals.items():
+        # This is narrower than `one.takes_two`, which is also true if the task's reason asks for two approvals. Only in
+        # that other case can a cleared user approve alone.
+        always_takes_two = bool(rows[index]["takes_two"])
+        cleared = frozenset[str]() if always_takes_two else await _cleared_users(snapshot, one, users)
         explanation = explain_approval(users, replace(one, cleared=cleared))
-        views[at]["shortage"] = users.shortage_for(one.terms, one.demands, takes_two=needs_two)
-        views[at]["explanation"] = {
+        views[index]["shortage"] = users.shortage_for(one.terms, one.demands, takes_two=always_takes_two)
+        views[index]["explanation"] = {
             "who": explanation.who,
             "why": explanation.why,
             "remedies": [{"hint": remedy.hint, "remedy": remedy.as_json()} for remedy in explanation.remedies],
@@ -225,6 +243,8 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
 
 
 async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
+    # The reason of a waiting task may have these fields: `approvals`, the number that it needs; `forge`, the URL of the
+    # Git provider; and the parallel lists `logins` and `account_ids`, the starters' accounts that belong to no user.
     fields = Reason.load(row["reason"]).fields
     accounts = zip(fields.get("logins", ()), fields.get("account_ids", ()), strict=True)
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
@@ -244,7 +264,8 @@ async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
 async def _retried_runs(snapshot: Snapshot, row: Row, terms: ApprovalTerms) -> tuple[RetriedRun, ...]:
     """Return the runs whose retries led to the run of an approval, latest first.
 
-    A debug shell, or an account that was linked after a retry, may make a user a starter of a new retry too.
+    Each comes with the users who might count as starters if it were retried again. Those are the starters that its
+    last retry inherited, the users who had a debug shell, and the starters who have linked an account since that retry.
     """
     mark = mark_in(row["debugged"])
     debuggers = mark.by if mark else ()
@@ -267,7 +288,7 @@ async def _cleared_users(snapshot: Snapshot, asked: OpenApproval, users: Approve
     A user is cleared of an account by having a different account linked at the same provider.
     """
     names = [one.name for one in users.users] if asked.unlinked else []
-    for account in asked.unlinked:
+    for account in asked.unlinked:  # each account narrows `names` further
         values = (place_of(asked.forge_url), account.id, account.login.lower(), json.dumps(names))
         names = [name for (name,) in await snapshot.rows(WITH_OTHER_ACCOUNT, values)]
     return frozenset(names)

@@ -64,6 +64,7 @@ class Client(
         random key is used, which makes the client's own retries safe.
         """
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
+        # `now` starts a run even if the pipeline declares triggers, which the master would otherwise register instead.
         return cast("Run", await self._post("/runs", body, headers=headers, parameters={"now": "1"}))
 
     async def submit(
@@ -146,7 +147,7 @@ class Client(
             async with asyncio.timeout(timeout_s):
                 found = await self.fetch_run(run)
                 while not found.get("finished_at"):
-                    async for _ in self.follow_events(found["id"]):
+                    async for _ in self.follow_events(found["id"]):  # the stream ends when the run finishes
                         pass
                     found = await self.fetch_run(found["id"])
         except TimeoutError:
@@ -177,6 +178,7 @@ class Client(
         paused for debugging are returned.
         """
         filters = {"since": since, "state": state, "name": name, "queue": queue, "limit": limit, "cursor": cursor}
+        # A filter whose value is None is not sent.
         page = await self._page("/runs", {**(git or {}), **filters, "waiting": awaits_person or None})
         if awaits_person:  # an older master ignores this filter
             page["items"] = [run for run in page["items"] if run.get("awaits_approval") or run.get("held")]
@@ -223,9 +225,10 @@ class Client(
     async def fetch_retry_preview(
         self, run: str, *, is_failed_only: bool = False, start: str | None = None
     ) -> RetryPreview:
-        """Return the `warnings` of a retry, and the succeeded tasks that it would repeat unasked (`also_repeated`).
+        """Preview a retry without starting it. The arguments are those of `retry_run`.
 
-        The arguments are those of `retry_run`.
+        The result has the retry's `warnings`, and in `also_repeated` the succeeded tasks that would run again although
+        the arguments do not select them.
         """
         query: dict[str, str] = {}
         if start:
@@ -264,7 +267,10 @@ class Client(
         return cast("Run", await self._post(f"{_run_path(run)}/priority", {"priority": priority}))
 
     def follow_events(self, run: str, *, after: str = "") -> AsyncGenerator[Event, None]:
-        """Yield the run's past and future events until it finishes, reconnecting if a master restarts."""
+        """Yield the run's past and future events until it finishes, reconnecting if a master restarts.
+
+        `after` is the id of the last event already seen, or "" to start with the first event.
+        """
         from pistage.client import streams
 
         return streams.follow_events(self._transport, API + _run_path(run), after)
@@ -457,7 +463,10 @@ class Client(
     async def put_queue(
         self, name: str, *, priority: int, limit: int | None, placing: str, allows_untrusted: bool | None = None
     ) -> Queue:
-        """Configure a queue. `allows_untrusted` sets whether untrusted runs may use it; None leaves that unchanged."""
+        """Configure a queue. `placing` is its strategy for choosing agents, such as "spread".
+
+        `allows_untrusted` sets whether untrusted runs may use the queue. None leaves that setting unchanged.
+        """
         body = {"priority": priority, "limit": limit, "placing": placing}
         if allows_untrusted is not None:
             body["allows_untrusted"] = allows_untrusted
@@ -485,6 +494,7 @@ class Client(
             # An older master would ignore the condition, and replace the value. Its secrets lack the field `reach`.
             if any(one["name"] == name and "reach" not in one for one in await all_items(self.fetch_secrets)):
                 raise PistageError(Code.USAGE, "this cluster is too old to add a second value", hint="upgrade it")
+        # If a master rejects the body's key `environments` as unknown, tell the user to upgrade to 0.5.0.
         with needs_masters("0.5.0", "secrets of environments", "environments"):
             return cast(dict[str, Any], await self._send("PUT", f"/secrets/{quoted(name)}", body, headers=headers))
 
@@ -568,7 +578,7 @@ class Client(
         """Create a join token, with which new agents can join the cluster.
 
         Agents that join with the token get the given `name`, `labels` and `projects`. The token admits up to `agents`
-        agents, and expires after `age_s` seconds, by default ten minutes.
+        agents, and expires after `age_s` seconds, by default ten minutes. With `is_once`, each runs only one task.
         """
         body: dict[str, Any] = {"agents": agents}
         if age_s is not None:
@@ -689,8 +699,9 @@ class Client(
         if link.get("is_public_url"):
             return cast("LoginLink", link)
         # Behind a proxy, the master may not know its external URL, so use the one that this client connected to.
+        # A link that logs in ends in `/login#FRAGMENT`, and that part is kept. Any other link just opens `path`.
         _, login_path, fragment = link["url"].partition("/login#")
-        page = login_path + fragment if login_path else (path or "/")
+        page = (login_path + fragment) if login_path else (path or "/")
         return {"url": self.server + page, "expires_at": link["expires_at"]}
 
     def at(self, server: str) -> Client:
@@ -710,13 +721,13 @@ class Client(
         network = self.network.another()
         # The new client reports disconnects through this client's transport, so that streams that break at the same
         # time in several threads produce only one message.
-        tell = self._transport.tell_of_loss
+        report_disconnect = self._transport.tell_of_loss
         return Client(
             servers,
             self._token,
             first_patience_s=patience_s,
             network=network,
-            tell=lambda _: tell(),
+            tell=lambda _message: report_disconnect(),
             project=self.project,
         )
 

@@ -11,10 +11,16 @@
 A deployment waits while the Git history that these rules need cannot be read. Its *rivals* are the deployments that
 have begun in the environment and that it is compared with, latest start first.
 
-In a `DeploymentCase`, `own` is the waiting deployment. A deployment is *protected* if it is of the default branch or
-the environment's rule allows it, and `home` is the repository of the last protected one. `age` identifies a run with
-its retries, and is higher for a newer run. In a verdict, a `question` asks a runner to confirm (rule 4), and a `doubt`
-asks an admin (rule 5).
+Other terms:
+
+- In a `DeploymentCase`, `own` is the waiting deployment, and `begun` lists the environment's started deployments.
+- A deployment is *protected* if it is of the default branch, or if the environment's rule allows it. `home` is the
+  repository of the last protected one.
+- `age` identifies a run with its retries. Despite its name, it is higher for a newer run.
+- A *preview* is an environment named `review/...`. A *retirement* is a task with `retires`, which tears one down.
+- A *part* is one of several components that different tasks deploy to one environment, such as an API and a website.
+- In a verdict, a `question` asks a user with the role `runner` to confirm (rule 4), and a `doubt` asks an admin
+  (rule 5). Each is a text, which is "" if there is nothing to ask.
 """
 
 from __future__ import annotations
@@ -163,6 +169,7 @@ def _rule_change(case: DeploymentCase) -> str:
     repository = case.own.repository
     has_rule = bool(case.rule.repositories)
     owners = case.rule.repositories if has_rule else (case.home or "",)
+    # `scope` is the repository that the environment belongs to, or `SHARED` if the whole project uses it.
     has_one_other_owner = len(owners) == 1 and repository not in owners
     if case.repository_id and case.scope == SHARED and has_one_other_owner:
         options = ["--no-shared"] if has_rule else ["--no-shared", "--repo", owners[0]]
@@ -184,12 +191,13 @@ def _allowing_command(case: DeploymentCase) -> str:
     choose. Adding both would allow every combination of the listed refs and repositories.
     """
     rule = case.rule
-    own = case.own.repository
+    repository = case.own.repository
     more = []
-    if case.repository_id in rule.repository_ids:
+    if case.repository_id in rule.repository_ids:  # only the ref is missing from the rule
         more = ref_options(case.ref)
-    elif own and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
-        more = ["--repo", own]
+    elif repository and rule.repository_ids and rule.allows(rule.repository_ids[0], case.ref):
+        # A listed repository could deploy this ref, so only the run's repository is missing from the rule.
+        more = ["--repo", repository]
     return _set_command(case, more) if more else "pistage environment set"
 
 
@@ -256,14 +264,14 @@ async def _compare_with_rivals(
     `superseded` names a newer deployment by the same task. Otherwise `doubt` names a deployment whose commit cannot be
     compared, and `question` a newer deployment by another task, which may have deployed another part.
 
-    "Newer" is not transitive, so all rivals are checked, back to the task's last rollback before this run. A later
-    rollback supersedes only what it has replaced.
+    Checking the latest rival is not enough, because "newer" is not transitive: some pairs are ordered by their commits,
+    and others by their runs. So all rivals are checked, back to the task's last rollback before this run.
     """
     own = case.own
     doubt = ""
     question = ""
-    # Set once this commit is found to descend from a commit that its task has deployed. That commit was not an ancestor
-    # of the deployments before it, so this commit cannot be one either.
+    # Suppose that this task deployed A and then B, and `own` descends from B. B was allowed, so it is no ancestor of A,
+    # and neither is `own`. `is_ahead` is set on reaching such a B, and saves comparing the commits of earlier rivals.
     is_ahead = False
     for at, rival in enumerate(rivals):
         is_same_task = rival.has_task_of(own)
@@ -272,10 +280,10 @@ async def _compare_with_rivals(
         may_be_newer = is_later or rival.is_rollback or not is_ahead
         newer = ""  # describes the rival, if it takes precedence
         if is_overruled:
-            clause = "a rollback that was" if rival.is_rollback else "which was"
-            newer = f"{rival.title}, {clause} started later"
+            newer = _started_later_text(rival)
         elif rival.is_rollback and is_later:
-            is_ahead = False  # the deployments before a rollback may be newer than those after it
+            # `own` would not undo this rollback. But deployments before a rollback may be newer than those after it.
+            is_ahead = False
         elif may_be_newer and not own.is_rollback:  # a rollback's commit is meant to be older
             try:
                 order = await _order_of(case, rival, ancestry, is_ahead=is_ahead)
@@ -302,10 +310,17 @@ async def _compare_with_rivals(
     return replace(verdict, doubt=doubt, question=question)
 
 
+def _started_later_text(rival: OrderedDeployment) -> str:
+    clause = "a rollback that was" if rival.is_rollback else "which was"
+    return f"{rival.title}, {clause} started later"
+
+
 def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, *, before: Sequence[OrderedDeployment]) -> bool:
     """Return whether `rival` is a person's later decision against a deployment, whatever the order of their commits.
 
-    `before` lists the deployments that began before `rival`.
+    For example, a user has rolled a release back, and the waiting deployment would bring that release back. Or the
+    waiting deployment is a rollback, and a later run has deployed since. `before` lists the deployments that began
+    before `rival`.
     """
     own = case.own
     is_later = _was_created_later(rival, case)
@@ -322,7 +337,11 @@ def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, *, before: Seq
 def _would_undo_rollback(
     own: OrderedDeployment, rollback: OrderedDeployment, before: Sequence[OrderedDeployment]
 ) -> bool:
-    """Return whether `own` repeats a deployment or a commit from `before` a rollback, or the release it replaced."""
+    """Return whether deploying `own` would undo `rollback`. `before` lists the deployments that preceded the rollback.
+
+    It would if `own` is a retry of one of those, or has a commit that its task has already deployed, or has the same
+    `contents` (a digest of what the task receives) as the release that the rollback replaced.
+    """
     is_retry_of_earlier = any(one.age == own.age for one in before)
     if is_retry_of_earlier:
         return True
@@ -332,7 +351,7 @@ def _would_undo_rollback(
     deployed_commits = {one.commit for one in (rollback, *of_same_task) if one.commit}
     if own.commit in deployed_commits:
         return True
-    replaced_release = of_same_task[0].contents if of_same_task else ""
+    replaced_release = of_same_task[0].contents if of_same_task else ""  # "" if it is unknown
     has_rollback_changed_release = replaced_release not in {"", rollback.contents}
     return has_rollback_changed_release and own.contents == replaced_release
 
@@ -369,14 +388,14 @@ async def _order_of(
 
 
 def _returns_to_default_branch(case: DeploymentCase, rival: OrderedDeployment) -> bool:
-    """Return whether a person has started the head of the default branch to replace another ref."""
+    """Return whether a person started this run of the default branch's latest commit, and `rival` is of another ref."""
     own = case.own
     is_default_head = own.ref == BRANCHES + case.default_branch and own.commit == case.default_head
     return case.is_by_person and is_default_head and own.ref != rival.ref
 
 
 def _redeploy_hint(case: DeploymentCase, rival: OrderedDeployment, rivals: Sequence[OrderedDeployment]) -> str:
-    """Say how to deploy a run again that had succeeded before the rollback `rival` replaced it, or return ""."""
+    """Return a hint on how to restore this run's deployment, if it once succeeded and `rival` rolled it back, or ""."""
     own = case.own
     if own.is_rollback or not rival.is_rollback:
         return ""

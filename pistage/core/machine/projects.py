@@ -33,7 +33,8 @@ from pistage.core.quotas import Quota
 from pistage.core.retention import REMOVALS_MAX
 from pistage.errors import Code, PistageError
 
-_REMOVAL_KNOWN_MS: Final = 3_600_000  # much longer than any request stays in flight
+#: How long a project's removal is remembered. This is much longer than any request stays in flight.
+_REMOVAL_KNOWN_MS: Final = 3_600_000
 _PUT: Final = """
 INSERT INTO project (name, is_public, uses_shared_agents, runs, cpus_milli, memory_bytes, gpus, stored_bytes, owner, at,
                      is_strict)
@@ -43,6 +44,7 @@ ON CONFLICT (name) DO UPDATE SET
   cpus_milli = excluded.cpus_milli, memory_bytes = excluded.memory_bytes, gpus = excluded.gpus,
   stored_bytes = excluded.stored_bytes, is_strict = excluded.is_strict
 """
+#: SQL condition: the token belongs to the project ?1, or its scope lists that project.
 _TOKEN_IS_FOR: Final = "project = ?1 OR ?1 IN (SELECT value FROM json_each(scope, '$.projects'))"
 #: Project contents that only a purge deletes: the noun used in messages, and the query that counts them.
 _CONTENTS: Final = {
@@ -56,6 +58,7 @@ _CONTENTS: Final = {
     "repo": "SELECT COUNT(*) FROM repository WHERE project = ?",
     "environment": "SELECT COUNT(*) FROM environment WHERE project = ?",
     "notice receiver": "SELECT COUNT(*) FROM receiver WHERE project = ?",
+    # Only users' own secrets count, not the internal ones that belong to runs or to the objects above.
     "secret": f"""
         SELECT COUNT(*) FROM secret WHERE project = ? AND name NOT GLOB '{SECRET_GIVEN}*'
         AND name NOT GLOB '{SECRET_OF_WEBHOOK}*' AND name NOT GLOB '{SECRET_OF_RECEIVER}*'
@@ -80,6 +83,7 @@ _LEFTOVERS: Final = (
     "DELETE FROM request WHERE key >= ?1 || '/' AND key < ?1 || '0'",
     "DELETE FROM project WHERE name = ?",
 )
+#: Selects the rows whose column `projects`, a JSON list of names, contains the given project.
 _LISTS_PROJECT: Final = "WHERE EXISTS (SELECT 1 FROM json_each(projects) WHERE value = ?) ORDER BY 1"
 
 
@@ -91,8 +95,8 @@ def carry_out(tx: Transaction, command: c.ProjectCommand) -> dict[str, object]:
 def refuse_if_removed(tx: Transaction, command: c.Command) -> None:
     """Raise PistageError `not_found` if the command's project was removed while the command was in flight."""
     for name in _projects_in(command):
-        known = (name, tx.at - _REMOVAL_KNOWN_MS)
-        if tx.db.execute("SELECT 1 FROM removed_project WHERE name = ? AND at > ?", known).fetchone():
+        since = tx.at - _REMOVAL_KNOWN_MS
+        if tx.db.execute("SELECT 1 FROM removed_project WHERE name = ? AND at > ?", (name, since)).fetchone():
             raise PistageError(Code.NOT_FOUND, f"project {name!r} was removed", hint="see `pistage project ls`")
 
 
@@ -148,12 +152,13 @@ def _remove(tx: Transaction, command: c.RemoveProject) -> dict[str, object]:
         _refuse_unless_empty(tx, name)
     _remove_people(tx, name)
     _remove_definitions(tx, name)
-    runs = tx.db.execute(_NEWEST_RUNS, (name, REMOVALS_MAX + 1)).fetchall()
+    runs = tx.db.execute(_NEWEST_RUNS, (name, REMOVALS_MAX + 1)).fetchall()  # one extra shows whether any are left
     for (run_id,) in runs[:REMOVALS_MAX]:
         removals.remove_run(tx, run_id, "its project was removed")
-    if len(runs) <= REMOVALS_MAX:
+    are_all_runs_removed = len(runs) <= REMOVALS_MAX
+    if are_all_runs_removed:
         _remove_rest(tx, name)
-    return {"is_removed": len(runs) <= REMOVALS_MAX}
+    return {"is_removed": are_all_runs_removed}
 
 
 def _refuse_unless_empty(tx: Transaction, name: str) -> None:
@@ -185,7 +190,7 @@ def _remove_definitions(tx: Transaction, project: str) -> None:
     """
     for schedule_id in _names(tx, "SELECT id FROM schedule", project):
         schedules.drop(tx, schedule_id)
-    removed_schedules.prune(tx, project, 0)
+    removed_schedules.prune(tx, project, count=0)  # keep the history of none of them
     for name in _names(tx, "SELECT name FROM webhook", project):
         webhooks.delete(tx, c.DeleteWebhook(project=project, name=name))
     for name in _names(tx, "SELECT definition FROM after_rule", project):
@@ -212,13 +217,11 @@ def _remove_rest(tx: Transaction, name: str) -> None:
         tx.db.execute(sql, (name,))
     stored_bytes.forget(tx, name)
     # An agent that loses its last project does not become shared. It takes no work until an administrator reassigns it.
-    for agent_id, projects in tx.db.execute(
-        f"SELECT agent_id, projects FROM agent_projects {_LISTS_PROJECT}", (name,)
-    ).fetchall():
+    assigned = tx.db.execute(f"SELECT agent_id, projects FROM agent_projects {_LISTS_PROJECT}", (name,)).fetchall()
+    for agent_id, projects in assigned:
         agents.set_agent_projects(tx, agent_id, _without(projects, name))
-    for digest, projects in tx.db.execute(
-        f"SELECT digest, projects FROM agent_invitation {_LISTS_PROJECT}", (name,)
-    ).fetchall():
+    join_tokens = tx.db.execute(f"SELECT digest, projects FROM agent_invitation {_LISTS_PROJECT}", (name,)).fetchall()
+    for digest, projects in join_tokens:
         left = codec.canonical_json(_without(projects, name))
         tx.db.execute("UPDATE agent_invitation SET projects = ? WHERE digest = ?", (left, digest))
     tx.db.execute("DELETE FROM removed_project WHERE at <= ?", (tx.at - _REMOVAL_KNOWN_MS,))
@@ -227,5 +230,5 @@ def _remove_rest(tx: Transaction, name: str) -> None:
     rows.announce_project(tx, name)
 
 
-def _without(projects: str, name: str) -> list[str]:
-    return [one for one in json.loads(projects) if one != name]
+def _without(projects_json: str, name: str) -> list[str]:
+    return [one for one in json.loads(projects_json) if one != name]

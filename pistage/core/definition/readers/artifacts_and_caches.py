@@ -245,7 +245,7 @@ class FilesReader(Frozen, kw_only=False):
     renderer: Renderer
     scope: Scope
     has_templates: bool = True
-    steps: tuple[Step, ...] = ()  # those of the task; none if lint does not know them all
+    steps: tuple[Step, ...] = ()  # the task's steps; empty in lint if some of them are unknown
 
     def of_group(
         self,
@@ -260,7 +260,7 @@ class FilesReader(Frozen, kw_only=False):
         names of its artifacts, or to None if they are not known yet.
         """
         self._check_saving_steps()
-        late: dict[str, LateValue] = {}
+        late: dict[str, LateValue] = {}  # the next two calls add the patterns that are runtime expressions
         task_artifacts = self._artifacts(artifacts, late)
         report_paths = self._reports(reports, late)
         return TaskFileSettings(
@@ -328,14 +328,17 @@ class FilesReader(Frozen, kw_only=False):
 
     def _artifacts(self, node: Node | None, late: dict[str, LateValue]) -> tuple[Artifact, ...]:
         mapping = map_field(self.report, node, "artifacts", "a mapping of names to paths")
-        found: dict[str, Artifact] = {}
-        if mapping is not None and "paths" in mapping.entries and mapping.entries.keys() & _OPTIONS_OF_ONE_ARTIFACT:
+        found: dict[str, Artifact] = {}  # keyed by `_as_file_name`
+        if mapping is None:
+            return ()
+        # Two common mistakes use another tool's syntax: GitLab's `{paths: …, expire_in: …}`, GitHub's `{name, path}`.
+        if "paths" in mapping.entries and mapping.entries.keys() & _OPTIONS_OF_ONE_ARTIFACT:
             message = "each artifact needs a name, but these are an artifact's options"
             hint = "write artifacts: {site: {paths: public/, keep: 7d}}"
             self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is treated as an artifact")
-            if not self.report.forgives_slips:
+            if not self.report.forgives_slips:  # it was reported as an error
                 return ()
-        elif mapping is not None and {"name", "path"} <= mapping.entries.keys():
+        elif {"name", "path"} <= mapping.entries.keys():
             message = "this declares artifacts that are called 'name' and 'path'"
             self.report.warn(mapping, "unnamed-artifact", message, "write artifacts: {NAME: PATH}, as in {dist: dist/}")
         for name, at, item in _entries_of(mapping):
@@ -356,16 +359,18 @@ class FilesReader(Frozen, kw_only=False):
                 self.report.error(at, "unnamed-artifact", f"'{name}' is called 'keep', an option of one artifact", hint)
             elif _is_artifact_name(self.report, at, name):
                 found[file_name] = self._artifact(with_plain_spaces(name), at, item, late)
-        if len(found) > limits.ARTIFACTS_MAX and mapping is not None:
+        if len(found) > limits.ARTIFACTS_MAX:
             message = f"a task has at most {limits.ARTIFACTS_MAX} artifacts"
             self.report.error(mapping, "too-many-files", message, "combine files into fewer artifacts")
         return tuple(found.values())
 
     def _artifact(self, name: str, at: SourcePosition, item: Node, late: dict[str, LateValue]) -> Artifact:
         label = f"artifacts.{shortened(name, 40)}"
-        node = item if isinstance(item, MapNode) else MapNode(entries={"paths": item}, keys={})
         if isinstance(item, MapNode):
             check_keys(self.report, item, ARTIFACT)
+            node = item
+        else:  # the short form, such as `dist: dist/`, has only the paths
+            node = MapNode(entries={"paths": item}, keys={})
         if node.get("paths") is None:
             self.report.error(at, "empty", f"the artifact '{shortened(name)}' has no paths", f"write {name}: dist/")
         node = self._rendered(node)
@@ -421,9 +426,8 @@ class FilesReader(Frozen, kw_only=False):
             return None
         check_keys(self.report, mapping, REPORTS)
         mapping = self._rendered(mapping, ("junit", "coverage"))
-        junit, coverage = (
-            _plain(self._patterns(mapping.get(key), f"reports.{key}"), late) for key in ("junit", "coverage")
-        )
+        junit = _plain(self._patterns(mapping.get("junit"), "reports.junit"), late)
+        coverage = _plain(self._patterns(mapping.get("coverage"), "reports.coverage"), late)
         is_strict = boolean_field(self.report, mapping.get("strict"), "reports.strict")
         if is_strict and mapping.get("junit") is None and mapping.get("coverage") is None:
             self.report.error(mapping, "empty", "reports.strict has no report to check", "add junit: junit.xml")
@@ -432,7 +436,8 @@ class FilesReader(Frozen, kw_only=False):
     def _files(self, node: Node | None, needed: Mapping[str, frozenset[str] | None]) -> tuple[FilesFrom, ...]:
         """Read `files`: a list of artifacts that keep their paths, or a mapping of directories to artifacts."""
         if isinstance(node, ListNode):
-            sources = dict.fromkeys(filter(None, (self._source(item, needed) for item in node.items)))
+            parsed = (self._source(item, needed) for item in node.items)
+            sources = dict.fromkeys(source for source in parsed if source is not None)  # drops duplicates
             return tuple(FilesFrom(directory="", task=task, artifact=name, keeps_paths=True) for task, name in sources)
         mapping = map_field(self.report, node, "files", "a mapping of directories to artifacts")
         found: dict[str, FilesFrom] = {}
@@ -443,10 +448,12 @@ class FilesReader(Frozen, kw_only=False):
                 self.report.error(at, "repeated-target", message, "give each a directory of its own")
             source = self._source(item, needed)
             if directory is not None and source is not None:
-                found[directory] = FilesFrom(directory=directory, task=source[0], artifact=source[1])
+                task, artifact = source
+                found[directory] = FilesFrom(directory=directory, task=task, artifact=artifact)
         return tuple(found.values())
 
     def _directory(self, at: SourcePosition, name: str) -> str | None:
+        """Normalize a target directory of `files`. Return "" for the workspace itself, and None after an error."""
         try:
             directory = clean_pattern(name)
             if re.search(r"[*?\[]", directory):
@@ -462,21 +469,21 @@ class FilesReader(Frozen, kw_only=False):
         text = text_field(self.report, node, "an artifact in files")
         if text is None or not isinstance(node, ScalarNode):
             return None
-        group, dot, artifact = normalised_reference(node).text.rpartition(".")
-        if not dot or not group or not artifact:
+        task, dot, artifact = normalised_reference(node).text.rpartition(".")
+        if not dot or not task or not artifact:
             self.report.error(
                 node, "bad-artifact", f"'{shortened(text)}' does not name a task's artifact", _SOURCE_HINT
             )
-        elif group not in needed:
+        elif task not in needed:
             known = ", ".join(shortened(name, 40) for name in list(needed)[:20]) or "nothing"
             hint = f"it needs {known}: add the task to 'needs'"
-            self.report.error(node, "bad-artifact", f"this task's 'needs' does not list '{shortened(group, 40)}'", hint)
-        elif (names := needed[group]) is not None and artifact not in names:
+            self.report.error(node, "bad-artifact", f"this task's 'needs' does not list '{shortened(task, 40)}'", hint)
+        elif (names := needed[task]) is not None and artifact not in names:
             known = ", ".join(shortened(name, 40) for name in sorted(names)[:20]) or "none"
-            message = f"the task '{shortened(group, 40)}' declares no artifact '{shortened(artifact, 40)}'"
+            message = f"the task '{shortened(task, 40)}' declares no artifact '{shortened(artifact, 40)}'"
             self.report.error(node, "bad-artifact", message, f"its artifacts are {known}: add it to 'artifacts' there")
         else:
-            return group, artifact
+            return task, artifact
         return None
 
     # --- strings ---
@@ -490,7 +497,8 @@ class FilesReader(Frozen, kw_only=False):
         """Read a path pattern or a list of patterns."""
         if isinstance(node, MapNode):
             wrong_kind(self.report, node, label, "a path or a list of paths", "for example, write [dist/]")
-        if node is None or is_null(node) or isinstance(node, MapNode):
+            return ()
+        if node is None or is_null(node):
             return ()
         items = node.items if isinstance(node, ListNode) else (node,)
         if not items or len(items) > limits.ARTIFACT_PATTERNS_MAX:
@@ -499,12 +507,15 @@ class FilesReader(Frozen, kw_only=False):
         found: dict[str, None] = {}  # an ordered set
         for item in items[: limits.ARTIFACT_PATTERNS_MAX]:
             text = text_field(self.report, item, f"a path of {label}")
+            if text is None:
+                continue
+            if isinstance(text, RuntimeString):  # its value is not known yet, so it cannot be checked
+                found[text] = None
+                continue
             try:
-                if text is not None:
-                    is_late = isinstance(text, RuntimeString)
-                    found[text if is_late else clean_pattern(text, may_be_anywhere=may_be_anywhere)] = None
+                found[clean_pattern(text, may_be_anywhere=may_be_anywhere)] = None
             except PathPatternError as error:
-                message = f"the path '{shortened(text or '')}' of {label} {error}"
+                message = f"the path '{shortened(text)}' of {label} {error}"
                 self.report.error(item, "bad-path", message, error.hint)
         return tuple(found)
 

@@ -35,8 +35,14 @@ from pistage.core.repositories.environments import DeploymentState, PauseKind
 from pistage.core.values.nodes import shortened
 
 _RUNNING: Final = "SELECT COUNT(*) FROM run AS other WHERE other.state = 'running'"
-#: SQL expression: whether `run` cannot start, because the run `own` and others fill its concurrency group, its queue or
-#: the project's quota.
+#: SQL expression: whether the queued `run` cannot start, because the running run `own` takes a slot that it needs. The
+#: three alternatives, which `OR` separates, are:
+#:
+#: - Both runs are in the same concurrency group, and that group is full.
+#: - Both runs are in the same queue, and the project has reached that queue's `run_limit`.
+#: - The project has reached its quota of running runs, `project.runs`.
+#:
+#: The first is NULL for a run without a group, which COALESCE turns into false.
 WAITS_FOR_SLOT: Final = f"""
 (run.state = 'queued' AND own.state = 'running' AND COALESCE(
   run.concurrency = own.concurrency AND run.concurrency_limit <= ({_RUNNING} AND other.concurrency = run.concurrency)
@@ -45,6 +51,7 @@ WAITS_FOR_SLOT: Final = f"""
   OR EXISTS (SELECT 1 FROM project WHERE project.name = run.project AND runs IS NOT NULL
              AND runs <= ({_RUNNING} AND other.project = run.project)), 0))
 """
+#: Selects the fields of `_Deployment`, in order. The expression is its `title`, such as "web#12 (commit 1a2b3c4)".
 _SELECT: Final = """
 SELECT run_id, position, task, deployment.project, environment, scope, deployment.state, age, confirmed_fence,
   pipeline || '#' || deployment.number || COALESCE(' (commit ' || substr(commit_id, 1, 7) || ')', ''), run.state,
@@ -54,6 +61,8 @@ FROM deployment LEFT JOIN run ON run.id = run_id
 _STALE_OR_QUEUED: Final = f"{_SELECT} WHERE run_id = ? AND position = ? AND (is_stale OR deployment.state = 'queued')"
 _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1"
 _TESTED: Final = f"{_SELECT} WHERE {HERE} AND {deployment_tests.IS_BEING_TESTED} ORDER BY deployment.id"
+#: The unary + keeps SQLite from using an index on `environment`, so that it looks the deployment up by its run.
+_OF_RUN: Final = f"{_SELECT} WHERE run_id = ? AND +environment = ?"
 _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
 _SET_CONTENTS: Final = "UPDATE deployment SET contents = ?, watched_contents = ? WHERE run_id = ? AND position = ?"
 #: Gives a starting deployment the environment's next sequence number, `begun`. Returns that number, its repository if
@@ -71,8 +80,9 @@ UPDATE deployment AS own SET release = COALESCE((
   IIF(is_rollback, release, id))
 WHERE run_id = ?4 AND position = ?5 AND contents != ''
 """
-#: Records that the lock was acquired at the log index ?4. ?5 and ?6 are the last two results of `_BEGIN`. `is_known` is
-#: 0 after a restore, 2 after the first deployment since then, and otherwise 1. With ?6, it stays 0.
+#: Records that the lock was acquired at the log index ?4. ?5 is the repository of a protected deployment, or NULL.
+#: `is_known` is normally 1. A restore sets it to 0, the next deployment to 2, and the one after that to 1 again. It
+#: stays 0 if ?6 is true, which means that this deployment was allowed to pass the pause after the restore.
 _TAKE: Final = f"""
 UPDATE environment SET fence = ?4, is_known = IIF(is_known, 1, IIF(?6, 0, 2)), home_id = COALESCE(?5, home_id)
 WHERE {NAMED}
@@ -84,6 +94,7 @@ UPDATE task SET reason = ?4
 WHERE (run_id, position) IN (SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'queued')
 """
 _QUESTION: Final = "SELECT message FROM approval WHERE run_id = ? AND position = ?"
+#: The tasks of a run, without matrix jobs. The third column is true for a repair task: a pending `when: failure` task.
 _TASKS: Final = """
 SELECT name, position, state = 'pending' AND run_when = 'failure', needs FROM task
 WHERE run_id = ? AND leg_of IS NULL ORDER BY position
@@ -101,11 +112,11 @@ class _Deployment(NamedTuple):
     scope: str
     state: str
     age: int
-    confirmed_fence: int | None
+    confirmed_fence: int | None  # the environment's fence when the deployment was confirmed; None if it was not
     title: str
-    run_state: str | None
+    run_state: str | None  # None if the run has been removed
     is_rollback: bool
-    tests: str | None
+    tests: str | None  # the positions of the tasks that test it, as in ",1,2,"
     repository_id: str | None
 
     @property
@@ -147,6 +158,7 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     own = _load(tx, _STALE_OR_QUEUED, (verdict.run_id, verdict.position))
     if own is None:
         return
+    # The fence is the log index of the environment's last change. It counts as 0 if the environment does not exist yet.
     fence = tx.db.execute(f"SELECT fence FROM environment WHERE {NAMED}", own.place).fetchone()
     if verdict.fence != (fence[0] if fence else 0):
         return
@@ -160,28 +172,48 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
         advice = {"problem": verdict.refusal_problem} if verdict.refusal_problem else {}
         _refuse(tx, own.key, ReasonCode.REFUSED.of(message=refusal[: limits.REASON_CHARS_MAX], **advice))
     elif verdict.superseded and last is not None and _may_yet_withdraw(tx, last, own):
-        tx.db.execute(_SET, (_await_first_step(tx, last, own), False, "", *own.key.id))
+        _record_decided(tx, own, _await_first_step(tx, last, own))
     elif verdict.superseded:
-        message = verdict.superseded[: limits.REASON_CHARS_MAX]
-        newer = _load(tx, f"{_SELECT} WHERE run_id = ? AND +environment = ?", (verdict.superseded_by, own.environment))
-        about = {
-            "environment": own.environment,
-            "run": newer.title if newer else None,
-            "run_id": newer.run_id if newer else None,
-        }
-        reason = ReasonCode.DEPLOYMENT_SUPERSEDED.of(**about, message=message)
-        _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
+        _supersede(tx, own, verdict)
     elif last is not None and _blocks_rollback(tx, last, own):
-        may_follow = own.age > last.age or command_version(tx.db) >= versions.HELD_DEPLOYMENTS_SINCE
-        reason = last.reason(ReasonCode.ROLLBACK_FIRST, retry=own.run_id if may_follow else None)
-        _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
+        _give_way_to_rollback(tx, last, own)
     elif verdict.problem:
-        tx.db.execute(_SET, (own.state, True, verdict.problem, *own.key.id))
-        if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
-            deployments.set_wait_reason(tx, own.key, ReasonCode.ORDER_PENDING.of(message=verdict.problem))
+        _postpone(tx, own, verdict.problem)
     else:
-        tx.db.execute(_SET, (_advance(tx, own, last, verdict), False, "", *own.key.id))
+        _record_decided(tx, own, _advance(tx, own, last, verdict))
     states.settle(tx, own.run_id)  # also queues the jobs of a matrix
+
+
+def _record_decided(tx: Transaction, own: _Deployment, state: str) -> None:
+    """Store the new `state` of a deployment, which is no longer stale and has no problem."""
+    tx.db.execute(_SET, (state, False, "", *own.key.id))
+
+
+def _postpone(tx: Transaction, own: _Deployment, problem: str) -> None:
+    """Keep a deployment stale, because `problem` has prevented the leader from deciding."""
+    tx.db.execute(_SET, (own.state, True, problem, *own.key.id))
+    if own.state in {DeploymentState.DUE, DeploymentState.QUEUED}:
+        deployments.set_wait_reason(tx, own.key, ReasonCode.ORDER_PENDING.of(message=problem))
+
+
+def _supersede(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) -> None:
+    """Cancel a deployment that a newer one has replaced. The reason names the newer one, if it is known."""
+    message = verdict.superseded[: limits.REASON_CHARS_MAX]
+    newer = _load(tx, _OF_RUN, (verdict.superseded_by, own.environment))
+    about = {
+        "environment": own.environment,
+        "run": newer.title if newer else None,
+        "run_id": newer.run_id if newer else None,
+    }
+    reason = ReasonCode.DEPLOYMENT_SUPERSEDED.of(**about, message=message)
+    _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
+
+
+def _give_way_to_rollback(tx: Transaction, rollback: _Deployment, own: _Deployment) -> None:
+    """Cancel a deployment whose run keeps a rollback from starting. The reason offers a retry, if one is possible."""
+    may_retry = own.age > rollback.age or command_version(tx.db) >= versions.HELD_DEPLOYMENTS_SINCE
+    reason = rollback.reason(ReasonCode.ROLLBACK_FIRST, retry=own.run_id if may_retry else None)
+    _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
 
 
 def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> bool:
@@ -203,7 +235,8 @@ def _await_first_step(tx: Transaction, last: _Deployment, own: _Deployment) -> s
     if own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}:
         return own.state
     kinds = [kind for kind in pauses.holding(tx, own.key) if kind != PauseKind.RESTORE]
-    is_held = kinds and own.age >= last.age and has_pauses(tx.db)  # older ones are compared again at the first step
+    # A deployment that is older than `last` is not held, because it is compared again at the first step of `last`.
+    is_held = kinds and own.age >= last.age and has_pauses(tx.db)
     return _hold(tx, own, kinds) if is_held else _wait(tx, own, _busy(last))
 
 
@@ -219,7 +252,7 @@ def _blocks_rollback(tx: Transaction, last: _Deployment, own: _Deployment) -> bo
 
 def _waits_for_slot(tx: Transaction, holder: _Deployment, own: _Deployment) -> bool:
     """Return whether the run of `holder`, which has the lock, is queued behind the run of `own`."""
-    if not is_scoped(tx.db):
+    if not is_scoped(tx.db):  # the older rule does not check that the two runs compete for a slot
         return (holder.run_state, own.run_state) == (State.QUEUED, State.RUNNING)
     sql = f"SELECT {WAITS_FOR_SLOT} FROM run, run AS own WHERE run.id = ? AND own.id = ?"
     return bool(tx.db.execute(sql, (holder.run_id, own.run_id)).fetchone()[0])
@@ -235,14 +268,17 @@ def _advance(
     """
     key = own.key
     held_by = pauses.holding(tx, own.key)
+    # The pause after a restore is handled as a doubt that an admin confirms. The other pauses are handled below.
     doubt = _restore_text(own, last) if PauseKind.RESTORE in held_by else verdict.doubt
-    if (doubt or verdict.question) and own.confirmed_fence != verdict.fence:
+    is_confirmed = own.confirmed_fence == verdict.fence  # a change to the environment voids a confirmation
+    if (doubt or verdict.question) and not is_confirmed:
         _ask_to_confirm(tx, own, doubt, verdict.question)
         return DeploymentState.CONFIRMING
     if own.state == DeploymentState.CONFIRMING:  # another deployment has resolved the uncertain order
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
     is_matrix = matrix.is_matrix(tx, key)
-    if approval_requests.hold_back(tx, key, matrix.next_of(tx, *key.id)[0] if is_matrix else key):
+    first_to_run = matrix.next_of(tx, *key.id)[0] if is_matrix else key
+    if approval_requests.hold_back(tx, key, first_to_run):
         return DeploymentState.ASKING
     if kinds := [kind for kind in held_by if kind != PauseKind.RESTORE]:
         return _hold(tx, own, kinds)
@@ -308,6 +344,7 @@ def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str
 
 
 def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None:
+    """Give `own` the environment's lock, add it to the history, and update the deployments and tests that wait."""
     [(begun, home_id, is_let_through)] = tx.db.execute(_BEGIN, (tx.at, is_protected, *own.key.id)).fetchall()
     tx.db.execute(_IDENTIFY_RELEASE, (*own.place, *own.key.id))
     tx.db.execute(_TAKE, (*own.place, tx.index, home_id, is_let_through))
@@ -322,7 +359,8 @@ def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None
     if tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED} AND {IS_PAUSED}", own.place).fetchone():
         tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state = 'queued'", own.place)
     else:
-        tx.db.execute(_NAME_HOLDER, (*own.place, stored_reason(tx, _busy(own._replace(tests=tests_text)))))
+        holder = own._replace(tests=tests_text)
+        tx.db.execute(_NAME_HOLDER, (*own.place, stored_reason(tx, _busy(holder))))
     deployments.set_wait_reason(tx, own.key, "")
     tx.has_due_tasks = True
 
@@ -345,9 +383,9 @@ def _refuse(tx: Transaction, key: TaskKey, reason: Reason) -> None:
     tx.db.execute("UPDATE task SET may_fail = NULL WHERE run_id = ? AND position = ?", key.id)
     _stop(tx, key, DeploymentState.REFUSED, reason)
     rows = tx.db.execute(_TASKS, (key.run_id,)).fetchall()
-    after = dependents_of([key.name], {name: json.loads(needs) for name, _, _, needs in rows})
+    dependents = dependents_of([key.name], {name: json.loads(needs) for name, _, _, needs in rows})
     for name, position, is_repair, _ in rows:
-        if is_repair and name in after:
+        if is_repair and name in dependents:
             why = ReasonCode.AFTER_REFUSED_DEPLOYMENT.of(task=key.name)
             states.end_task(tx, TaskKey(key.run_id, position, name), State.PENDING, State.SKIPPED, why)
 

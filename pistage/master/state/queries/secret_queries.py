@@ -2,6 +2,9 @@
 
 A secret can have several values, one for each environment or repository. Each value is a row with its own rule. The
 row's `name` is a "storage key": NAME or NAME#NUMBER.
+
+A "given" secret was submitted along with a run. "Sealed" means encrypted with a data key. A data key is in turn
+"wrapped" (encrypted) by a cluster key, whose id is `wrapped_by`.
 """
 
 from __future__ import annotations
@@ -97,13 +100,16 @@ SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
 """
 # Selects all values of the secret ?2 in the project ?1.
 _VALUES: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
-# Parameters: project, environment and repository. Matching values sort last, so they win when `rules` builds its dict.
+# Parameters: project, environment and repository. The two sort keys are true if the rule lists the environment, and if
+# it lists the repository. True sorts last, so such values win when `rules` builds its dict. An unreadable rule counts
+# as empty.
 _RULES: Final = f"""
 {_SECRETS} WHERE project = ?
 ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')),
   ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.repositories')), name
 """
 
+# A registry login is a secret named `SECRET_OF_REGISTRY` + host. `substr` removes that prefix.
 _REGISTRIES: Final = f"""
 SELECT * FROM (SELECT project, substr(name, {len(SECRET_OF_REGISTRY) + 1}) AS name, owner, at, rule FROM secret
                WHERE name LIKE '{SECRET_OF_REGISTRY}%')
@@ -137,7 +143,7 @@ async def data_key(snapshot: Snapshot, key_id: str) -> Row:
 
 
 def data_keys_in(state: Path) -> list[tuple[str, str, str]]:
-    """Read the data keys from a state file of any schema version."""
+    """Read the data keys, as (id, wrapped, wrapped_by), from a state file of any schema version."""
     with closing(open_read_only(state)) as db:
         if db.execute("SELECT 1 FROM sqlite_master WHERE name = 'data_key'").fetchone() is None:
             return []
@@ -151,6 +157,7 @@ async def sealed(snapshot: Snapshot, project: str, names: Iterable[str], task: R
     keys.
     """
     if task is not None:
+        # The column `value` is not the secret's value. It is the requested name, and `name` is the storage key.
         asked = (project, json.dumps(list(names)), task["run_id"], task["position"])
         return {row["value"]: row for row in await snapshot.rows(_SEALED_FOR_TASK, asked)}
     return {row["name"]: row for row in await snapshot.rows(_SEALED, (project, json.dumps(list(names))))}
@@ -170,7 +177,7 @@ async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: 
 
 
 async def given_until(snapshot: Snapshot, at: int) -> list[tuple[str, str]]:
-    """Return the secrets that were submitted along with a run, most recently at or before the time `at`.
+    """Return the secrets that were submitted along with a run, and have not been submitted again after the time `at`.
 
     Each item is a pair of the project and the secret's name.
     """
@@ -185,7 +192,8 @@ def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
     """
     with closing(connect_reader(state)) as db:
         db.execute("BEGIN")  # read all tables consistently, because a reference may move between them
-        for table, column, _ in (("definition", "secret_inputs", ()), *SOURCE_COLUMNS.values()):
+        source_columns = [(table, column) for table, column, _ in SOURCE_COLUMNS.values()]
+        for table, column in [("definition", "secret_inputs"), *source_columns]:
             for (text,) in db.execute(f"SELECT {column} FROM {table} WHERE instr({column}, ?)", (SECRET_GIVEN,)):
                 yield text
 
@@ -209,10 +217,17 @@ def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int, first_r
     Each result row has the rowid, the text, the project, and then the table's key columns.
     """
     table, column, keys = SOURCE_COLUMNS[of]
-    project = "(SELECT project FROM run WHERE id = run_id)" if of is TextOf.TASK else "project"
-    marker = '"password":"' if of is TextOf.TASK else "auth"  # every text with a password contains this
-    is_limited = first_run and of in {TextOf.RUN, TextOf.TASK}
-    recent = f"rowid IN (SELECT rowid FROM {table} WHERE {keys[0]} >= :first_run) AND" if is_limited else ""
+    # `project` is an SQL expression. Every text with a password contains `marker`.
+    if of is TextOf.TASK:  # the text is a task's JSON
+        project = "(SELECT project FROM run WHERE id = run_id)"
+        marker = '"password":"'
+    else:  # the text is a pipeline file
+        project = "project"
+        marker = "auth"
+    recent = ""
+    if first_run and of in {TextOf.RUN, TextOf.TASK}:
+        run_id_column = keys[0]
+        recent = f"rowid IN (SELECT rowid FROM {table} WHERE {run_id_column} >= :first_run) AND"
     sql = (
         f"SELECT rowid, {column}, {project}, {', '.join(keys)} FROM {table}"
         f" WHERE {recent} rowid > :after AND instr(lower({column}), :sign) ORDER BY rowid"

@@ -31,10 +31,13 @@ class MarkdownElement(TypedDict):
 MarkdownNode = MarkdownElement | str
 
 _TAGS: Final = frozenset(re.findall(r"\w+", "p h1 h2 h3 h4 h5 h6 blockquote ul ol li table tr th td strong em s"))
+#: The tags of emphasis, with their Markdown markers.
 _MARKERS: Final = {"strong": "**", "em": "*", "s": "~~"}
+_ALIGNMENTS: Final = {"left": ":--", "center": ":-:", "right": "--:"}  # the cells of a table's delimiter row
 #: Providers render some languages, such as `mermaid` and `suggestion`, so only these are passed on.
 _LANGUAGES: Final = frozenset({"console", "diff", "go", "hcl", "js", "json", "python", "sh", "sql", "text", "yaml"})
-# Short rows are padded and link references are copied, so both could make the tree quadratic in the size of the text.
+# The parser pads short table rows with empty cells, and copies a URL into each link that refers to it. Each can make
+# the tree quadratic in the size of the text, so both are limited per character of the text.
 _CELLS_PER_CHAR_MAX: Final = 1
 _URL_CHARS_PER_CHAR_MAX: Final = 12  # a character takes up to four percent-encoded bytes
 #: The row below a table's header, such as `|:--|--:|`.
@@ -42,7 +45,8 @@ _DELIMITER_ROW: Final = re.compile(r"^[-|:> \t]+$", re.MULTILINE)
 _SAFE_URL: Final = re.compile(r"(https?://|mailto:)[!-~]+", re.IGNORECASE | re.ASCII)
 #: Control characters other than tab and newline, Unicode's line separators and direction controls, and surrogates.
 _CONTROL: Final = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-#: What plain text may contain: HTML tags that end a line, other common tags, comments, and bare URLs.
+#: Matches HTML and URLs in plain text. The group `br` is a tag that ends a line, `cell` a tag that ends a table cell,
+#: and `url` a bare URL. A match without a group is a comment or another common tag, which is dropped.
 _IN_TEXT: Final = re.compile(
     r"(?P<br><br ?/?>|</(?:summary|p|div|h[1-6]|li|tr|pre)>)|(?P<cell></t[dh]>)|<!--[^<>]*-->"
     r"|</?(?:details|summary|p|div|h[1-6]|[uo]l|li|table|t[rdh]|thead|tbody|pre|code|b|i|em|strong|su[bp]|kbd)"
@@ -52,7 +56,7 @@ _IN_TEXT: Final = re.compile(
 _JOINER: Final = "\u2060"
 #: The start of a mention or a reference, as in `@alice`, `#12`, `!34` or `GH-5`. In `##12`, only the last `#` matches.
 _REFERENCE: Final = re.compile(r"(@|[#!~%&$](?=\S)(?![#!~%&$])|[#!~%&$]$|GH-)", re.IGNORECASE)
-#: A link to an issue is a reference too, which providers record in that issue.
+#: Matches a path such as `/issues/12`. A link to an issue is a reference too, which providers record in that issue.
 _ISSUE_URL: Final = re.compile(r"/(issues|pulls?|merge_requests|work_items|epics|discussions)(/+\+?\d)", re.IGNORECASE)
 #: An `@` that does not follow a letter or digit, or the slash of a command such as `/merge` at the start of a line.
 _ACTIVE_IN_CODE: Final = re.compile(r"((?<![A-Za-z0-9])@|^[^\S\n]*/(?=[\w-]+(?:\s|$)))", re.MULTILINE)
@@ -74,6 +78,7 @@ def parse_markdown(text: str) -> list[MarkdownNode]:
 
     text = _CONTROL.sub("\ufffd", re.sub(r"\r\n?", "\n", text))
     columns = max((row.count("|") for row in _DELIMITER_ROW.findall(text)), default=0)
+    # Without `text_join`, escapes and entities stay tokens of their own, so `\<b>` is not taken for an HTML tag.
     parser = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").disable("text_join")
     possible_cells = columns * text.count("\n")
     if possible_cells <= _CELLS_PER_CHAR_MAX * len(text):
@@ -122,7 +127,7 @@ class _TreeBuilder:
     def __init__(self, parser: MarkdownIt, url_chars_max: int) -> None:
         self.open = [MarkdownElement(tag="", children=[])]
         self._parser = parser
-        self._inline: list[str] = []  # the tags of the open emphases and links
+        self._open_spans: list[str] = []  # the tags of the open emphases and links
         self._url_chars_left = url_chars_max
 
     def add(self, tokens: Sequence[Token]) -> None:
@@ -145,10 +150,10 @@ class _TreeBuilder:
         elif "style" in token.attrs:
             element["align"] = str(token.attrs["style"]).removeprefix("text-align:")
         # The parser does not limit how deeply emphasis nests, so an emphasis within one of the same kind is dropped.
-        is_repeated = token.tag in _MARKERS and token.tag in self._inline
+        is_repeated = token.tag in _MARKERS and token.tag in self._open_spans
         if token.tag in {*_TAGS, "a"} and not is_repeated:
             if token.tag in {*_MARKERS, "a"}:
-                self._inline.append(token.tag)
+                self._open_spans.append(token.tag)
             self.open.append(element)
         else:
             self.open.append(self.open[-1])
@@ -157,16 +162,20 @@ class _TreeBuilder:
         element = self.open.pop()
         if element is self.open[-1]:  # `_enter` replaced this element with its content
             return
-        if token.tag in self._inline:
-            self._inline.remove(token.tag)
-        if token.tag == "p":
-            _strip_breaks(element["children"])
+        if token.tag in self._open_spans:
+            self._open_spans.remove(token.tag)
+        siblings = self.open[-1]["children"]
         if token.tag == "a":
-            self.open[-1]["children"].append(self._link(element["href"], text_in(element)))
-        elif element["children"] or token.tag != "p":
-            self.open[-1]["children"].append(element)
+            siblings.append(self._link(element["href"], text_in(element)))
+        elif token.tag == "p":
+            _strip_breaks(element["children"])
+            if element["children"]:  # an empty paragraph is dropped
+                siblings.append(element)
+        else:
+            siblings.append(element)
 
     def _leaves(self, token: Token) -> Iterator[MarkdownNode]:
+        """Yield the nodes for a token that neither opens nor closes an element."""
         content = _CONTROL.sub("\ufffd", token.content)  # entities can encode control characters
         match token.type:
             case "fence" | "code_block":
@@ -189,10 +198,10 @@ class _TreeBuilder:
         for found in _IN_TEXT.finditer(text):
             if found.start() > done:
                 yield text[done : found.start()]
+            done = found.end()
             if found["cell"]:
                 yield " "
-            done = found.end()
-            if found["br"]:
+            elif found["br"]:
                 yield MarkdownElement(tag="br", children=[])
             elif url := found["url"]:
                 yield self._link(self._parser.normalizeLink(url), url)
@@ -200,6 +209,7 @@ class _TreeBuilder:
             yield text[done:]
 
     def _link(self, url: str, text: str) -> MarkdownNode:
+        """Return a link, or only its text if the URL is unsafe or the budget for URLs is used up."""
         self._url_chars_left -= len(url)
         if self._url_chars_left < 0 or not _SAFE_URL.fullmatch(url):
             return text
@@ -228,9 +238,7 @@ def _block(element: MarkdownElement) -> str:  # noqa: PLR0911 - one branch per e
     children = element["children"]
     match element["tag"]:
         case "p":
-            lines = filter(None, map(str.strip, _inline(children).split("\n")))
-            escaped = (_STARTS_BLOCK.sub(r"\1\\", line) for line in lines)
-            return "  \n".join(_JOINER + line if line.startswith("/") else line for line in escaped)
+            return _paragraph(children)
         case "pre":
             code = _inert_code(text_in(element))
             fence = _backticks_around(code, 3)
@@ -238,22 +246,40 @@ def _block(element: MarkdownElement) -> str:  # noqa: PLR0911 - one branch per e
         case "blockquote":
             return "> " + _blocks(children).replace("\n", "\n> ")
         case "ul" | "ol":
-            first = min(element.get("start", 1), 10**8)  # a number with ten digits does not start an item
+            # Markdown allows nine digits in an item's number, and the later items count up from the first.
+            first = min(element.get("start", 1), 10**8)
             items = enumerate(elements_in(children), first)
             return "\n".join(_item(item, f"{at}. " if element["tag"] == "ol" else "- ") for at, item in items)
         case "table":
-            head, *rows = (elements_in(row["children"]) for row in elements_in(children))
-            rules = [{"left": ":--", "center": ":-:", "right": "--:"}.get(one.get("align", ""), "---") for one in head]
-            cells = [[_one_line(cell) for cell in row] for row in (head, *rows)]
-            return "\n".join(f"| {' | '.join(row)} |" for row in (cells[0], rules, *cells[1:]))
+            return _table(children)
         case "hr":
             return "___"
-        case heading:
-            return f"{'#' * int(heading[1])} {_one_line(element)}"
+        case heading:  # "h1" to "h6"
+            level = int(heading[1])
+            return f"{'#' * level} {_one_line(element)}"
+
+
+def _paragraph(nodes: Sequence[MarkdownNode]) -> str:
+    """Write a paragraph in which no line can start another block, or a command such as `/merge`."""
+    lines = filter(None, map(str.strip, _inline(nodes).split("\n")))
+    escaped = (_STARTS_BLOCK.sub(r"\1\\", line) for line in lines)
+    inert = (_JOINER + line if line.startswith("/") else line for line in escaped)
+    return "  \n".join(inert)  # two trailing spaces are a hard line break
+
+
+def _table(rows: Sequence[MarkdownNode]) -> str:
+    header, *body = (elements_in(row["children"]) for row in elements_in(rows))
+    header_cells = [_one_line(cell) for cell in header]
+    delimiters = [_ALIGNMENTS.get(cell.get("align", ""), "---") for cell in header]
+    body_cells = [[_one_line(cell) for cell in row] for row in body]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header_cells, delimiters, *body_cells))
 
 
 def _item(item: MarkdownElement, marker: str) -> str:
-    return marker + (_blocks(item["children"]) or _JOINER).replace("\n", "\n" + " " * len(marker))
+    """Write a list item, with its later lines indented below the first. An empty item gets an invisible character."""
+    content = _blocks(item["children"]) or _JOINER
+    indent = " " * len(marker)
+    return marker + content.replace("\n", "\n" + indent)
 
 
 def _one_line(element: MarkdownElement) -> str:
@@ -261,7 +287,7 @@ def _one_line(element: MarkdownElement) -> str:
 
 
 def _inline(nodes: Sequence[MarkdownNode]) -> str:
-    pieces = [""]
+    pieces = [""]  # so that the first piece has a predecessor
     for piece in filter(None, map(_span, _with_joined_text(nodes))):
         if piece[0] in "`*~" and pieces[-1].endswith(piece[0]):  # touching markers would form a different one
             pieces.append(" ")
@@ -270,6 +296,7 @@ def _inline(nodes: Sequence[MarkdownNode]) -> str:
 
 
 def _with_joined_text(nodes: Sequence[MarkdownNode]) -> Iterator[MarkdownNode]:
+    """Merge adjacent strings, so that escaping also finds a pattern that is split across them."""
     for is_text, group in groupby(nodes, key=lambda node: isinstance(node, str)):
         run = list(group)
         if is_text:
@@ -279,9 +306,11 @@ def _with_joined_text(nodes: Sequence[MarkdownNode]) -> Iterator[MarkdownNode]:
 
 
 def _span(node: MarkdownNode) -> str:
+    """Write text or an inline element as inert Markdown."""
     if isinstance(node, str):
-        text = _ISSUE_URL.sub(rf"/\1{_JOINER}\2", _REFERENCE.sub(rf"\1{_JOINER}", node))
-        return _SYNTAX.sub(r"\\\g<0>", text)
+        text = _REFERENCE.sub(rf"\1{_JOINER}", node)
+        text = _ISSUE_URL.sub(rf"/\1{_JOINER}\2", text)
+        return _SYNTAX.sub(r"\\\g<0>", text)  # puts a backslash before each match
     match node["tag"]:
         case "br":
             return "\n"
@@ -297,17 +326,22 @@ def _span(node: MarkdownNode) -> str:
 
 
 def _emphasized(inner: str, marker: str) -> str:
-    """Put markers around `inner`. They do not count next to whitespace, and only sometimes next to punctuation."""
+    """Put a `marker` such as `**` around `inner`.
+
+    Markdown ignores the markers in `** a **`, so outer whitespace is moved outside of them. It may also ignore a
+    marker next to punctuation, so `_JOINER` is put between the two.
+    """
     if not inner.strip():
         return inner
-    before, text, after = inner.partition(inner.strip())
-    first, last = ("" if edge.isalnum() else _JOINER for edge in (text[0], text[-1]))
-    return f"{before}{marker}{first}{text}{last}{marker}{after}"
+    space_before, text, space_after = inner.partition(inner.strip())
+    opening = marker if text[0].isalnum() else marker + _JOINER
+    closing = marker if text[-1].isalnum() else _JOINER + marker
+    return f"{space_before}{opening}{text}{closing}{space_after}"
 
 
 def _link_span(label: str, href: str) -> str:
     """Write a link. The URL of an issue is written as code instead, so that the provider records no reference."""
-    url = re.sub(r"[@|\\<>`$]", lambda found: f"%{ord(found[0]):02X}", href)
+    url = re.sub(r"[@|\\<>`$]", lambda found: f"%{ord(found[0]):02X}", href)  # percent-encodes these characters
     if _ISSUE_URL.search(unquote(href)):
         return f"`{url}`" if label == href else f"{_span(label)} (`{url}`)"
     return f"[{_span(label)}](<{url.replace('&', '&amp;')}>)"
@@ -319,4 +353,5 @@ def _inert_code(code: str) -> str:
 
 
 def _backticks_around(code: str, least: int) -> str:
+    """Return a delimiter of at least `least` backticks that is longer than any run of backticks in `code`."""
     return "`" * max([least, *(len(run) + 1 for run in re.findall("`+", code))])

@@ -10,7 +10,7 @@ import json
 from collections import defaultdict
 from collections.abc import Sequence
 from sqlite3 import Row
-from typing import cast
+from typing import NamedTuple, cast
 
 from pistage.api_types.runs import TimedRun
 from pistage.api_types.statistics import (
@@ -39,6 +39,13 @@ _TESTS_SHOWN = 20
 _PASSED = Timing(state=State.SUCCEEDED, took_ms=None)
 
 
+class _StepKey(NamedTuple):
+    """Identifies a step of a task across runs, in which its id may differ."""
+
+    name: str
+    occurrence: int  # how many earlier steps of the task have the same name
+
+
 def pipeline_view(
     name: str, branch: str | None, runs: Sequence[Row], next_at: str | None, waiting_runs: int = 0
 ) -> PipelineStatistics:
@@ -46,8 +53,17 @@ def pipeline_view(
 
     Runs that had a debug shell are listed but not counted, because their result does not reflect the code.
     """
-    counted = [(_timing_of_run(run), run["has_hits"]) for run in runs if not run["is_debugged"]]
-    timings = [Timing(state=one.state, took_ms=None) if has_hits else one for one, has_hits in counted]
+    timings = []
+    timings_with_hits = []
+    for run in runs:
+        if run["is_debugged"]:
+            continue
+        timing = _timing_of_run(run)
+        if run["has_hits"]:  # it counts towards the success rate, but its duration is reported separately
+            timings.append(Timing(state=timing.state, took_ms=None))
+            timings_with_hits.append(timing)
+        else:
+            timings.append(timing)
     started = [run for run in runs if run["started_at"] is not None]
     waits = [max(0, run["started_at"] - run["created_at"] - run["idle_before_start_ms"]) for run in started]
     return {
@@ -58,7 +74,7 @@ def pipeline_view(
             for run in runs
         ],
         **cast("PipelineStatistics", _figures(timings)),
-        "usual_with_hits_s": statistics.typical_duration_s([one for one, has_hits in counted if has_hits]),
+        "usual_with_hits_s": statistics.typical_duration_s(timings_with_hits),
         "usual_wait_s": statistics.median_s(waits),
         "next_at": next_at,
         "waiting_runs": waiting_runs,
@@ -145,16 +161,16 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
 
     Steps are matched across runs by task and name, because their ids may change.
     """
-    step_keys_by_spec = {spec: _step_names(spec) for spec in {task["spec"] for task in tasks}}
+    step_keys_by_spec = {spec: _step_keys(spec) for spec in {task["spec"] for task in tasks}}
     task_of = {task["attempt_id"]: task for task in tasks}
-    by_name: dict[tuple[str, str, int], list[Row]] = defaultdict(list)
+    executions: dict[tuple[str, _StepKey], list[Row]] = defaultdict(list)  # by task name and step
     for step in steps:
         task = task_of[step["attempt_id"]]
-        step_key = step_keys_by_spec[task["spec"]].get(step["id"])  # (step name, counter)
+        step_key = step_keys_by_spec[task["spec"]].get(step["id"])
         if step_key is not None:
-            by_name[task["name"], *step_key].append(step)
+            executions[task["name"], step_key].append(step)
     found: list[SlowStep] = []
-    for (task_name, step_name, _), rows in by_name.items():
+    for (task_name, key), rows in executions.items():
         usual_s = statistics.typical_duration_s([_timing(row) for row in rows])
         if usual_s is None:
             continue
@@ -162,7 +178,7 @@ def slowest_steps(tasks: Sequence[Row], steps: Sequence[Row]) -> list[SlowStep]:
         found.append(
             {
                 "task": task_name,
-                "name": step_name,
+                "name": key.name,
                 "usual_s": usual_s,
                 "cpu_s": statistics.median_s([row["cpu_ms"] for row in measured]),
                 "memory_bytes": max((row["memory_bytes"] for row in measured), default=None),
@@ -178,8 +194,13 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
     """
     found = flaky_runs(runs, reports)
     number_of = {run["id"]: run["number"] for run in runs}
-    # Sort by the number of flaky runs, and break ties by the id of the latest one.
-    worst = sorted(found.items(), key=lambda one: (len(one[1]), one[1][-1]), reverse=True)[:_TESTS_SHOWN]
+
+    def flakiness(test: tuple[str, list[str]]) -> tuple[int, str]:
+        """Rank by the number of flaky runs, and break ties by the id of the latest one."""
+        _name, run_ids = test
+        return len(run_ids), run_ids[-1]
+
+    worst = sorted(found.items(), key=flakiness, reverse=True)[:_TESTS_SHOWN]
     return [
         {"name": name, "runs": len(run_ids), "last_run": {"id": run_ids[-1], "number": number_of[run_ids[-1]]}}
         for name, run_ids in worst
@@ -200,7 +221,7 @@ def flaky_runs(runs: Sequence[Row], reports: Sequence[Row]) -> dict[str, list[st
             subject_of[run["id"]] = run["id"]
     return statistics.flaky_tests(
         ReportOfRun(run_id=run_id, subject=subject_of[run_id], task=task, summary=json.loads(summary))
-        for run_id, task, _, summary in sorted(reports, key=lambda row: (row["run_id"], row["attempt"]))
+        for run_id, task, _attempt, summary in sorted(reports, key=lambda row: (row["run_id"], row["attempt"]))
     )
 
 
@@ -221,7 +242,8 @@ def _mean_phases_s(executions: Sequence[Sequence[PhaseInterval]]) -> dict[str, f
 def _task_in_run(task: Row) -> TaskInRun:
     took_ms = _timing(task).took_ms
     is_hit = task["reuse_state"] == "hit"
-    return {"id": task["run_id"], "state": task["state"], "took_s": took_ms and took_ms / 1000, "is_hit": is_hit}
+    took_s = took_ms / 1000 if took_ms else took_ms  # None, for an unknown duration, stays None
+    return {"id": task["run_id"], "state": task["state"], "took_s": took_s, "is_hit": is_hit}
 
 
 def _reuse_counts(tasks: Sequence[Row]) -> ReuseCounts | None:
@@ -235,7 +257,7 @@ def _reuse_counts(tasks: Sequence[Row]) -> ReuseCounts | None:
 def _timing_of_run(run: Row) -> Timing:
     if run["is_undeployed"]:
         return _PASSED
-    if run["has_hits"] and run["started_at"] is None:
+    if run["has_hits"] and run["started_at"] is None:  # it reused results and started no task, so it took no time
         return Timing(state=run["state"], took_ms=0)
     return _timing(run, run["idle_ms"])
 
@@ -248,16 +270,15 @@ def _timing(row: Row, idle_ms: int = 0) -> Timing:
     return Timing.between(row["state"], row["started_at"], None if row["was_held"] else row["finished_at"], idle_ms)
 
 
-def _step_names(spec: str) -> dict[str, tuple[str, int]]:
+def _step_keys(spec: str) -> dict[str, _StepKey]:
     """Map each step id of a task to a key that identifies the same step in other runs.
 
-    `spec` is the task's plan as JSON. A key is (step name, counter), where the counter starts at 0 and distinguishes
-    steps with the same name.
+    `spec` is the task's plan as JSON.
     """
     task: Task | None = codec.from_json_or_none(Task, spec)
-    names = {}
+    keys = {}
     counts = defaultdict[str, int](int)
     for step in task.steps() if task is not None else ():
-        names[step.id] = (step.name, counts[step.name])
+        keys[step.id] = _StepKey(step.name, occurrence=counts[step.name])
         counts[step.name] += 1
-    return names
+    return keys

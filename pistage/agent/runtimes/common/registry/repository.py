@@ -4,6 +4,8 @@ A request is first sent with the credentials at hand, if any. The registry may r
 response whose WWW-Authenticate header asks for Basic credentials or names a token service. The client then obtains an
 Authorization header and repeats the request. A tag check is a HEAD request that asks which digest a tag has. A digest
 contains a colon, as in "sha256:…", and a tag never does.
+
+A RegistryError has a `pause_s` if the request may be retried after that delay. With None, it is not retried.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ T = TypeVar("T")
 _TRIES: Final = 3
 _NESTING_MAX: Final = 8  # levels of indexes in an image that is pushed
 _ANSWER_BYTES_MAX: Final = 4 * limits.MIB  # the largest manifest that registries are expected to accept
-_MANIFESTS: Final = ", ".join(MANIFEST_TYPES)
+_ACCEPT_MANIFESTS: Final = ", ".join(MANIFEST_TYPES)
 _REDIRECTS_MAX: Final = 10
 _CHALLENGES_MAX: Final = 4  # auth challenges per request, each from a different origin
 _RESUMES_MAX: Final = 4  # consecutive resumes that receive no data
@@ -104,13 +106,16 @@ class ImageRepository:
         self._base = base
         self._name = name
         self._memory = memory
-        self._challenge: _Answer | None = None  # the latest one of the registry itself
-        self._challenged_s = float("-inf")  # the monotonic time of the latest challenge
-        self._basic = b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
+        self._challenge: _Answer | None = None  # the latest challenge from `base` itself, not from a redirect's target
+        self._challenged_s = float("-inf")  # the monotonic time of the latest challenge; -inf before the first
+        # The Basic credentials in base64, or "" for an anonymous client.
+        self._encoded_login = (
+            b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
+        )
         self._authorizations: dict[str, str] = {}  # Authorization headers, keyed by the origin that requested them
-        self._access_key = (str(base), name, bool(self._basic))
-        self._cache = files.scope(f"{base} {name} {'private' if self._basic else 'public'}") if files else None
-        self._is_authorized = not self._basic  # whether the cache may be read; with a login, only after a success
+        self._access_key = (str(base), name, bool(self._encoded_login))
+        self._cache = files.scope(f"{base} {name} {'private' if self._encoded_login else 'public'}") if files else None
+        self._may_read_cache = not self._encoded_login  # with a login, true only after a request has succeeded
         self._is_pushing = False
 
     @property
@@ -123,7 +128,7 @@ class ImageRepository:
 
     async def fetch_manifest(self, tag_or_digest: str) -> bytes:
         """Fetch a manifest or manifest list. If a digest is given, the content is verified against it."""
-        return await self._fetch_document("manifests", tag_or_digest, _MANIFESTS)
+        return await self._fetch_document("manifests", tag_or_digest, _ACCEPT_MANIFESTS)
 
     async def fetch_digest(self, tag_or_digest: str, known: str, on_moved: Callable[[], None]) -> str:
         """Return the digest of the image manifest that a tag or digest currently refers to.
@@ -149,23 +154,27 @@ class ImageRepository:
         """Return the unverified digest that the registry reports for a HEAD request, or "" if it reports none."""
         path = f"manifests/{tag_or_digest}"
         if (memory := self._memory) is None:
-            head = await self._fetch(path, _Request(method="HEAD", accepted=_MANIFESTS))
+            head = await self._fetch(path, _Request(method="HEAD", accepted=_ACCEPT_MANIFESTS))
         else:
-            head = await memory.connections.send(self.origin, partial(self._check, path, memory))
+            head = await memory.connections.send(self.origin, partial(self._check_tag, path, memory))
         return head.headers.get("Docker-Content-Digest", "")
 
-    async def _check(self, path: str, memory: TagCheckMemory, session: aiohttp.ClientSession) -> _Answer:
-        """Send a HEAD request on `session`, without waiting for a challenge that an earlier check has received."""
+    async def _check_tag(self, path: str, memory: TagCheckMemory, session: aiohttp.ClientSession) -> _Answer:
+        """Send the HEAD request of a tag check on `session`.
+
+        If `memory` knows how an earlier check was authorized, the request is authorized in advance, which saves the
+        round trip for the challenge.
+        """
         if (access := memory.accesses.get(self._access_key)) is not None:
-            await self._resume(access, session)
-        request = _Request(method="HEAD", accepted=_MANIFESTS, session=session)
+            await self._reuse_access(access, session)
+        request = _Request(method="HEAD", accepted=_ACCEPT_MANIFESTS, session=session)
         try:
             return await self._fetch(path, request)
         except RegistryError as error:
             has_kept_token = access is not None and bool(access.anonymous_tokens)
             if not (has_kept_token and error.status in _HEAD_REJECTED):
                 raise
-        # Not every registry answers an expired token with a challenge.
+        # The kept token may have expired. Not every registry answers that with a challenge, so retry without the token.
         self._forget_access()
         self._authorizations.clear()
         return await self._fetch(path, request)
@@ -173,7 +182,7 @@ class ImageRepository:
     def _remember_access(self) -> None:
         """Record for later checks how this client has just been authorized."""
         if self._memory is not None and not self._is_pushing:
-            tokens = {} if self._basic else dict(self._authorizations)
+            tokens = {} if self._encoded_login else dict(self._authorizations)
             access = _Access(
                 challenge=self._challenge,
                 challenged_s=self._challenged_s,
@@ -186,7 +195,7 @@ class ImageRepository:
         if self._memory is not None:
             self._memory.accesses.keep(self._access_key, None, 0)
 
-    async def _resume(self, access: _Access, session: aiohttp.ClientSession) -> None:
+    async def _reuse_access(self, access: _Access, session: aiohttp.ClientSession) -> None:
         """Authorize the next request with a kept anonymous token, or else by answering the kept challenge again."""
         now_s = time.monotonic()
         if now_s - access.challenged_s >= _CHALLENGE_KEPT_S:
@@ -235,7 +244,8 @@ class ImageRepository:
         size = self._cache.size_of(digest)
         if not size:
             return 0
-        if not self._is_authorized:  # this request only proves that the registry accepts the credentials
+        if not self._may_read_cache:
+            # The length is not needed. The request only proves that the registry accepts the credentials.
             await self._fetch_length(f"{kind}/{digest}")
         return size
 
@@ -250,7 +260,7 @@ class ImageRepository:
         """
         if (head := await self._find(path)) is not None and head.length:
             return head.length
-        return (await self._fetch(path, _Request(accepted=f"{_MANIFESTS}, */*", skips_body=True))).length
+        return (await self._fetch(path, _Request(accepted=f"{_ACCEPT_MANIFESTS}, */*", skips_body=True))).length
 
     async def offers(self, layer: ImageLayer) -> bool:
         """Return whether the registry allows this client's credentials to download `layer`.
@@ -270,16 +280,19 @@ class ImageRepository:
         is not verified here, so `write` must check the digest.
         """
 
-        async def write_both(store: WriteChunk, chunk: bytes) -> None:
-            await store(chunk)
-            await write(chunk)
+        async def download_and_cache(write_to_cache: WriteChunk) -> None:
+            async def write_both(chunk: bytes) -> None:
+                await write_to_cache(chunk)
+                await write(chunk)
+
+            await self._download(layer, write_both)
 
         if self._cache is None:
             await self._download(layer, write)
         elif await self._cached_size("blobs", layer.digest):
             await self._cache.send(layer, write)
         else:
-            await self._cache.store(lambda store: self._download(layer, partial(write_both, store)), layer.digest)
+            await self._cache.store(download_and_cache, layer.digest)
 
     async def _download(self, layer: ImageLayer, write: WriteChunk) -> None:
         download = _Download(layer, write)
@@ -324,17 +337,20 @@ class ImageRepository:
         # Only OCI documents may omit their media type.
         oci_index_type, oci_manifest_type = MANIFEST_TYPES[:2]
         default_type = oci_manifest_type if manifest.manifests is None else oci_index_type
-        kind = manifest.media_type or default_type
+        media_type = manifest.media_type or default_type
 
         async def put() -> None:
-            if not await self.has_manifest(name, digest):
-                upload = _Upload(lambda write: write(content), len(content), kind)
-                answer = await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
-                # A web site or a sign-in page may answer every request with 200.
-                stored = answer.headers.get("Docker-Content-Digest", digest if answer.status == 201 else "")
-                if stored != digest and await self.fetch_manifest(name) != content:
-                    reason = f"{answer.url.host} did not store the image unchanged; check that it is a registry"
-                    raise RegistryError(reason, status=answer.status)
+            if await self.has_manifest(name, digest):
+                return
+            upload = _Upload(lambda write: write(content), len(content), media_type)
+            answer = await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
+            # A web site or a sign-in page may answer every request with 200. So the manifest is read back, unless the
+            # answer confirms it with the right digest or, if it has no digest, with 201 Created.
+            reported = answer.headers.get("Docker-Content-Digest")
+            is_confirmed = answer.status == 201 if reported is None else reported == digest
+            if not is_confirmed and await self.fetch_manifest(name) != content:
+                reason = f"{answer.url.host} did not store the image unchanged; check that it is a registry"
+                raise RegistryError(reason, status=answer.status)
 
         await with_retries(put)
 
@@ -342,15 +358,16 @@ class ImageRepository:
         """Upload a blob in one request (Distribution Specification, "POST then PUT"). The registry verifies it."""
         self._is_pushing = True
         if await self._find(f"blobs/{blob.digest}") is None:
-            session = await self._fetch("blobs/uploads/", _Request(method="POST"))
-            url = self._safe_url(session.url, session.headers.get("Location", ""))
-            url = URL(f"{url}{'&' if url.query_string else '?'}digest={quote(blob.digest)}", encoded=True)
+            started = await self._fetch("blobs/uploads/", _Request(method="POST"))
+            location = self._safe_url(started.url, started.headers.get("Location", ""))
+            separator = "&" if location.query_string else "?"
+            url = URL(f"{location}{separator}digest={quote(blob.digest)}", encoded=True)
             await self._fetch(url, _Request(method="PUT", upload=_Upload(send, blob.size, "application/octet-stream")))
 
     async def _find(self, path: str) -> _Answer | None:
         """Send a HEAD request. Return None if the registry lacks `path` or rejects the request."""
         try:
-            return await self._fetch(path, _Request(method="HEAD", accepted=f"{_MANIFESTS}, */*"))
+            return await self._fetch(path, _Request(method="HEAD", accepted=f"{_ACCEPT_MANIFESTS}, */*"))
         except RegistryError as error:
             if error.status not in _HEAD_REJECTED:
                 raise
@@ -360,16 +377,16 @@ class ImageRepository:
         """Send a request and return its successful response. Answer at most one challenge from each origin."""
         url = path if isinstance(path, URL) else self._base / "v2" / self._name / path
         answer = await self._follow(url, request, self._authorizations)
-        answered = set[str]()
+        challenged_by = set[str]()  # origins
         while answer.status not in request.successes:  # there may be no token yet, or it has expired
             challenge = await self._challenge_behind(answer, request.session)
             if challenge is None:
                 raise self._refusal(answer)
             origin = _origin_of(challenge.url)
-            if origin in answered:
+            if origin in challenged_by:
                 raise self._refusal(answer)
-            answered.add(origin)
-            if len(answered) > _CHALLENGES_MAX:
+            challenged_by.add(origin)
+            if len(challenged_by) > _CHALLENGES_MAX:
                 raise self._refusal(answer)
             authorization = await self._authorize(challenge, request.session)
             if not authorization:
@@ -378,10 +395,10 @@ class ImageRepository:
                 self._challenge = replace(challenge, headers={}, body=b"")
             self._authorizations[origin] = authorization
             answer = await self._follow(url, request, self._authorizations)
-        if answered:
+        if challenged_by:
             self._challenged_s = time.monotonic()
             self._remember_access()
-        self._is_authorized = True
+        self._may_read_cache = True
         return answer
 
     async def _challenge_behind(self, refusal: _Answer, session: aiohttp.ClientSession | None) -> _Answer | None:
@@ -402,7 +419,7 @@ class ImageRepository:
     async def _authorize(self, challenge: _Answer, session: aiohttp.ClientSession | None) -> str:
         """Return the Authorization header for a challenge: a bearer token, or else Basic credentials, or ""."""
         is_own = _origin_of(challenge.url) == _origin_of(self._base)
-        basic = f"Basic {self._basic}" if self._basic and is_own else ""
+        basic = f"Basic {self._encoded_login}" if self._encoded_login and is_own else ""
         bearer = challenge.challenges.get("bearer", {})
         if "realm" not in bearer:  # the realm is the URL of the token service
             return basic if "basic" in challenge.challenges else ""
@@ -500,11 +517,13 @@ class ImageRepository:
             reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
         if answer.status in {401, 403} and self._is_pushing:
             advice = "check the password, and that the user may write to the repository"
-            if not self._basic:
+            if not self._encoded_login:
                 advice = f"it needs a login: `pistage registry login {self._base.raw_authority} --push`"
             return RegistryError(f"{reason}; {advice}", status=answer.status)
         if answer.status in {401, 403}:
-            advice = "the login may be wrong" if self._basic else "it may need a login: `pistage registry login`"
+            advice = (
+                "the login may be wrong" if self._encoded_login else "it may need a login: `pistage registry login`"
+            )
             if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
                 advice = "it needs a login, which is not sent after a redirect: name the registry that has the image"
             return RegistryError(f"{reason}; it does not exist, or {advice}", status=answer.status)
@@ -544,7 +563,7 @@ def _challenges_in(headers: Iterable[str]) -> dict[str, dict[str, str]]:
         for name, assignment, quoted, bare in _CHALLENGE_PART.findall(header):
             if assignment:
                 parameters[name.lower()] = re.sub(r"\\(.)", r"\1", quoted) or bare
-            else:
+            else:  # a scheme starts a new challenge, and the parameters that follow are added to its dict
                 parameters = {}
                 challenges.setdefault(name.lower(), parameters)
     return {scheme: parameters for scheme, parameters in challenges.items() if scheme in {"bearer", "basic"}}
@@ -586,7 +605,7 @@ class _Download:
             raise RegistryError(f"{host} sent the wrong range of {self._layer.digest}")
         position = self.received if is_partial else 0  # a server may ignore Range
         async for piece in response.content.iter_any():
-            new = piece[self.received - position :]
+            new = piece[self.received - position :]  # skips the bytes that an earlier connection has delivered
             position += len(piece)
             if position > size:
                 raise RegistryError(f"it is damaged: {host} sent more than the {size:,} bytes of {self._layer.digest}")
@@ -639,10 +658,10 @@ class _Upload(aiohttp.Payload):
 
 class _Request(Frozen):
     method: str = "GET"
-    accepted: str = "*/*"
+    accepted: str = "*/*"  # the Accept header
     download: _Download | None = None
     upload: _Upload | None = None
-    skips_body: bool = False  # of a successful response
+    skips_body: bool = False  # read only the headers of a successful response
     session: aiohttp.ClientSession | None = None  # replaces the repository's own
 
     @property
@@ -670,9 +689,9 @@ class _Access(Frozen):
     """How a request was authorized. The times are monotonic."""
 
     challenge: _Answer | None
-    challenged_s: float
-    anonymous_tokens: Mapping[str, str]  # Authorization headers, by origin
-    issued_s: float
+    challenged_s: float  # when a challenge was last received
+    anonymous_tokens: Mapping[str, str]  # Authorization headers, by origin; empty for a client with a login
+    issued_s: float  # when the tokens were obtained
 
 
 class _Token(Model):

@@ -34,9 +34,13 @@ _AT_ONCE: Final = 20  # deployments decided per Raft command; each decision may 
 _OF_TURN: Final = """
 deployment.project = turn.project AND deployment.environment = turn.environment AND deployment.scope = turn.scope
 """
-# SQL expression: whether a queued deployment can take its environment's lock. It can if the lock is free, or if the
-# holder's run cannot start because of this one; see `environments`. The deployment has the alias `turn`. It also waits
-# while a deployment to its environment is being tested, and during any pause other than that of a restore.
+# SQL expression: whether the queued deployment with the alias `turn` can take its environment's lock. `_OF_TURN`
+# selects the deployments to the same environment. There are three conditions:
+#
+# - No running deployment holds the lock. A holder is ignored if its run waits for a slot that the run of `turn` (`own`)
+#   occupies, because each would wait for the other.
+# - No deployment to the environment is being tested.
+# - The deployment is not paused, except by a restore. `PAUSES` lists the kinds of pauses, each followed by a space.
 _HAS_TURN: Final = f"""
 turn.state = 'queued' AND NOT EXISTS (
   SELECT 1 FROM deployment JOIN run ON run.id = deployment.run_id JOIN run AS own ON own.id = turn.run_id
@@ -48,6 +52,7 @@ _DUE: Final = f"""
 SELECT project, environment, scope FROM deployment WHERE is_stale
 UNION SELECT project, environment, scope FROM deployment AS turn WHERE {_HAS_TURN}
 """
+# The columns that `_ordered` reads.
 _ORDERED: Final = """
 pipeline, deployment.number, age, is_rollback, is_protected, deployment.repository, commit_id, begun_at, ref, task,
 release, contents, watched_contents, deployment.state, run_id, position, is_retirement, is_untested
@@ -57,7 +62,8 @@ release, contents, watched_contents, deployment.state, run_id, position, is_reti
 # group, the newest deployment goes first.
 _NEXT_FIRST: Final = "is_rollback DESC, MAX(age) OVER (PARTITION BY pipeline, task), age DESC"
 # Selects the deployments to decide: all stale ones, and the first of those that have their turn. Deployments whose last
-# decision failed (`problem`) come last. See `DeploymentCase` for the columns.
+# decision failed (`problem`) come last. See `DeploymentCase` for the columns. `asked_at` comes from the deployment
+# whose id is `age`, the first in the chain of retries. If that was removed, `<=` finds the closest one before it.
 _CASES: Final = f"""
 SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
   {IS_BY_PERSON} AS is_by_person, {meta.COMMAND_VERSION} >= {versions.PAUSES_SINCE} AS has_pauses,
@@ -79,8 +85,9 @@ SELECT {_ORDERED} FROM deployment WHERE id IN (
   UNION ALL SELECT id FROM deployment WHERE {HERE} AND is_kept)
 ORDER BY begun DESC
 """
-# Take the name of the environment's home repository from the deployment history. The name then survives the
-# repository's removal, which must not let other repositories deploy there.
+# Selects an environment's fence, its rule, and the name of its home repository (see `DeploymentCase.home`). The name
+# comes from the deployment history so that it survives the repository's removal, which must not let other repositories
+# deploy there.
 _ENVIRONMENT: Final = f"""
 SELECT fence, rule, (
   SELECT repository FROM deployment WHERE {HERE} AND +repository_id = home_id ORDER BY id DESC LIMIT 1)
@@ -92,10 +99,11 @@ SELECT task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.mat
 FROM task LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max IS NULL ORDER BY task.name
 """
-# Selects a ref that still uses a preview environment, which the run ?1 of a closed pull request (`own`) would retire.
-# ?3 and ?4 are the environment's name and scope. Such a ref is one of:
+# Closing a pull request starts a run that retires its preview environment. This selects a ref that still uses that
+# environment. ?1 is the run (`own`), and ?3 and ?4 are the environment's name and scope. The three alternatives of the
+# outer WHERE are, in order:
 #
-# - The pull request itself, if it was reopened with the same base.
+# - The pull request itself, if it was reopened. The JOIN requires that it has the same base as before.
 # - ?2, the ref of the environment's latest deployment, unless that is the pull request's own branch.
 # - Another pull request from the same branch, if it or the branch has deployed to this environment. That is checked
 #   because the environment's name may contain the pull request's number.
@@ -108,20 +116,28 @@ SELECT head.ref FROM (
   FROM run WHERE id = ?1 AND json_extract(started_by, '$.kind') IS NOT 'api'
 ) AS own JOIN head ON head.repository_id = own.repository_id
   AND (head.ref != own.git_ref OR json_extract(head.pull_request, '$.base') = own.base)
-WHERE head.ref = own.git_ref OR head.ref = ?2 AND head.ref != 'refs/heads/' || own.branch
-  OR json_extract(head.pull_request, '$.branch') = own.branch AND json_extract(head.pull_request, '$.is_fork') IS 0
-  AND EXISTS (SELECT 1 FROM deployment WHERE (project, environment, scope) = (own.project, ?3, ?4)
-              AND +deployment.ref IN (head.ref, 'refs/heads/' || own.branch))
+WHERE head.ref = own.git_ref
+  OR head.ref = ?2 AND head.ref != 'refs/heads/' || own.branch
+  OR json_extract(head.pull_request, '$.branch') = own.branch
+     AND json_extract(head.pull_request, '$.is_fork') IS 0
+     AND EXISTS (SELECT 1 FROM deployment WHERE (project, environment, scope) = (own.project, ?3, ?4)
+                 AND +deployment.ref IN (head.ref, 'refs/heads/' || own.branch))
 ORDER BY head.ref LIMIT 1
 """
-# `last` is an environment's most recently started deployment. See `live_previews` for the parameters.
+# Selects each preview environment whose most recently started deployment (`last`) belongs to a pull request and did not
+# retire it. The parameters are the project, the repository's id, and a prefix of the deployment's ref. CROSS JOIN makes
+# SQLite read the tables in the written order.
 _LIVE_PREVIEWS: Final = f"""
 SELECT environment, json_extract(plan, '$.git.pull_request') AS about FROM environment
 CROSS JOIN deployment AS last ON last.id = (
   SELECT id FROM deployment WHERE {OF_DEPLOYMENT} AND begun IS NOT NULL ORDER BY begun DESC LIMIT 1)
-CROSS JOIN run ON run.id = run_id WHERE environment.project = ? AND environment.name GLOB '{PREVIEWS}*'
-AND last.repository_id = ? AND NOT (is_retirement AND last.state = 'succeeded') AND run.pull_request IS NOT NULL
-AND last.ref GLOB ? || '*' ORDER BY environment
+CROSS JOIN run ON run.id = run_id
+WHERE environment.project = ? AND environment.name GLOB '{PREVIEWS}*'
+  AND last.repository_id = ?
+  AND NOT (is_retirement AND last.state = 'succeeded')
+  AND run.pull_request IS NOT NULL
+  AND last.ref GLOB ? || '*'
+ORDER BY environment
 """
 _HEAD: Final = "SELECT commit_id FROM head WHERE repository_id = ? AND ref = 'refs/heads/' || ?"
 
@@ -135,8 +151,8 @@ class DeploymentCase(Frozen):
 
     run_id: str
     position: int
-    own: OrderedDeployment
-    has_problem: bool
+    own: OrderedDeployment  # the deployment to decide
+    has_problem: bool  # the leader's last attempt to decide it failed
     is_untrusted: bool
     repository_id: str | None
     stored: StoredRepository | None  # None if the run has no repository, or it was removed
@@ -153,7 +169,7 @@ class DeploymentCase(Frozen):
     is_by_person: bool = False  # a person started the run, or retried this very deployment
     used_by: str = ""  # for the retirement by a closed pull request: who else still uses the environment
     head: str | None = None  # the latest commit of `ref`
-    has_pauses: bool = True  # every master pauses an environment after a rollback
+    has_pauses: bool = True  # False while some master is too old to pause an environment after a rollback
     asked_at: int = 0  # when the first run in its chain of retries was created; an earlier time if that run is removed
 
 
@@ -185,11 +201,12 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
     begun = (await load_history(snapshot, key))[: limits.DEPLOYMENTS_KEPT]
     (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
     # If the history was cut off at the limit, deployments before its oldest one are unknown.
-    oldest = begun[-1].begun_at if len(begun) == limits.DEPLOYMENTS_KEPT else 0
+    # Otherwise it is complete since time 0.
+    complete_since = begun[-1].begun_at if len(begun) == limits.DEPLOYMENTS_KEPT else 0
     cases = []
     for row in await snapshot.rows(_CASES, key):
         stored = await repository_of(snapshot, row["repository_id"])
-        head = await snapshot.row(_HEAD, (stored.id, stored.default_branch)) if stored else None
+        default_head = await snapshot.row(_HEAD, (stored.id, stored.default_branch)) if stored else None
         case = DeploymentCase(
             run_id=row["run_id"],
             position=row["position"],
@@ -200,13 +217,13 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
             stored=stored,
             ref=row["ref"] or "",
             default_branch=stored.default_branch if stored else "",
-            default_head=head[0] if head else None,
+            default_head=default_head["commit_id"] if default_head else None,
             environment=name,
             fence=fence,
             rule=codec.from_json(EnvironmentRule, rule),
             home=home,
             begun=begun,
-            known_since=max(int(restored_at), oldest),
+            known_since=max(int(restored_at), complete_since),
             scope=key.scope,
             is_by_person=bool(row["is_by_person"]),
             head=row["head"],
@@ -246,9 +263,10 @@ async def repository_of(snapshot: Snapshot, repository_id: str | None) -> Stored
 
 
 async def _other_user(snapshot: Snapshot, case: DeploymentCase) -> str:
-    """Name the deployment or ref that still uses the environment that a closed pull request would retire, or "".
+    """Name who still uses an environment that a closed pull request is about to retire. Return "" if nobody does.
 
-    The latest deployment counts if it came from another repository or from the default branch. Otherwise see `_USER`.
+    That is the latest deployment if it came from another repository or from the default branch. Otherwise it is the ref
+    that `_USER` finds.
     """
     last = next(iter(since_retirement(case.begun)), None)
     if last is not None and (last.repository != case.own.repository or last.ref == BRANCHES + case.default_branch):

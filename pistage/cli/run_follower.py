@@ -35,8 +35,9 @@ _LAST_LINES_S: Final = 1.0
 _LOOK_EVERY_S: Final = 1.5  # no event reports why a task is waiting, so it is polled
 # How long a task must be unplaceable before that is reported, because an agent may be about to register.
 _UNPLACEABLE_EXISTING_S: Final = 1.0
-_LOOK_FIRST_S: Final = 0.25
+_LOOK_FIRST_S: Final = 0.25  # the first interval of the poll for unplaceable tasks, which backs off to _LOOK_EVERY_S
 _AGENTS_NAMED_MAX: Final = 20
+#: After the live view, this many log lines are printed for each of the first `_TASKS_QUOTED_MAX` failed tasks.
 _LINES_QUOTED: Final = 50
 _TASKS_QUOTED_MAX: Final = 3
 _NO_SERVER_HINT: Final = "without a server only this machine runs tasks: see pistage doctor, or set --server"
@@ -88,7 +89,7 @@ async def show_until_finished(
     client = workers.client
     run_id = run["id"]
     events = workers.start(lambda client, tell: _tell_events(client, run_id, tell))
-    printed = workers.start(lambda client, tell: _tell_output(client, run_id, tell))
+    logs = workers.start(lambda client, tell: _tell_output(client, run_id, tell))
     # An embedded cluster has already printed its runtime at startup, except when it runs a script.
     progress = RunProgress(run, await client.fetch_plan(run_id), is_runtime_known=is_alone and screen is None)
     progress.server_hint = server_hint
@@ -96,9 +97,10 @@ async def show_until_finished(
     chosen: Screen = _screen(progress, is_live=is_live) if screen is None else screen.follow(progress)
     with chosen as shown:
         workers.start(lambda client, tell: _poll_waiting(client, run_id, tell, is_alone=is_alone))
+        # Both loops get the updates of all workers. The first ends with the run's events, the second with its logs.
         for update in workers.told_until(events):
             _show(update, shown)
-        for update in workers.told_until(printed, timeout_s=_LAST_LINES_S if is_live else None):
+        for update in workers.told_until(logs, timeout_s=_LAST_LINES_S if is_live else None):
             _show(update, shown)
         ended = await client.fetch_run(run_id)
         shown.on_end(ended)
@@ -134,13 +136,14 @@ async def wait_until_finished(
 ) -> Run:
     """Wait until the run finishes without showing its logs, and return the finished run.
 
-    Approval requests and paused steps are still reported. Raises TimeoutError after `timeout_s`. By default, raises
-    PistageError `unplaceable` as soon as a task is waiting that no existing agent can ever run.
+    Approval requests and paused steps are still reported. Raises TimeoutError after `timeout_s`. Set `is_alone` if the
+    cluster's only agent runs in this process.
 
-    Set `is_alone` if the cluster's only agent runs in this process.
+    If no existing agent can ever run a queued task, the outcome depends on `waits_for_agents`:
 
-    Set `waits_for_agents` to print why a task is waiting and to wait for a suitable agent to join. `unplaceable` is
-    then raised only if `is_alone` is also set.
+    - Without it, raise PistageError `unplaceable`.
+    - With it, print why the task is waiting, and wait for a suitable agent to join. With `is_alone` none can join, so
+      `unplaceable` is still raised.
     """
     events = workers.start(lambda client, tell: _tell_events(client, run["id"], tell))
     if waits_for_agents:
@@ -177,7 +180,7 @@ def _print_request(run: Run, event: Event, server_hint: str = "") -> None:
     if event.kind == "approval_asked" and not _is_decided(run, event):
         for line in request_lines(event.fields):
             stdio.print_message(line, fg="yellow")
-    elif event.kind == "step_held" and not _is_past(run, event):
+    elif event.kind == "step_held" and not _is_pause_over(run, event):
         stdio.print_message(terminal.one_line(f"task {task}: paused: {event.fields['reason']}"), fg="yellow")
         for line in command_lines(f"{run['name']}#{run['number']}", str(task), server_hint):
             stdio.print_message(f"  {line}", fg="yellow")
@@ -188,7 +191,7 @@ def _is_decided(run: Run, asked: Event) -> bool:
     return any((task.get("approval") or {}).get("decided_at") for task in tasks)
 
 
-def _is_past(run: Run, held: Event) -> bool:
+def _is_pause_over(run: Run, held: Event) -> bool:
     """Return whether the event `held`, which reports that a failed step was paused, is out of date.
 
     It is out of date if `run` shows that the pause has already ended, or that the run is being cancelled.
@@ -223,7 +226,7 @@ def _show(update: object, screen: Screen) -> None:
 
 async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) -> None:
     """Poll the run, and raise PistageError once queued tasks have had no suitable agent for a short while."""
-    since: float | None = None
+    stuck_since: float | None = None  # when a poll first found such a task; None if the last poll found none
     backoff = BackoffDelay(_LOOK_FIRST_S, _LOOK_EVERY_S)
     while True:
         stuck: list[str] = []
@@ -232,12 +235,12 @@ async def _watch_for_unplaceable(client: Client, run: Run, *, is_alone: bool) ->
             queued = [task for task in tasks if task["state"] == "queued"]
             stuck = [task["name"] for task in queued if not task.get("is_placeable", True)]
         if not stuck:
-            since = None
+            stuck_since = None
             backoff.increase()
-        elif since is None:
-            since = time.monotonic()
+        elif stuck_since is None:
+            stuck_since = time.monotonic()
             backoff.reset()
-        elif time.monotonic() - since >= _UNPLACEABLE_EXISTING_S:
+        elif time.monotonic() - stuck_since >= _UNPLACEABLE_EXISTING_S:
             raise await _unplaceable_error(client, run, stuck[0], is_alone=is_alone)
         await client.pause(backoff.delay_s)
 
@@ -293,10 +296,11 @@ def exit_code(run: Run) -> int:
 
 
 def failed_step_in(task: Task) -> Step | None:
-    """Return the step that failed a task's last attempt. Before 0.6.0, masters do not say which of several it was."""
-    last = (task.get("attempts") or [{}])[-1]
-    for step in last.get("steps") or []:
-        is_cause = "failed_step" not in last or last["failed_step"] == step["id"]
+    """Return the step that made a task's last attempt fail, or None if there is no such step."""
+    attempt = (task.get("attempts") or [{}])[-1]
+    for step in attempt.get("steps") or []:
+        # Masters before 0.6.0 send no `failed_step`. The first failed step then counts as the cause.
+        is_cause = "failed_step" not in attempt or attempt["failed_step"] == step["id"]
         if step["state"] == "lost" or (step["state"] == "failed" and is_cause):
             return step
     return None
@@ -370,7 +374,8 @@ async def _poll_waiting(client: Client, run_id: str, tell: SendResult, *, is_alo
 def _waiting_reason(run: Run, task: Task) -> str | None:
     if task["state"] == "queued":
         return task.get("waiting")
-    # A pending task that has a reason and does not await approval waits for its environment, or has `wait`.
+    # A pending task has a reason if it waits for an approval, for its environment, or because of its `wait` key.
+    # Approval requests are left out here, because events report them.
     if task["state"] == "pending" and task["name"] not in run.get("awaits_approval", ()):
         return task["reason"]
     return None

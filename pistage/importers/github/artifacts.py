@@ -26,6 +26,9 @@ from pistage.value import replace
 _UPLOADS = "_uploads"
 DOWNLOADS = "_downloads"
 _WILDCARD: Final = re.compile(r"(?<!\\)[*?\[]")
+#: Stands for the target directory in a copy script, until `_upload` has chosen the artifact's name.
+_DIRECTORY_PLACEHOLDER: Final = "\0"
+#: The script that copies an upload. `{target}` is a command that sets `$to`, the destination of `$file`.
 _COPY: Final = """\
 mkdir -p {uploads}; echo '*' >{uploads}/.gitignore; copy="{uploads}/{directory}"
 for file in {globs}; do
@@ -37,7 +40,7 @@ done
 
 
 def _upload(step: ActionStep) -> str:
-    """Add an artifact to the task. Return the script that copies its files, `true` to mark its place, or ""."""
+    """Add an artifact to the task, and return the script that replaces the action, or "" if it needs no step."""
     step.ignore("compression-level overwrite")
     job = step.job
     source = step.source("name") or "artifact"
@@ -47,22 +50,18 @@ def _upload(step: ActionStep) -> str:
     is_required = step.text("if-no-files-found") == "error"
     days = step.text("retention-days")
     paths = _workspace_paths(step, lines)
-    is_inexact = is_of_matrix or not step.is_unconditional or "*" in written
-    is_inexact |= isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
+    may_fail = isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
+    has_computed_name = "*" in written
+    is_inexact = is_of_matrix or not step.is_unconditional or has_computed_name or may_fail
     is_inexact_for_later_jobs = is_inexact and job.is_needed
     is_copy = paths is None or is_inexact_for_later_jobs or step.is_tested_by_script
     script = _copy_script(step, lines) if is_copy else ""
-    kept = job.task.setdefault("artifacts", {})
+    artifacts = job.task.setdefault("artifacts", {})
     name = re.sub(r"[\W_]+", "-", written, flags=re.ASCII).strip("-")[:100] or "artifact"
-    name = f"{name}-{len(kept) + 1}" if name in kept else name
-    hidden = ["**/.*"]  # hidden files often hold credentials
-    if step.text("include-hidden-files") == "true":
-        hidden = []
-    elif any(map(_names_hidden_file, lines)):
-        hidden = []
-        step.say(f"'{name}' names a hidden file or folder, so all hidden files in its paths are uploaded")
+    name = f"{name}-{len(artifacts) + 1}" if name in artifacts else name
+    hidden = _hidden_exclusions(step, name, lines)
     if is_copy:
-        script = script.replace("\0", f"{name}/{step.word(source)}")  # NUL stands for the target directory
+        script = script.replace(_DIRECTORY_PLACEHOLDER, f"{name}/{step.word(source)}")
         if is_required:
             script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n'
     elif not step.is_unconditional or not all(map(_is_upload, job.later)):
@@ -78,13 +77,23 @@ def _upload(step: ActionStep) -> str:
         "keep": "" if days in {"", "0"} else f"{days}d",
         "missing": "ignore" if is_copy or not is_required else "",
     }
-    kept[name] = {key: value for key, value in options.items() if value}
-    upload = UploadedArtifact(job=job.name, name=name, written=written, at=step.at, options=kept[name])
+    artifacts[name] = {key: value for key, value in options.items() if value}
+    upload = UploadedArtifact(job=job.name, name=name, written=written, at=step.at, options=artifacts[name])
     upload.is_copy = is_copy
     upload.is_of_matrix = is_of_matrix
     upload.problem = "it comes from a matrix or has a condition" if is_inexact and not is_copy else ""
     job.uploads.append(upload)
     return script
+
+
+def _hidden_exclusions(step: ActionStep, name: str, lines: list[str]) -> list[str]:
+    """Return the patterns that keep hidden files out of the artifact `name`, unless the upload asks for such files."""
+    if step.text("include-hidden-files") == "true":
+        return []
+    if any(map(_names_hidden_file, lines)):
+        step.say(f"'{name}' names a hidden file or folder, so all hidden files in its paths are uploaded")
+        return []
+    return ["**/.*"]  # hidden files often hold credentials
 
 
 def _names_hidden_file(path: str) -> bool:
@@ -118,6 +127,7 @@ def _workspace_paths(step: ActionStep, lines: list[str]) -> list[str] | None:
     """Convert paths to templates. Return None if one is outside the workspace, or only a script can build it."""
     if any(isinstance(step.scope.term(one), RunningTerm) for one in lines):
         return None
+    # Remove a leading `/workspace/` or `./`, but keep the `!` of an exclusion.
     paths = [re.sub(r"^(!?)(?:/workspace/|\./)", r"\1", step.scope.template(one)) for one in lines]
     return None if any(re.match(r"!?(?:[/~]|\.\.)", one) for one in paths) else paths
 
@@ -127,9 +137,9 @@ def _glob(step: ActionStep, source: str) -> str:
     parts = []
     for term in step.scope.terms(source):
         texts = term.texts if isinstance(term, KnownTerm) else {}
-        if len(set(texts.values())) == 1:
+        if len(set(texts.values())) == 1:  # the same text in all matrix jobs: escape it, except for its wildcards
             parts.append(re.sub(r"[^\w/.*?\[\]~@+,=-]", r"\\\g<0>", texts[step.scope.jobs[0]]))
-        elif any(map(_WILDCARD.search, texts.values())):
+        elif any(map(_WILDCARD.search, texts.values())):  # the quotes below would disable these wildcards
             raise VariesError(texts)
         else:
             parts.append(f'"{step.scope.word(term)}"')
@@ -139,8 +149,10 @@ def _glob(step: ActionStep, source: str) -> str:
 def _copy_script(step: ActionStep, lines: list[str]) -> str:
     """Return a script that copies the files of an upload, without the directory that all paths have in common.
 
-    A NUL character stands for the target directory.
+    For example, the paths `dist/a/*` and `dist/b` are copied to `a/*` and `b`. The caller must replace
+    `_DIRECTORY_PLACEHOLDER` in the script.
     """
+    # Make the paths in the workspace relative to it.
     words = [re.sub(r"^(\\!|)(?:/workspace/|\./)", r"\1", _glob(step, one)).rstrip("/") or "." for one in lines]
     globs = [one for one in words if not one.startswith("\\!")]  # `_glob` has escaped the `!` of an exclusion
     anchors = {one[0] if one[0] in "/~" else "" for one in globs}  # the root, the home directory or the workspace
@@ -148,12 +160,15 @@ def _copy_script(step: ActionStep, lines: list[str]) -> str:
         raise NotConvertedError("its paths must all be in the workspace, or all outside: write a step that copies them")
     fixed = [_before_wildcards(one) for one in globs]
     root = posixpath.commonpath(fixed).rstrip("/")
-    target = f'to="$copy/${{file#{root}/}}"' if root or globs[0][0] == "/" else 'to="$copy/$file"'
     if globs == fixed and len(globs) == 1:  # a single path: copy a directory's contents, or a file under its base name
         target = '[ -d "$file" ] && to=$copy || to="$copy/${file##*/}"'
+    elif root or globs[0].startswith("/"):  # strip the common directory; `root` is "" if that is `/`
+        target = f'to="$copy/${{file#{root}/}}"'
+    else:
+        target = 'to="$copy/$file"'
     if "." in globs or (len(globs) > 1 and root in globs):
         raise NotConvertedError("one of its paths contains the others or the copy: write 'artifacts'")
-    script = _COPY.format(uploads=_UPLOADS, directory="\0", globs=" ".join(globs), target=target)
+    script = _COPY.format(uploads=_UPLOADS, directory=_DIRECTORY_PLACEHOLDER, globs=" ".join(globs), target=target)
     excluded = [one.removeprefix("\\!") for one in words if one not in globs]
     for word in excluded:
         if root and not word.startswith((f"{root}/", "**")):
@@ -180,7 +195,7 @@ def _download(step: ActionStep) -> str:
     for upload in found:
         if upload.problem:
             raise NotConvertedError(f"{upload.problem}: write 'files'")
-    if not found or re.search("[{!]", pattern):
+    if not found or re.search("[{!]", pattern):  # `_may_match` does not understand `{a,b}` or `!`
         raise NotConvertedError("it must name artifacts of jobs in this job's 'needs': write 'files'")
     # Since version 5 of the action, a single matching artifact does not get its own directory.
     is_single = len(found) == 1 and not found[0].is_of_matrix and not re.match(r"v[1-4]\b", step.version)
@@ -190,11 +205,13 @@ def _download(step: ActionStep) -> str:
     base = _pattern_of(step, path).removeprefix("/workspace/")
     # The directory that each artifact would have in `files`.
     direct = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
+    # `files` always downloads, and does so before the first step, so no script of the user may precede the action.
     is_plain = "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script
     is_taken = len(direct) < len(found) or any(directory in files for directory in direct)
     # `files` needs a fixed directory inside the workspace.
     has_bad_path = any(re.search(r"^[/~]|\.\.|\*", directory) for directory in direct)
-    is_of_caller = any("." in one.job for one in found)  # all tasks of the call receive such files
+    # A job name with a dot marks an upload of the calling workflow, whose files all tasks of the call receive.
+    is_of_caller = any("." in one.job for one in found)
     has_copy = any(one.is_copy for one in found)
     fits_files = is_plain and not is_taken and not has_bad_path
     if not fits_files or is_of_caller or has_copy:
@@ -211,11 +228,11 @@ def _may_match(name: str, pattern: str) -> bool:
     if "*" not in name or not _WILDCARD.search(pattern):
         return fnmatchcase(name, pattern) or fnmatchcase(pattern, name)
     # Both have wildcards. They may match if one's fixed start begins the other's, and likewise for their fixed ends.
-    one = name.split("*")
-    other = re.split(r"[*?\[\]]", pattern)
-    starts = sorted((one[0], other[0]), key=len)
-    ends = sorted((one[-1], other[-1]), key=len)
-    return starts[1].startswith(starts[0]) and ends[1].endswith(ends[0])
+    name_parts = name.split("*")
+    pattern_parts = re.split(r"[*?\[\]]", pattern)
+    shorter_start, longer_start = sorted((name_parts[0], pattern_parts[0]), key=len)
+    shorter_end, longer_end = sorted((name_parts[-1], pattern_parts[-1]), key=len)
+    return longer_start.startswith(shorter_start) and longer_end.endswith(shorter_end)
 
 
 def _move_script(
@@ -225,8 +242,10 @@ def _move_script(
     globs = []
     for one in found:
         directory = f"{DOWNLOADS}/{one.job}.{one.name}"
-        step.job.task["files"][directory if one.is_copy else f"{directory}/{one.written}"] = f"{one.job}.{one.name}"
-        any_job = "*/" if one.is_of_matrix else ""
+        # The glob below expects a directory with GitHub's name for the artifact. A copy already contains one.
+        destination = directory if one.is_copy else f"{directory}/{one.written}"
+        step.job.task["files"][destination] = f"{one.job}.{one.name}"
+        any_job = "*/" if one.is_of_matrix else ""  # each matrix job's artifact has its own directory
         globs.append(f'"$RUNNER_TEMP"/{directory}/{any_job}{_glob(step, wanted)}')
     target = re.sub("^~", "$HOME", step.word(path)) + ("" if is_merged else "/${artifact##*/}")
     return (
@@ -261,13 +280,14 @@ def _release(step: ActionStep) -> None:
     )
     for key in ("commit", "commitish", "target_commitish"):
         if re.fullmatch(r"\$\{\{\s*github\.sha\s*\}\}", step.given.get(key, "")):
-            step.source(key)
+            step.source(key)  # marks the input as handled, because it only names the run's own commit
     given: Draft = {}
     step.job.releases[step.id.lower()] = {key: one for key, one in step.given.items() if key in _OF_IDENTITY}
     for name, keys in _OF_RELEASE.items():
         key = next((one for one in keys.split() if one in step.given), "")
         source = "\n".join(step.lines(key, ",\n")) if name == "files" else step.source(key)
-        source = re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source) if name == "tag" else source
+        if name == "tag":  # omit a tag that is just `${{ github.ref }}`
+            source = re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source)
         term = step.scope.term(source)
         # `with` accepts no free text from the user who starts the run.
         needs_script = isinstance(term, RunningTerm) or ("inputs." in source and not isinstance(term, KnownTerm))
@@ -297,11 +317,14 @@ def _release_asset(step: ActionStep) -> None:
     path = step.source("asset_path")
     name = step.source("asset_name")
     if name and name != posixpath.basename(path):
-        own = replace(step, scope=replace(step.scope, step=step.preparation))
+        # The asset has another name than its file, so a script step before the release copies the file to that name.
+        preparing = replace(step, scope=replace(step.scope, step=step.preparation))
         step.prepare(f"mkdir -p {_UPLOADS}; echo '*' >{_UPLOADS}/.gitignore")
-        step.prepare(f'cp "{own.word(path)}" "{_UPLOADS}/{own.word(name)}"')
+        step.prepare(f'cp "{preparing.word(path)}" "{_UPLOADS}/{preparing.word(name)}"')
         path = f"{_UPLOADS}/{name}"
-    step.given.update({"files": path, **(step.job.releases[found[1]] if found[1] else {})})
+    creating_step_id = found[1]  # None for the release that started the run
+    release_inputs = step.job.releases[creating_step_id] if creating_step_id else {}
+    step.given.update({"files": path, **release_inputs})
     _release(step)
 
 

@@ -12,7 +12,7 @@ import re
 import shlex
 from collections.abc import Callable, Collection, Iterator, Sequence
 from enum import Enum, auto
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.definition.other_tools.variables import is_of_system
 from pistage.core.plans.compat import is_set_by
@@ -79,42 +79,51 @@ class UnsetVariable(Enum):
     MISSING = auto()
 
 
+class _UnsetRead(NamedTuple):
+    """A place where a script reads a variable that may be unset."""
+
+    command_index: int
+    # How the read copes with an unset variable: by a test such as `-n`, by an operator such as `:-`, by extending the
+    # variable (`+=`), or not at all ("").
+    handling: str
+
+
 def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tuple[str, UnsetVariable, int]]:
     """Yield each variable that the commands `lines` read before they set it, unless it is `known`.
 
-    The number is the index of the first command that reads it.
+    Each item is the variable's name, how to import it, and the index of the first command that reads it.
     """
     lines = [_expansions_of(line) for line in lines]
+    # The index of the first command that may set any variable, or an index past the end if there is none.
     sourced_at = next((at for at, line in enumerate(lines) if _SOURCES.search(line)), len(lines))
-    for name, places in _reads_before_setting(lines).items():
+    for name, reads in _reads_before_setting(lines).items():
         if name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name):
             continue
-        first, handling = places[0]
-        is_first_set_or_tested = handling.endswith("=") or handling.startswith(("-n", "-z"))
-        is_handled = is_first_set_or_tested or all(how for _, how in places)
-        is_login = all(" login " in lines[at] for at, _ in places)
-        yield name, _kind_of(name, is_handled=is_handled, is_sourced=sourced_at < first, is_login=is_login), first
+        first = reads[0]
+        # A first read that assigns (`${A:=1}`, `A="$A x"`) or tests (`-n "$A"`) the variable covers the later reads.
+        is_first_set_or_tested = first.handling.endswith("=") or first.handling.startswith(("-n", "-z"))
+        is_handled = is_first_set_or_tested or all(read.handling for read in reads)
+        is_sourced = sourced_at < first.command_index
+        is_login = all(" login " in lines[read.command_index] for read in reads)
+        kind = _kind_of(name, is_handled=is_handled, is_sourced=is_sourced, is_login=is_login)
+        yield name, kind, first.command_index
 
 
-def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[tuple[int, str]]]:
-    """Return, for each variable, the places that read it while it may be unset.
-
-    A place is the index of a command, and how that handles an unset variable: by a test such as `-n`, by an operator
-    such as `:-`, by extending it (`+=`), or not at all ("").
-    """
+def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[_UnsetRead]]:
+    """Return, for each variable, the places that read it while it may be unset."""
     script = "\n".join(lines)
-    start = 0
+    line_start = 0  # this and all other positions are offsets in `script`
     settings = _first_settings(script)
     deferral = _FUNCTION_OR_TRAP.search(script)
-    deferred_at = deferral.start() if deferral else len(script)
-    reads: dict[str, list[tuple[int, str]]] = {}
+    deferred_at = deferral.start() if deferral else len(script)  # the first function or trap, if there is one
+    reads: dict[str, list[_UnsetRead]] = {}
     for at, line in enumerate(lines):
         # The variables that the line reads outside single quotes.
         expanded = {one["braced"] or one["bare"] for one in _READ.finditer(_QUOTED.sub(r"\1", line))}
         for read in _READ.finditer(line):
             name = read["braced"] or read["bare"]
-            position = start + read.start()
-            span = settings.get(name)
+            position = line_start + read.start()
+            span = settings.get(name)  # where the variable's first value is; None if the script never sets it
             if span is not None and position >= span.stop:
                 continue  # the script has already set the variable
             if span is not None and deferred_at < position < span.start:
@@ -125,8 +134,8 @@ def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[tuple[int, str
                 handling = read["test"] or read["operator"] or ""
                 if not handling and is_extended:
                     handling = "+="
-                reads.setdefault(name, []).append((at, handling))
-        start += len(line) + 1
+                reads.setdefault(name, []).append(_UnsetRead(command_index=at, handling=handling))
+        line_start += len(line) + 1
     return reads
 
 
@@ -141,6 +150,7 @@ def _is_for_one_command(setting: re.Match[str]) -> bool:
     script = setting.string
     text = setting[0]
     is_declaration = script.endswith(("export ", "readonly ", "let "), 0, setting.start()) or setting["declared"]
+    # Plain assignments have no `local` or `declare` and no parenthesis, and end with a blank.
     is_plain = not text.startswith(("local ", "declare ")) and "(" not in text and text.endswith((" ", "\t"))
     next_char = script[setting.end() : setting.end() + 1]
     is_command_next = re.match(r"[\w./]", next_char) is not None
@@ -158,7 +168,7 @@ def _first_settings(script: str) -> dict[str, range]:
         if _is_for_one_command(command):
             continue
         for one in _ASSIGNMENT.finditer(script, *command.span("assigned")):
-            found.setdefault(one[1], range(*one.span(2)))
+            found.setdefault(one[1], range(*one.span(2)))  # group 1 is the name, and group 2 the value
         for name in (command["declared"] or "").split():
             found.setdefault(name, range(command.end(), command.end()))
     return found
@@ -198,9 +208,10 @@ def dotenv_names(lines: Sequence[str], file: str) -> list[str]:
     Raises NotConvertedError unless there are writes, and each has a form like `echo NAME=value >> file`.
     """
     base = re.escape(file.rpartition("/")[2])
+    # A write is a line in which `>` or `tee` precedes the file's base name.
     writes = [line for line in "\n".join(lines).splitlines() if re.search(rf"(?:>|\btee\b).{{0,200}}{base}", line)]
     names = [re.findall(r"""\b(?:echo|printf) +["']?([A-Za-z_]\w*)=""", line) for line in writes]
-    has_several_in_line = any(re.search(r"\\n\w", line) for line in writes)
+    has_several_in_line = any(re.search(r"\\n\w", line) for line in writes)  # as in `printf "A=1\nB=2"`
     if not names or not all(names) or has_several_in_line:
         raise NotConvertedError(
             f"the variables in '{shortened(file)}' are unknown: write them as 'outputs' of the task"
@@ -236,19 +247,22 @@ def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft 
             return None
         while words:
             option = words.pop(0)
-            value = template(words.pop(0)) if words and not words[0].startswith("-") else "true"
+            has_value = bool(words) and not words[0].startswith("-")
+            value = template(words.pop(0)) if has_value else "true"  # a bare flag means `--flag=true`
             if option in key_of_repeatable_option:
                 build.setdefault(key_of_repeatable_option[option], []).append(value)
             elif option in {"--context", "--dockerfile", "--target"} and "://" not in value:
-                build[option[2:]] = "." if value in {"/workspace", ""} else value
+                build[option.removeprefix("--")] = "." if value in {"/workspace", ""} else value
             elif option == "--no-push":
                 build["push"] = value != "true"
             elif option not in {"--cache", "--cache-ttl", "--cleanup", "--verbosity", "--snapshot-mode"}:
                 return None
     except (ValueError, NotConvertedError):
         return None
-    # kaniko also looks for a relative Dockerfile in the context, and reads an argument without a value from a variable.
-    is_ambiguous = build.get("context", ".") != "." and "/" not in build.get("dockerfile", "/")
+    # kaniko also looks for a Dockerfile in the context, so with `--context app`, `--dockerfile x` may mean `app/x`.
+    has_bare_dockerfile = "dockerfile" in build and "/" not in build["dockerfile"]
+    is_ambiguous = build.get("context", ".") != "." and has_bare_dockerfile
+    # kaniko reads the value of `--build-arg NAME` from a variable.
     has_bare_argument = any("=" not in one for one in build.get("args", ()))
     if is_ambiguous or has_bare_argument or "context" not in build:
         return None

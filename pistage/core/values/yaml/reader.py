@@ -23,10 +23,11 @@ _KEY: Final = re.compile(
     r"""|(?![-?:](?:[ \t]|$))[^ \t,\[\]{}#&*!|>'"%@`](?>(?:[^:#]++|:(?=[^ \t])|(?<![ \t])#)*))[ \t]*+:(?=[ \t]|$)"""
 )
 #: The part of a line that precedes its value: indentation, any `- `, and a key that an invisible character follows.
-_BEFORE: Final = re.compile(rf"^[ {INVISIBLE}]*(?:-[ {INVISIBLE}]+)*(?:[\w.-]+:[{INVISIBLE}]+)?", re.MULTILINE)
+_LINE_PREFIX: Final = re.compile(rf"^[ {INVISIBLE}]*(?:-[ {INVISIBLE}]+)*(?:[\w.-]+:[{INVISIBLE}]+)?", re.MULTILINE)
 #: A table for `str.translate` that replaces invisible characters with spaces.
 _TO_SPACES: Final = dict.fromkeys(map(ord, INVISIBLE), " ")
 _DIRECTIVE: Final = re.compile(r"%[A-Z]+[ \t]")
+#: The characters that cannot start an unquoted scalar. `-`, `?` and `:` can, if no blank follows them.
 _NOT_PLAIN: Final = frozenset("-?:,[]{}#&*!|>'\"%@`")
 
 
@@ -62,7 +63,7 @@ def read_yaml(text: str) -> YamlText:
     try:
         return _Reader(text).read()
     except UnreadableError:
-        with_spaces = text if text.isascii() else _BEFORE.sub(lambda found: found[0].translate(_TO_SPACES), text)
+        with_spaces = text if text.isascii() else _LINE_PREFIX.sub(lambda found: found[0].translate(_TO_SPACES), text)
         if with_spaces == text:
             raise
     read = _Reader(with_spaces).read()
@@ -75,12 +76,20 @@ def read_yaml(text: str) -> YamlText:
     return YamlText(read.root, (warning, *read.remarks), read.normalised or with_spaces)
 
 
+def _is_indicator(row: str, at: int, signs: str) -> bool:
+    """Return whether `row[at]` is one of `signs` and stands alone, as the `-` does in `- 1` but not in `-1`."""
+    return row[at] in signs and row[at + 1 : at + 2] in BLANK
+
+
 class _Reader(FlowReader):
     """The complete parser. `RowReader` describes its position: character `at` of line `n`, whose text is `row`.
 
     Each method that parses a value leaves the position at the start of the next line with content. `indent` is then -1
     at the end of the text or at a marker, `---` or `...`. `column` is the indentation of the block being parsed, and
-    `parent` that of the enclosing block, or -1 for the root. `is_named` means that the value already has an anchor.
+    `parent` that of the enclosing block, or -1 for the root. `has_anchor` means that the value already has an anchor.
+
+    `n` and `at` count from 0, but the `line` and `column` of a node count from 1. `bounds.node` counts a node against
+    the document's size limit, and `bounds.depth` checks the nesting limit.
     """
 
     def read(self) -> YamlText:
@@ -93,8 +102,8 @@ class _Reader(FlowReader):
         roots: list[Node | None] = []
         while self.n < len(self.rows):
             roots.append(self._root())
-            if self.indent >= 0:
-                raise self._wrong_indentation(Path(), 1)
+            if self.indent >= 0:  # a line of this document is left over
+                raise self._wrong_indentation(Path(), block_line=1)
             if self.row.startswith("---"):
                 faults.append(self._second_document(self.place(Path())))
                 self.n -= 1  # the next document starts with this marker
@@ -109,11 +118,12 @@ class _Reader(FlowReader):
         while self.indent == 0 and _DIRECTIVE.match(self.row):  # directives are ignored
             self.next_row()
         if self.row.startswith("---") and self.indent < 0:
-            self.at = skip_blanks(self.row, 3)
-            if self.at < len(self.row) and self.row[self.at] != "#":
-                return self._inline(-1, Path(), 0)
+            self.at = skip_blanks(self.row, len("---"))
+            if self.at < len(self.row) and self.row[self.at] != "#":  # the value is on the marker's line
+                return self._inline(parent=-1, path=Path(), depth=0)
             self.next_row()
-        return self._block(-1, Path(), 0) if self.indent >= 0 else None
+        is_empty = self.indent < 0
+        return None if is_empty else self._block(parent=-1, path=Path(), depth=0)
 
     def _check_end(self, root: Node | None) -> None:
         """Reject anything after the document except its end marker."""
@@ -125,11 +135,11 @@ class _Reader(FlowReader):
                 raise self.fault("expected ':' after a key", INDENT, Path(), n=root.line - 1, at=root.column - 1)
         if self.indent >= 0:
             raise self._wrong_indentation(Path(), root.line if root is not None else 1)
-        begun = self.place(Path())
+        first_marker = self.place(Path())
         # Only bare markers may remain, which have three characters.
         while self.n < len(self.rows):
             if skip_blanks(self.row, 3) < len(self.row) or self.indent >= 0:
-                raise self._second_document(begun)
+                raise self._second_document(first_marker)
             self.next_row()
 
     # --- blocks --------------------------------------------------------------------------------------------------
@@ -138,11 +148,11 @@ class _Reader(FlowReader):
         """Parse a YAML list, mapping or scalar that starts at the beginning of a line or after a list item's `-`."""
         row = self.row
         at = self.at
-        if row[at] == "-" and row[at + 1 : at + 2] in BLANK:
+        if _is_indicator(row, at, "-"):
             return self._list(at, path, depth)
-        if _KEY.match(row, at) or (row[at] in "?:" and row[at + 1 : at + 2] in BLANK):
+        if _KEY.match(row, at) or _is_indicator(row, at, "?:"):
             return self._mapping(at, path, depth)
-        if row[at] == "\t":
+        if row[at] == "\t":  # a tab may precede a scalar, but must not indent a key or a list item
             self.at = skip_blanks(row, at)
             if _KEY.match(row, self.at) or row.startswith("- ", self.at):
                 self.at = at
@@ -154,8 +164,9 @@ class _Reader(FlowReader):
         self.bounds.node(place.line, place.column)
         self.bounds.depth(depth, place)
         items: list[Node] = []
+        # The first item may start in the middle of a line, as in `- - a`, so its indentation is not checked.
         while self.indent == column or not items:
-            if self.row[self.at] != "-" or self.row[self.at + 1 : self.at + 2] not in BLANK:
+            if not _is_indicator(self.row, self.at, "-"):
                 break
             items.append(self._after_indicator(column, path / len(items), depth + 1))
         if self.indent > column:
@@ -167,10 +178,11 @@ class _Reader(FlowReader):
         self.bounds.node(place.line, place.column)
         self.bounds.depth(depth, place)
         node = MapNode(line=place.line, column=place.column, path=path, entries={}, keys={})
-        is_item = self.row[:column].strip() == "-"
+        is_list_item = self.row[:column].strip() == "-"
         self._entries(node, column, depth + 1)
+        # `before` is the index of the last line that was parsed.
         has_only_first_line = len(node.entries) == 1 and self.before == node.line - 1
-        if self.indent > column and is_item and has_only_first_line:
+        if self.indent > column and is_list_item and has_only_first_line:
             self._deeper_entries(node, column, depth + 1)
         if self.indent > column:
             raise self._wrong_indentation(path, place.line)
@@ -181,7 +193,7 @@ class _Reader(FlowReader):
         """Parse consecutive mapping entries that start at `column`, beginning with the current one."""
         entries = node.entries
         while True:
-            if self.row[self.at] == "?" and self.row[self.at + 1 : self.at + 2] in BLANK:
+            if _is_indicator(self.row, self.at, "?"):
                 self._explicit_entry(node, column, depth)
             else:
                 key = self._key(node)
@@ -242,12 +254,12 @@ class _Reader(FlowReader):
         if not isinstance(key_node, ScalarNode):
             raise self.bounds.no_key(key_node)
         key = self._add_key(key_node.text, node, place)
-        has_value = self.indent == column and self.row[column] == ":" and self.row[column + 1 : column + 2] in BLANK
+        has_value = self.indent == column and _is_indicator(self.row, column, ":")
         node.entries[key.text] = (
             self._after_indicator(column, key.path, depth) if has_value else self._null(self.at, key.path)
         )
 
-    def _after_indicator(self, column: int, path: Path, depth: int, *, is_named: bool = False) -> Node:
+    def _after_indicator(self, column: int, path: Path, depth: int, *, has_anchor: bool = False) -> Node:
         """Parse the YAML value after a list item's `-`, or after the `?` or `:` of an explicit mapping entry."""
         at = skip_blanks(self.row, self.at + 1)
         if self.row.startswith("&", at) and (anchor := ANCHOR.match(self.row, at)):
@@ -255,21 +267,22 @@ class _Reader(FlowReader):
                 message = f"'{anchor[0].strip()}' would apply only to the key after it"
                 raise self.fault(message, "write the keys on the lines below it", path, at=at)
             self.refuse_second_anchor(anchor.end(), path)
-            self.at = anchor.end() - 1
-            node = self._after_indicator(column, path, depth, is_named=True)
+            self.at = anchor.end() - 1  # the recursive call skips one character, which it takes for the indicator
+            node = self._after_indicator(column, path, depth, has_anchor=True)
             self.anchors.add(anchor["name"], node)
             return node
         if at < len(self.row) and self.row[at] != "#":
             self.at = at
             return self._block(column, path, depth)
+        # The rest of the line is empty, so the value is on the next lines, or is null.
         null = self._null(self.at + 1, path)
         self.next_row()
-        if self.indent > column and self._begins_with_anchor(path, is_second=is_named):
+        if self.indent > column and self._begins_with_anchor(path, is_second=has_anchor):
             self.at -= 1  # as if an indicator preceded the anchor
             return self._after_indicator(column, path, depth)
         return self._block(column, path, depth) if self.indent > column else null
 
-    def _value(self, column: int, path: Path, depth: int, *, is_named: bool = False) -> Node:
+    def _value(self, column: int, path: Path, depth: int, *, has_anchor: bool = False) -> Node:
         """Parse the value that follows a YAML key, either on the same line or on the lines below.
 
         `column` is the indentation of the key.
@@ -279,19 +292,20 @@ class _Reader(FlowReader):
         if row.startswith("&", at) and (anchor := ANCHOR.match(row, at)):
             self.refuse_second_anchor(anchor.end(), path)
             self.at = anchor.end()
-            node = self._value(column, path, depth, is_named=True)
+            node = self._value(column, path, depth, has_anchor=True)
             self.anchors.add(anchor["name"], node)
             return node
         if at < len(row) and row[at] != "#":
             self.at = at
             return self._inline(column, path, depth)
+        # The rest of the line is empty, so the value is on the next lines, or is null.
         null = self._null(self.at, path)
         self.next_row()
-        if self.indent > column and self._begins_with_anchor(path, is_second=is_named):
+        if self.indent > column and self._begins_with_anchor(path, is_second=has_anchor):
             return self._value(column, path, depth)
         if self.indent > column:
             return self._block(column, path, depth)
-        if self.indent == column and self.row[self.at] == "-" and self.row[self.at + 1 : self.at + 2] in BLANK:
+        if self.indent == column and _is_indicator(self.row, self.at, "-"):  # a list may be as indented as its key
             return self._list(column, path, depth)
         return null
 
@@ -327,7 +341,7 @@ class _Reader(FlowReader):
             return node
         if char == "!":
             node = self.tagged(path, depth)
-            self.end_row(path, "']'")
+            self.end_row(path, closed="']'")
             return node
         if char == "*" and (alias := ANCHOR.match(row, at)):
             node = self.anchors.node(alias["name"], self.place(path), depth)
@@ -352,14 +366,16 @@ class _Reader(FlowReader):
 
     # --- errors --------------------------------------------------------------------------------------------------
 
-    def _wrong_indentation(self, path: Path, begun: int) -> UnreadableError:
+    def _wrong_indentation(self, path: Path, block_line: int) -> UnreadableError:
         """Build the error for a line whose indentation matches no enclosing block."""
         if self.row[self.at] == "\t":
             return self.tabbed(path)
         found = _KEY.match(self.row, self.at)
         if found is not None:
+            # The cause may be a malformed key on the previous line. `colon` reports at the parent of the path that it
+            # gets, so an empty part is appended.
             return self._almost_key(self.before, path) or self.colon(path / "", found.end() - 1)
-        return self.fault(f"this line does not match the block that starts on line {begun}", INDENT, path)
+        return self.fault(f"this line does not match the block that starts on line {block_line}", INDENT, path)
 
     def _no_key(self, node: MapNode) -> UnreadableError:
         """Build the error for a line in a mapping that does not start with a key."""
@@ -371,7 +387,7 @@ class _Reader(FlowReader):
             return self.refused(node.path)
         if row[at] == ":":
             return UnreadableError("bad-key", "a key is empty", "write a key before the ':'", self.place(node.path))
-        if row[at] == "-" and row[at + 1 : at + 2] in BLANK:
+        if _is_indicator(row, at, "-"):
             message = f"found a list item among the keys of the mapping that starts on line {node.line}"
             return self.fault(message, INDENT, node.path)
         return self._almost_key(self.n, node.path) or self.fault("expected ':' after a key", INDENT, node.path)

@@ -30,7 +30,8 @@ from pistage.value import Mutable, field, replace
 _IS_PULL: Final = ".git.event == 'pull_request'"
 REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
 _REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
-#: The condition for each value of `github.event_name`.
+#: The condition for each value of `github.event_name`. For example, "push" holds for several events of Pistage, among
+#: them `push`, `tag` and `local`.
 EVENT_NAMES: Final = {
     name: among(".git.event", [event for event, (of_github, _) in EVENTS.items() if of_github == name])
     for name, _ in EVENTS.values()
@@ -52,11 +53,12 @@ _OF_PULL: Final = (
 
 def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
     """Yield the properties that describe a pull request, for the runs in which the condition `is_pull` holds."""
-    yield from ((names, planned_text(f"{text} if {is_pull} else ''", variable)) for names, text, variable in _OF_PULL)
+    for names, expression, variable in _OF_PULL:
+        yield names, planned_text(f"{expression} if {is_pull} else ''", variable)
     yield "event.pull_request.head.repo.fork", planned_condition(f"{is_pull} and .git.pull_request.is_fork")
     is_draft = f"{is_pull} and not ({IS_QUEUED}) and .git.pull_request.is_draft"
     yield "event.pull_request.draft", planned_condition(is_draft)
-    yield "event.pull_request", PlannedTerm(is_pull, is_pull)
+    yield "event.pull_request", PlannedTerm(expression=is_pull, truth=is_pull)
 
 
 #: The properties of the `github` context. Names with the same value are separated by spaces.
@@ -127,10 +129,13 @@ _DIFFERENCES: Final = {
 #: behaves the same. `_OPTIONS` allows several words.
 WORD: Final = re.compile(r"[\w./:@+,-]*")
 _OPTIONS: Final = re.compile(r"(?:-[\w./:@+,= -]*)?")
-#: The tokens that change the quoting in a shell script, in this order: an escaped character, a here-string (`<<<`), the
-#: start of a here-document (`<<'EOF'`), `'` or `(` with an optional `$`, the start of a comment, and `"`, a backtick,
-#: `)`, a newline or NUL, which stands for an expression. For a here-document, group 1 is the quote around its
-#: delimiter, and group 2 is the delimiter.
+#: The tokens that matter for the quoting in a shell script. The alternatives are, in this order:
+#: - a character that is escaped with a backslash;
+#: - `<<<`, a here-string;
+#: - the start of a here-document, such as `<<'EOF'`: group 1 is the quote, if any, and group 2 is the delimiter;
+#: - `'`, `$'`, `(` or `$(`;
+#: - a `#` that starts a comment;
+#: - `"`, a backtick, `)`, a newline, or NUL, which stands for a `${{ }}` expression.
 _OF_SHELL: Final = re.compile(r"""\\[^\0]|<<<|<<-?[ \t]*(['"\\]?)([\w-]+)['"]?|\$?['(]|(?<!\S)#|["`)\n\0]""", re.DOTALL)
 #: Matches text that ends where a command's name begins: at the start, or after `;`, `&`, `|`, `(` or a line break.
 _BEFORE_COMMAND: Final = re.compile(r"(?:^|[;&|(]|(?<!\\)\n)[ \t]*\Z")
@@ -148,7 +153,8 @@ class WorkflowContexts(Mutable):
     legs: Sequence[Mapping[str, Any]] = ({},)  # the matrix values of each matrix job
     # The index that each of `legs` has on GitHub, where the jobs for other operating systems count too.
     positions: Sequence[int] = (0,)
-    env: Mapping[str, tuple[str, str]] = field(default_factory=dict)  # names and values as written in the workflow
+    # For each lowercase variable name, its name and value as written in the workflow.
+    env: Mapping[str, tuple[str, str]] = field(default_factory=dict)
     # For a step, the contexts of its job; `env` then holds only the step's own variables.
     of_job: WorkflowContexts | None = None
     steps: dict[str, bool] = field(default_factory=dict)  # for the ID of each earlier step, whether it is a script
@@ -156,26 +162,22 @@ class WorkflowContexts(Mutable):
     has_own_script: bool = False  # an earlier step is a user script, whose programs may have changed any variable
     # If not None, the conversion assumes that variables keep their declared values, and records their names here.
     assumed: dict[str, None] | None = None
-    ports: dict[str, str] = field(default_factory=dict)
+    ports: dict[str, str] = field(default_factory=dict)  # host ports, by names such as `job.services.db.ports.5432`
     variables: dict[str, SourcePosition] = field(default_factory=dict)  # the `vars` that the whole workflow reads
 
-    def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
-        """Resolve a context reference, such as `github.sha`, to its value."""
+    def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:  # noqa: PLR0911 - one per source of values
+        """Resolve a context reference to its value. For `github.sha`, `tree` is ("name", "github", "sha").
+
+        Any other tree is a function call.
+        """
         if tree[0] != "name":
             return self._call(scope, tree)
         path = tree[1:]
-        name = ".".join(tree[1:])
-        is_output = len(path) > 1 and path[-2] == "outputs"
-        if is_output and path[0] != "steps":
-            # The outputs of tasks have no dashes. An entry `….outputs.*` in `values` stands for all outputs of a job.
-            name = ".".join((*path[:-1], path[-1].replace("-", "_")))
-            any_name = ".".join((*path[:-1], "*"))
-            if any_name in self.values:
-                name = any_name
+        name = self._full_name(path)
         if path[0] == "matrix":
             values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
             for key in path[1:]:
-                values = {job: OPERATIONS["["](value, key) for job, value in values.items()}
+                values = {job: OPERATIONS["["](value, key) for job, value in values.items()}  # `value[key]`
             return KnownTerm(values)
         if name in self.values:
             return self.values[name]
@@ -184,10 +186,12 @@ class WorkflowContexts(Mutable):
             raise NotConvertedError(_why_not(name))  # a closed pull request has no base commit
         if name in _DIFFERENCES:
             scope.conversion.change(self.at, f"'{name}' {_DIFFERENCES[name]}")
-        known = {**_CONSTANTS, "github.workflow": (self.workflow, "")}
-        value, variable = known.get(name, (self.ports.get(name), ""))
-        if value is not None:
+        constants = {**_CONSTANTS, "github.workflow": (self.workflow, "")}
+        if name in constants:
+            value, variable = constants[name]
             return replace(scope.constant(value), variable=variable)
+        if name in self.ports:
+            return scope.constant(self.ports[name])
         if name == "github.token":
             return scope.secret("github_token")
         found = _FACTS.get(name[len("github.") :]) if path[0] == "github" else self._in_job(scope, path)
@@ -195,17 +199,33 @@ class WorkflowContexts(Mutable):
             raise NotConvertedError(_why_not(name))
         return found
 
+    def _full_name(self, path: Sequence[str]) -> str:
+        """Return the dotted name under which to look up a reference."""
+        is_job_output = len(path) > 1 and path[-2] == "outputs" and path[0] != "steps"
+        if not is_job_output:
+            return ".".join(path)
+        # An entry `….outputs.*` in `values` stands for all outputs of a job.
+        wildcard = ".".join((*path[:-1], "*"))
+        if wildcard in self.values:
+            return wildcard
+        return ".".join((*path[:-1], path[-1].replace("-", "_")))  # the outputs of tasks have no dashes
+
     def _call(self, scope: ExpressionScope, tree: Tree) -> Term:
         """Evaluate a function whose value depends on the results of other jobs."""
         match tree:
+            # A function without arguments, such as success()
             case (name,) if name in self.values:
                 return self.values[name]
+            # toJSON(needs)
             case ("tojson()", ("name", "needs")) if "needs.json" in self.values:
                 return self.values["needs.json"]
+            # join(needs.*.result) or join(needs.*.result, SEPARATOR)
             case ("join()", ("name", "needs", "*", "result"), *rest) if len(rest) < 2:
                 separator = scope.planned(scope.evaluate(rest[0] if rest else ("value", ","))).expression
                 results = scope.planned(scope.evaluate(tree[1]))
-                template = f"{{{{ {separator} }}}}".join(f"{{{{ {one.expression} }}}}" for one in results.items or ())
+                # The same value as a template: `{{ FIRST }}{{ SEPARATOR }}{{ SECOND }}`.
+                item_templates = [f"{{{{ {one.expression} }}}}" for one in results.items or ()]
+                template = f"{{{{ {separator} }}}}".join(item_templates)
                 return replace(planned_text(f"{results.expression} | join({separator})"), template=template)
         raise NotConvertedError(f"the function {tree[0]} is not converted here: compute the value in a script")
 
@@ -219,7 +239,7 @@ class WorkflowContexts(Mutable):
                 return running_variable("RUNNER_ARCH")
             case ("strategy", "job-index"):
                 return KnownTerm({job: float(self.positions[job]) for job in scope.jobs})
-            case ("inputs", _):
+            case ("inputs", _):  # an input that is not in `values` is null
                 return scope.constant(None)
             case ("secrets", name) if re.fullmatch(r"[\w-]+", name, re.ASCII):
                 return scope.secret(name)
@@ -230,10 +250,13 @@ class WorkflowContexts(Mutable):
                     self.at, "'cache-hit' is always empty, so steps that are skipped on a cache hit always run"
                 )
                 return scope.constant("")
+            # In a step, a variable that the step does not declare is looked up in its job.
             case ("env", name) if self.of_job is not None and name not in self.env:
                 return self.of_job.look_up(scope, ("name", *path))
-            case ("env", name) if self.of_job is None and (written := self._find_assignment(name)):
-                return running_variable(written[0]) if written[0].isidentifier() else None
+            # In the job, an assignment through $GITHUB_ENV takes precedence over the declared value.
+            case ("env", name) if self.of_job is None and (assignment := self._find_assignment(name)):
+                variable = assignment[0]  # the name as the script spells it
+                return running_variable(variable) if variable.isidentifier() else None
             case ("env", name) if name in self.env:
                 return self._declared(scope, *self.env[name])
         return None
@@ -254,6 +277,7 @@ class WorkflowContexts(Mutable):
             if self.assumed is None:
                 return running_variable(variable)
             self.assumed[variable] = None
+        # The value of a variable is always a string, and `joined` converts a term to one.
         return scope.joined([term]) if isinstance(term, KnownTerm) or not term.is_text else term
 
 
@@ -276,7 +300,7 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
     Raise `VariesError` if a value must be pasted and differs between matrix jobs.
     """
     parts = parts_of(text)
-    masked = "".join(part if isinstance(part, str) else "\0" for part in parts)
+    masked = "".join(part if isinstance(part, str) else "\0" for part in parts)  # each expression becomes one NUL
     places = zip(_quoting_in(masked), re.finditer("\0", masked), strict=True)
     made = []
     for part in parts:
@@ -293,42 +317,53 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
 def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, after: str) -> str:
     """Return the shell text for one expression.
 
-    `quoting` is a result of `_quoting_in`. `before` is the script's text up to the expression, and `after` is the two
-    characters that follow it.
+    `quoting` is a result of `_quoting_in`. `before` is up to 200 characters of the script before the expression, and
+    `after` is the two characters that follow it.
     """
     # A variable reference does not work as part of another reference, after an escape, or as an assignment's name.
     can_expand = quoting != "closed" and not before.endswith(("$", "\\", "{")) and not after.startswith("=")
-    # In the place of a command, a value that an argument follows only names a program, which a variable can do too.
-    # Alone, it may be a whole script, which the shell would not parse from a variable.
-    ends_word = not after[:1].strip()
-    has_argument = isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after)
-    is_alone = ends_word and not has_argument
     if isinstance(term, KnownTerm):
         texts = term.texts
-        plain = _OPTIONS if before[-1:].isspace() else WORD
-        are_words = all(WORD.fullmatch(one) or plain.fullmatch(one) for one in texts.values())
-        is_plain = quoting == "'" or are_words
         is_same_for_all_jobs = len(set(texts.values())) == 1
         has_usable_variable = term.variable and can_expand
         if is_same_for_all_jobs and not has_usable_variable:
             return texts[scope.jobs[0]]
+        # Use a variable if it behaves like the pasted value. Otherwise, each value needs its own copy of the step.
+        allowed = _OPTIONS if before[-1:].isspace() else WORD
+        are_words = all(WORD.fullmatch(one) or allowed.fullmatch(one) for one in texts.values())
+        is_plain = quoting == "'" or are_words
         has_quote = any("'" in one for one in texts.values())
         if not can_expand or not is_plain or has_quote:
             raise VariesError(texts)
     elif not can_expand:
         raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
-    elif quoting in {"", "("} and is_alone and _BEFORE_COMMAND.search(before):
+    elif _may_be_whole_script(term, quoting, before, after):
         raise NotConvertedError("an expression is run as a command: pass it through 'env', and run that with eval")
     word = scope.word(term)
     return f"'\"{word}\"'" if quoting == "'" else word  # leave the single quotes around it: 'a'"${NAME}"'b'
 
 
+def _may_be_whole_script(term: Term, quoting: str, before: str, after: str) -> bool:
+    """Return whether an expression stands in the place of a command, and may hold more than a program's name.
+
+    A line that is only `${{ inputs.command }}` may run a whole script, which the shell would not parse from a variable.
+    In `${{ steps.find.outputs.python }} -m build`, the value only names a program, which a variable can do too.
+    """
+    is_unquoted = quoting in {"", "("}
+    ends_word = not after[:1].strip()
+    names_program = isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after)  # an argument follows
+    return is_unquoted and ends_word and not names_program and _BEFORE_COMMAND.search(before) is not None
+
+
 def _quoting_in(script: str) -> Iterator[str]:
     """Yield the kind of shell quoting around each `${{ }}` expression in a GitHub Actions script.
 
-    In `script`, the caller has replaced each expression with a NUL character. The result is `'` inside single quotes.
-    It is `closed` in other places where the shell expands no variables, such as a quoted here-document. Any other
-    result means that variables are expanded.
+    In `script`, the caller has replaced each expression with a NUL character. Each result is one of these:
+
+    - `'`: inside single quotes.
+    - `closed`: in another place where the shell expands no variables, which is `$'…'` or a quoted here-document.
+    - `"`, `(` or a backtick: directly inside that construct, where variables are expanded.
+    - the empty string: anywhere else. Variables are expanded.
     """
     stack = [""]  # the open quotes and parentheses, innermost last, above "" for the top level
     documents = []  # (delimiter, quoting) of each here-document whose body starts at the next line
@@ -348,16 +383,26 @@ def _quoting_in(script: str) -> Iterator[str]:
         elif token == top or (token == ")" and top == "("):
             stack.pop()
         elif token in {"$(", "`"} or (top != '"' and token in {"(", '"', "'", "$'"}):
+            # A command substitution opens anywhere. The other constructs open only outside of double quotes.
             stack.append(token.replace("$(", "("))
         elif top == '"':
             if token.startswith("<<"):  # not a here-document in quotes, and the token may contain the closing quote
                 at = found.start() + 1
         elif found[2]:  # the start of a here-document, whose body expands nothing if its delimiter is quoted
             documents.append((found[2], "closed" if found[1] else ""))
-        elif token == "#" or (token == "\n" and documents):
-            # Skip a comment up to the end of its line, or a here-document up to its delimiter.
-            end, quoting = (None, "") if token == "#" else documents.pop(0)
-            rest = re.compile(rf"(?m)^\t*{end}$|\Z" if end else r"(?=\n)|\Z").search(script, at)
-            assert rest is not None, "a script has an end"
-            yield from [quoting] * script.count("\0", at, rest.end())
-            at = rest.end()
+        elif token == "#":  # skip the comment, up to the end of its line
+            end = _end_of_match(r"(?=\n)|\Z", script, at)
+            yield from [""] * script.count("\0", at, end)
+            at = end
+        elif token == "\n" and documents:  # skip the body of the here-document, up to the line with its delimiter
+            delimiter, quoting = documents.pop(0)
+            end = _end_of_match(rf"(?m)^\t*{delimiter}$|\Z", script, at)
+            yield from [quoting] * script.count("\0", at, end)
+            at = end
+
+
+def _end_of_match(pattern: str, script: str, start: int) -> int:
+    """Return where the first match of `pattern` from `start` ends. The pattern must also match the script's end."""
+    found = re.compile(pattern).search(script, start)
+    assert found is not None, "a script has an end"
+    return found.end()

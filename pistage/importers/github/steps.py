@@ -49,20 +49,22 @@ _COPIES_MAX: Final = 20
 _PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
 #: A script that only adds or removes problem matchers.
 _MATCHERS: Final = re.compile(r"""(?:echo ["']?::(?:add|remove)-matcher[^\n;&|]*(?:\n|\Z))+""")
-_OF_STATES: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
+_STATUS_FUNCTION: Final = re.compile(r"\b(?:always|cancelled|failure|success)\(", re.IGNORECASE)
 
 
 def add_steps(job: JobDraft, steps: Node) -> None:
     """Convert each GitHub step and add the result to the task: nothing, one or more steps, or a `todo`."""
     nodes = as_items(steps)
-    outer = job.later
-    for number, node in enumerate(nodes, 1):
-        job.later = (*nodes[number:], *outer)
+    following = job.later  # the job's steps that come after all of `steps`
+    for index, node in enumerate(nodes):
+        job.later = (*nodes[index + 1 :], *following)
+        # Charge the import's work budget. A step costs more, the more of the job it may have to search.
         job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100)
         _add_step(job, node)
 
 
 def _add_step(job: JobDraft, node: Node) -> None:
+    # If the conversion fails, `attempt` adds a "todo" key to this placeholder, which then takes the step's place.
     todo: Draft = {ORIGINAL: text_values(node)}
     named = (node.get(key) for key in ("uses", "name", "run")) if isinstance(node, MapNode) else ()
     label = next((getattr(one, "text", "") for one in named if one), "step")
@@ -80,7 +82,9 @@ def _add_step(job: JobDraft, node: Node) -> None:
         made = _steps_for(job, step)
         job.task["steps"] += made
         if name := as_text(step.get("id")).lower():
-            job.contexts.steps[name] = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
+            # An action counts as a script, whose outputs later steps can read, if its conversion sets GITHUB_ACTION.
+            is_script = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
+            job.contexts.steps[name] = is_script
         script = as_text(step.get("run"))
         if "GITHUB_ENV" in script:
             job.contexts.env_scripts += f"{script}\n"
@@ -95,12 +99,16 @@ def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
     that the workflow declares for the variable is pasted into the script. An extra step then checks, during the run,
     that no earlier step has changed the variable.
     """
-    pasted = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
-    declared_values = [job.contexts.env[name][1] for name in pasted if name in job.contexts.env]
+    # First choice: references to the variables.
+    referenced = re.findall(r"\benv\.([\w-]+)", as_text(node.get("run")).lower())
+    declarations = [job.contexts.env[name] for name in referenced if name in job.contexts.env]
+    declared_values = [value for _name, value in declarations]
     if node.get("run") and all(map(_PLAIN.fullmatch, declared_values)):
         with suppress(NotConvertedError):
             return _copies(job, node, job.scope.jobs, _COPIES_MAX)
-    job.contexts.assumed = assumed = dict[str, None]()
+    # Second choice: pasted values. While `assumed` is set, the contexts record in it each variable that they paste.
+    assumed: dict[str, None] = {}
+    job.contexts.assumed = assumed
     try:
         steps = _copies(job, node, job.scope.jobs, _COPIES_MAX)
         return [*(_check_of(job, name) for name in list(assumed)), *steps]
@@ -127,28 +135,33 @@ def condition_in(node: Node | None, scope: ExpressionScope) -> tuple[str, Term]:
     if len(parts) != 1 or isinstance(tree := parts[0], str):
         raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: rewrite it as 'when'")
     term = scope.evaluate(tree)
-    if node is None or not _OF_STATES.search(re.sub("'[^']*'", "", source)):
+    without_strings = re.sub("'[^']*'", "", source)
+    if node is None or not _STATUS_FUNCTION.search(without_strings):
         return "success", term
     # Evaluate the condition for each outcome of the earlier steps, and choose the keyword that fits all three.
     after_failure, after_cancel = (replace(scope, outcome=one).evaluate(tree) for one in ("failure", "cancelled"))
-    terms = [term, after_failure, after_cancel]
-    passed, failed, cancelled = (
-        one.test if isinstance(one, RunningTerm) else scope.planned(one).truth for one in terms
+    # Each of these is the condition under which the step runs after that outcome, or "false" if it never does.
+    if_passed, if_failed, if_cancelled = (
+        one.test if isinstance(one, RunningTerm) else scope.planned(one).truth
+        for one in (term, after_failure, after_cancel)
     )
-    if failed == "false":
-        state = "success"
-    elif passed == failed:
-        state = "always"
-    else:
-        state = "failure"
-    if state == "failure" and passed != "false":
-        raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
-    if state == "success" and cancelled != "false":
-        raise NotConvertedError("only when: always runs after a cancellation, and it runs in every case")
-    if cancelled != (passed if state == "always" else "false"):
-        does = "also runs" if state == "always" else "does not run"
+
+    def note_difference(state: str, does: str) -> None:
         scope.conversion.change(node, f"'{shortened(source)}' became '{state}', which {does} after a cancellation")
-    return state, after_failure if state == "failure" else term
+
+    if if_failed == "false":
+        if if_cancelled != "false":
+            raise NotConvertedError("only when: always runs after a cancellation, and it runs in every case")
+        return "success", term
+    if if_passed == if_failed:
+        if if_cancelled != if_passed:
+            note_difference("always", "also runs")
+        return "always", term
+    if if_passed != "false":
+        raise NotConvertedError("the condition differs after a failure: write two steps, one with when: failure")
+    if if_cancelled != "false":
+        note_difference("failure", "does not run")
+    return "failure", after_failure
 
 
 def minutes_in(node: Node | None, scope: ExpressionScope) -> str | None:
@@ -166,43 +179,47 @@ def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> lis
             groups.setdefault(text, []).append(matrix_job)
         if len(groups) > most:
             raise
-        return [step for some in sorted(groups.values()) for step in _copies(job, node, some, most // len(groups))]
+        # Each group of jobs that agree on this value may split again on another, so the groups share the limit.
+        return [step for group in sorted(groups.values()) for step in _copies(job, node, group, most // len(groups))]
 
 
 def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
     """Convert a step once for all of `jobs`. Raise VariesError if that needs a value which differs between them."""
     env = {name: as_text(value) for name, value in as_mapping(node.get("env")).entries.items()}
-    contexts = replace(job.contexts, at=node, env={one[0].lower(): one for one in env.items()}, of_job=job.contexts)
+    declarations = {name.lower(): (name, value) for name, value in env.items()}
+    contexts = replace(job.contexts, at=node, env=declarations, of_job=job.contexts)
     scope = replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
     state, term = condition_in(node.get("if"), scope)
-    if isinstance(term, KnownTerm):
+    if isinstance(term, KnownTerm):  # the condition only selects matrix jobs, so keep the jobs for which it holds
         scope = replace(scope, jobs=scope.jobs_with(term))
         term = planned_condition("true" if scope.jobs else "false")
     # `truth` is the condition for `when`, or "" if only the step's script can test it.
     truth = "" if isinstance(term, RunningTerm) else scope.planned(term).truth
     if truth == "false":
-        if len(jobs) == len(job.scope.jobs):
+        is_only_copy = len(jobs) == len(job.scope.jobs)
+        if is_only_copy:
             job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
         return []
-    when = both([scope.rows.condition(scope.jobs, job.scope.jobs), truth or "true"])
+    matrix_condition = scope.rows.condition(scope.jobs, job.scope.jobs)
+    when = both([matrix_condition, truth or "true"])
     action = _action_of(job, node, scope, state, truth=truth) if node.get("uses") else None
     if action is None:
-        script, lines = _own_script(job, node, scope, env)
-    elif script := converted_script(script_for(action), scope):
-        lines = []
-    elif scope.step.keys() & {"build", "dep"}:
+        script, cd_lines = _own_script(job, node, scope, env)
+    elif script := converted_script(script_for(action), scope):  # the action became a script
+        cd_lines = []
+    elif scope.step.keys() & {"build", "dep"}:  # `script_for` has turned `scope.step` into another kind of step
         return _without_script(action, node, None if isinstance(term, RunningTerm) else when)
     else:
         for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
             job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
         return []
     step = scope.step
-    first = _exports(env, replace(scope, look_up=job.contexts.look_up))
+    preamble = _exports(env, replace(scope, look_up=job.contexts.look_up))
     if isinstance(term, RunningTerm):
         if not (step.get("shell") or job.task.get("shell") or "bash").startswith("bash"):
             raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
-        first.append(f"(shopt -s nocasematch; {scope.test(term)}) || exit 0")
-    step["run"] = escaped("".join(f"{line}\n" for line in (*first, *lines)) + script)
+        preamble.append(f"(shopt -s nocasematch; {scope.test(term)}) || exit 0")
+    step["run"] = escaped("".join(f"{line}\n" for line in (*preamble, *cd_lines)) + script)
     _set_options(node, scope, state, when)
     _note_script(job, script, is_own=action is None)
     job.runs_programs |= action is None or action.name not in SELF_CONTAINED
@@ -216,6 +233,7 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
     if when is None:
         raise NotConvertedError("only a script can test this condition: write the step with a 'when' of its own")
     if env := as_mapping(node.get("env")).entries:
+        # Find the variables that the generated steps read, as `${NAME` or `from_env: NAME`, anywhere in their drafts.
         read = re.findall(r"(?:\$\{|'from_env': ')(\w+)", repr([action.preparation, scope.step]))
         for name in read:
             if name in env:
@@ -230,8 +248,9 @@ def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list
 
 
 def _set_options(node: MapNode, scope: ExpressionScope, state: str, when: str) -> None:
+    """Set the step's `when`, `timeout`, `may_fail` and `name`. `state` is the keyword from `condition_in`."""
     step = scope.step
-    parts = [one for one in (state, when) if one not in {"success", "true"}]
+    parts = [one for one in (state, when) if one not in {"success", "true"}]  # these two are the defaults
     if len(parts) == 2:
         step["when"] = parts
     else:
@@ -246,10 +265,11 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
 
     Expressions in `env` are evaluated in `of_job`, so they can read the job's variables but not those of the step.
     """
-    lines = {name: of_job.set_variable(name, text) for name, text in env.items()}
-    exported = " ".join(filter(None, lines.values()))
-    for name in re.findall(r"\$\{(\w+):?-", exported):
-        if lines.get(name) == "":  # the step's `env` key sets it before the script starts
+    # For each variable, the assignment that the script must export, or "" if the script does not need to set it.
+    assignments = {name: of_job.set_variable(name, text) for name, text in env.items()}
+    exported = " ".join(filter(None, assignments.values()))
+    for name in re.findall(r"\$\{(\w+):?-", exported):  # the variables that the assignments read, as in `${NAME-}`
+        if assignments.get(name) == "":  # the step's `env` key has replaced the job's value before the script starts
             raise NotConvertedError(f"'env' both reads and replaces {shortened(name)}: let the script do that")
     return [f"export {exported}"] if exported else []
 
@@ -262,8 +282,9 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
     If the conversion prepended lines to an unnamed script, the script's original first line becomes the name.
     """
     name = as_text(node.get("name")) or as_text(node.get("uses")).partition("@")[0].rpartition("/")[2]
-    first = as_text(node.get("run")).strip().partition("\n")[0]
-    name = name or ("" if scope.step["run"].strip().startswith(first) else first)
+    first_line = as_text(node.get("run")).strip().partition("\n")[0]
+    if not name and not scope.step["run"].strip().startswith(first_line):
+        name = first_line
     with suppress(NotConvertedError):
         name = replace(scope, step={}).text(name)
     # An expression that ends in `matrix.os` becomes "OS". Any other becomes "…".
@@ -273,6 +294,7 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
 
 
 def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, truth: str) -> ActionStep:
+    """Read a `uses` step. `truth` is the condition for `when`, or "" if only the step's script can test it."""
     uses = as_text(node.get("uses"))
     name, _, version = uses.partition("@")
     if name.lower() not in ACTIONS:
@@ -304,12 +326,13 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
         source = f"python - <<'END_OF_PYTHON'\n{source.rstrip()}\nEND_OF_PYTHON\n"
     elif shell and not is_shell(shell.split()[0] if shell.strip() else ""):
         raise NotConvertedError(f"write the code for '{shortened(shell)}' as 'script', with 'language'")
-    elif shell:  # a custom shell command with {0} gets no default options
+    elif shell:
+        # On GitHub, a command with `{0}`, the script's path, gets no default options. So `bash {0}` becomes `bash +e`.
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
     if not re.search("%(?:0A|0D|25)", source):  # only `::set-output` decodes these escapes
         # Rewrite `echo "::set-output name=a::b"` as `echo >>"$GITHUB_OUTPUT" "a=b"`.
         source = re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
-    # A runner has the system libraries of the browsers.
+    # GitHub's runners come with the system libraries that browsers need. Here, Playwright must install them.
     source = re.sub(r"\bplaywright install(?![\w-]|.*--with-deps)", r"\g<0> --with-deps", source)
     script = converted_script(source, scope)
     _refuse_unsupported(script, {*env, *job.contexts.env})
@@ -321,16 +344,22 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
             raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {name}: rename the step's variable")
     if name := as_text(node.get("id")):
         scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
+    return script, _enter_directory(job, node, scope)
+
+
+def _enter_directory(job: JobDraft, node: MapNode, scope: ExpressionScope) -> list[str]:
+    """Convert `working-directory`. Set the step's `workdir` if possible, or else return a `cd` line for the script."""
     directory = as_text(node.get("working-directory")) or job.defaults.get("working-directory", "")
     term = scope.term(directory)
     path = scope.text(directory) if scope.is_constant(term) else None
+    # The first component of the path, such as `web` for `/workspace/web/app`.
     top = posixpath.normpath(path or ".").removeprefix("/workspace/").partition("/")[0]
     # Pistage creates a `workdir` before the first step, which would break a `mkdir` in an earlier script.
     may_be_made_earlier = top != "." and any(top in one for one in job.scripts)
     if path is None or ".." in path or may_be_made_earlier:
-        return script, [f'cd "{scope.word(term)}" || exit']
+        return [f'cd "{scope.word(term)}" || exit']
     scope.step["workdir"] = None if top == "." else escaped(path)
-    return script, []
+    return []
 
 
 def _refuse_unsupported(script: str, variables: set[str]) -> None:

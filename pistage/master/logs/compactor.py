@@ -4,7 +4,8 @@ It runs in the background on every master. The logs are first compared with the 
 agent reported. If data is missing, compaction waits; damage is repaired from another master or logged. The plain files
 are deleted only after the compacted file has been read back and synced.
 
-An uncompacted attempt has a directory of "plain" files named `STEP.STREAM`. A "part" is one such (step, stream) pair.
+An uncompacted attempt has a directory of "plain" files named `STEP.STREAM`, where stream 1 is stdout and 2 is stderr.
+A "part" is one such (step, stream) pair. A "stub" is a pointer to an attempt's logs in the archive.
 `ATTEMPT.sealing` is a compacted file that is being written, and `ATTEMPT.mending` holds copies fetched for a repair.
 """
 
@@ -24,7 +25,7 @@ from enum import StrEnum
 from itertools import groupby
 from pathlib import Path
 from sqlite3 import Row
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from pistage import wire
 from pistage.background import wait_at_most
@@ -48,7 +49,8 @@ log = logging.getLogger(__name__)
 
 _DELAY_S = 10.0  # delay after an attempt finishes, because replication lags and live readers are still active
 _UNREPORTED_WAIT_MS = 3_600_000  # a lost agent that returns may still deliver logs that it had not reported
-_PAUSE_S, _PAUSE_MAX_S = 10.0, 3_600.0  # retry delay, doubled after each failure
+_PAUSE_S = 10.0  # the first retry delay, which is doubled after each failure
+_PAUSE_MAX_S = 3_600.0
 _SCAN_EVERY_S = 3_600.0  # the scan finds attempts that arrived late, were expanded again or overflowed the queue
 _WAITING_MAX = 10_000  # maximum queue length; the next scan finds the remaining attempts
 _ATTEMPTS_AT_ONCE = 64  # the steps of a run's attempts are read from the state with one query
@@ -67,18 +69,23 @@ class CompactionOutcome(StrEnum):
     NOTHING = "nothing"  # there is nothing to compact
 
 
+class _ReportedStream(NamedTuple):
+    length: int
+    sha256: str
+
+
 class _EndedAttempt(Frozen, kw_only=False):
     """A finished attempt, with the length and SHA-256 that its agent reported for each log stream."""
 
     id: str
     run_id: str
     finished_at: int
-    reported: Mapping[StepStream, tuple[int, str]]
+    reported: Mapping[StepStream, _ReportedStream]
 
     @property
     def has_printed(self) -> bool:
         """Return whether the agent reported any log output."""
-        return any(length for length, _ in self.reported.values())
+        return any(report.length for report in self.reported.values())
 
     def is_complete(self, streams: Mapping[StepStream, Stream], now: int) -> bool:
         """Return whether no more log data is expected for this attempt.
@@ -86,7 +93,7 @@ class _EndedAttempt(Frozen, kw_only=False):
         Each stream that the agent reported must have arrived in full. If there are also streams that the agent did not
         report, their final length is unknown, so a waiting period must have passed since the attempt finished.
         """
-        if any(streams.get(part, Stream()).end != length for part, (length, _) in self.reported.items()):
+        if any(streams.get(part, Stream()).end != report.length for part, report in self.reported.items()):
             return False
         return streams.keys() <= self.reported.keys() or now >= self.finished_at + _UNREPORTED_WAIT_MS
 
@@ -95,7 +102,7 @@ class _EndedAttempt(Frozen, kw_only=False):
 
         Return False if the two cannot be compared, because the agent reported no digest or some output is missing.
         """
-        return part in self.reported and stream.last_gap is None and self.reported[part][1] != sha256
+        return part in self.reported and stream.last_gap is None and self.reported[part].sha256 != sha256
 
 
 class _Throttle(Mutable, kw_only=False):
@@ -140,13 +147,15 @@ class LogCompactor:
         self._thread = ThreadPoolExecutor(1, "sealing")
         self._stopping = threading.Event()
         self._due: list[tuple[float, str]] = []  # a heap of (monotonic seconds, attempt id)
-        self._pauses: dict[str, float] = {}  # next retry delay in seconds, for each attempt in the heap
+        # The next retry delay in seconds, for each attempt that is in the heap or is being compacted. Its size is
+        # therefore the length of the queue.
+        self._pauses: dict[str, float] = {}
         # For each attempt in the heap, the ids of the runs to which it may belong. They are needed to find the
         # attempt's rows once history compaction has compressed its run's details.
         self._scopes: dict[str, tuple[str, ...]] = {}
         self._has_queued = asyncio.Event()
         self._has_room = asyncio.Event()
-        self._codec = codecs.available()[-1]
+        self._codec = codecs.available()[-1]  # the most preferred one
         self.damaged: dict[str, bool] = {}  # for each damaged attempt, True if no other master can repair it
         self.sealed_count = 0
         self._runs = RunScan(directory, "log-compaction", reader, self._queue_plain, on_pass=self._remove_leftovers)
@@ -208,8 +217,12 @@ class LogCompactor:
 
     def _pop_due(self) -> list[str]:
         batch: list[str] = []
-        while self._due and self._due[0][0] <= time.monotonic() and len(batch) < _ATTEMPTS_AT_ONCE:
-            batch.append(heapq.heappop(self._due)[1])
+        while self._due:
+            due_at, attempt_id = self._due[0]
+            if due_at > time.monotonic() or len(batch) >= _ATTEMPTS_AT_ONCE:
+                break
+            heapq.heappop(self._due)
+            batch.append(attempt_id)
         return batch
 
     def _reschedule(self, attempt_id: str, outcome: CompactionOutcome) -> None:
@@ -232,42 +245,56 @@ class LogCompactor:
     async def _scan(self) -> None:
         """Queue the finished attempts of changed and recent runs whose logs are not compacted yet."""
         await self._runs.check_recent()
-        self._damaged_runs = {key: run_id for key, run_id in self._damaged_runs.items() if key in self.damaged}
+        # Forget the attempts that are no longer damaged, and then those whose run was removed.
+        self._damaged_runs = {
+            attempt_id: run_id for attempt_id, run_id in self._damaged_runs.items() if attempt_id in self.damaged
+        }
         for attempt_id, run_id in list(self._damaged_runs.items()):
-            if not (self._directory / run_id / attempt_id).exists():  # its run was removed
+            if not (self._directory / run_id / attempt_id).exists():
                 del self.damaged[attempt_id]
 
     async def _queue_plain(self, run_ids: Sequence[str]) -> int:
         """Queue the finished attempts of these runs that have plain files.
 
-        Return how many runs have plain files and were not yet marked for another check by the scan.
+        Each run with plain files is also marked, so that the next scan checks it again. Return how many runs were newly
+        marked.
         """
         by_run = await self._in_thread(lambda: self._plain_attempts(run_ids))
         new_count = sum(not self._runs.is_marked(run_id) for run_id in by_run)
         self._runs.mark(by_run)  # until all their attempts are compacted
         for run_id, plain in by_run.items():
             for start in range(0, len(plain), _ROWS_AT_ONCE):
-                async with self._reader().snapshot() as snapshot:
-                    details = await snapshot.of_runs([run_id])
-                    asked = plain[start : start + _ROWS_AT_ONCE]
-                    ended_ids = await log_queries.ended_among(details, asked)
-                    ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
-                if ended_at is not None:
-                    # This finished run has logs of probes whose attempts were deleted from the state. The queue could
-                    # not look them up, so compact them here. Their plain files would keep the run out of the archive.
-                    probes = [_EndedAttempt(one, run_id, ended_at, {}) for one in asked if one not in ended_ids]
-                    async with self._sealing:
-                        await self._seal_run(run_id, probes)
-                # Leave half of the queue for attempts that have just finished.
-                while len(self._pauses) + len(ended_ids) > _WAITING_MAX // 2:
-                    self._has_room.clear()
-                    await self._has_room.wait()
-                for attempt_id in ended_ids:
-                    if not self.damaged.get(attempt_id):
-                        self._enqueue(attempt_id, run_ids=(run_id,))
+                await self._queue_ended(run_id, plain[start : start + _ROWS_AT_ONCE])
         return new_count
 
+    async def _queue_ended(self, run_id: str, attempt_ids: list[str]) -> None:
+        """Queue those of a run's `attempt_ids` that have finished, as soon as the queue has room for them."""
+        async with self._reader().snapshot() as snapshot:
+            details = await snapshot.of_runs([run_id])
+            ended_ids = await log_queries.ended_among(details, attempt_ids)
+            run_ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
+        if run_ended_at is not None:
+            # A probe is an attempt of a task that polls for a condition. This finished run has logs of probes that
+            # were deleted from the state. The queue could not look them up, so compact them here. Their plain files
+            # would keep the run out of the archive.
+            probes = [
+                _EndedAttempt(attempt_id, run_id, run_ended_at, reported={})
+                for attempt_id in attempt_ids
+                if attempt_id not in ended_ids
+            ]
+            async with self._sealing:
+                await self._seal_run(run_id, probes)
+        # Leave half of the queue for attempts that have just finished.
+        while len(self._pauses) + len(ended_ids) > _WAITING_MAX // 2:
+            self._has_room.clear()
+            await self._has_room.wait()
+        for attempt_id in ended_ids:
+            is_beyond_repair = self.damaged.get(attempt_id, False)
+            if not is_beyond_repair:
+                self._enqueue(attempt_id, run_ids=(run_id,))
+
     def _plain_attempts(self, run_ids: Iterable[str]) -> dict[str, list[str]]:
+        """Return the ids of the attempts that have a directory of plain files, by run id."""
         found: dict[str, list[str]] = {}
         for run_id in run_ids:
             with contextlib.suppress(FileNotFoundError), os.scandir(self._directory / run_id) as entries:
@@ -307,11 +334,13 @@ class LogCompactor:
             async with self._reader().snapshot() as snapshot:
                 rows += await log_queries.reported_streams(await snapshot.of_runs(run_ids), asked)
         ended = [_ended_attempt(list(group)) for _, group in groupby(rows, lambda row: str(row["id"]))]
-        for run_id, group in groupby(sorted(ended, key=lambda attempt: attempt.run_id), lambda attempt: attempt.run_id):
+        ended.sort(key=lambda attempt: attempt.run_id)
+        for run_id, group in groupby(ended, lambda attempt: attempt.run_id):
             async with self._sealing:
                 outcomes |= await self._seal_run(run_id, list(group))
         for attempt_id, outcome in outcomes.items():
-            self.sealed_count += outcome is CompactionOutcome.SEALED
+            if outcome is CompactionOutcome.SEALED:
+                self.sealed_count += 1
             if outcome is not CompactionOutcome.DAMAGED:
                 self.damaged.pop(attempt_id, None)
         return outcomes
@@ -324,18 +353,19 @@ class LogCompactor:
         # detected before the compacted file replaces these files.
         stamps = {attempt.id: await asyncio.to_thread(file_stamps, directory / attempt.id) for attempt in attempts}
         outcomes: dict[str, CompactionOutcome] = {}
-        rest: list[_EndedAttempt] = []
+        to_compress: list[_EndedAttempt] = []
         for attempt in attempts:
             files = stamps[attempt.id]
-            # Plain files next to a compacted file were left by a crash. Next to a stub, they are logs that arrived
-            # later.
             if files and run_index.compacted_path(directory, attempt.id).exists():
+                # A crash left these plain files next to the compacted file. Passing no new file only deletes them.
                 is_done = await self._store.seal(run_id, attempt.id, None, files)
                 outcomes[attempt.id] = CompactionOutcome.SEALED if is_done else CompactionOutcome.LATER
             elif files or (attempt.has_printed and not run_index.is_compacted(directory, attempt.id)):
-                rest.append(attempt)
-        streams = await self._streams(directory, {attempt.id for attempt in rest}) if rest else {}
-        for attempt in rest:
+                # Either there are plain files, or the logs that the agent reported have not arrived yet. Plain files
+                # next to a stub are compressed too, because they are logs that arrived after the archiving.
+                to_compress.append(attempt)
+        streams = await self._streams(directory, {attempt.id for attempt in to_compress}) if to_compress else {}
+        for attempt in to_compress:
             parts = {
                 (step, stream_number): stream
                 for (attempt_id, step, stream_number), stream in streams.items()
@@ -357,7 +387,7 @@ class LogCompactor:
         def read() -> Mapping[StreamKey, Stream]:
             streams: dict[StreamKey, Stream] = {}
             for number, record in enumerate(run_index.all_records(directory / "index")):
-                if record.is_barrier and record.is_sound:
+                if record.is_barrier and record.is_sound:  # marks the start of a leader's term, and has no stream
                     continue
                 stream = streams.setdefault(record.key, Stream())
                 if not record.is_sound or not stream.is_followed_by(record):
@@ -365,7 +395,11 @@ class LogCompactor:
                 stream.add(record)
                 if number % 1024 == 0:
                     throttle()
-            return {key: stream for key, stream in streams.items() if key[0] in attempt_ids}
+            return {
+                (attempt_id, step, stream_number): stream
+                for (attempt_id, step, stream_number), stream in streams.items()
+                if attempt_id in attempt_ids
+            }
 
         return await self._in_thread(read)
 
@@ -376,7 +410,7 @@ class LogCompactor:
         if not any(stream.kept for stream in streams.values()):
             return CompactionOutcome.NOTHING
         try:
-            outcome, damaged = await self._write_sealed(attempt, streams, fresh, {})
+            outcome, damaged = await self._write_sealed(attempt, streams, fresh, repaired_paths={})
             if outcome is CompactionOutcome.DAMAGED:
                 outcome = await self._seal_repaired(attempt, streams, fresh, damaged)
             if outcome is CompactionOutcome.SEALED:
@@ -401,7 +435,7 @@ class LogCompactor:
         """
         plain = self._directory / attempt.run_id / attempt.id
         sources = [
-            StreamFile(*part, repaired_paths.get(part, plain / f"{part[0]}.{part[1]}"), stream.kept)
+            StreamFile(*part, repaired_paths.get(part, plain / _file_name(part)), stream.kept)
             for part, stream in sorted(streams.items())  # sorted, so that every master writes the same file
             if stream.kept
         ]
@@ -423,7 +457,9 @@ class LogCompactor:
             return CompactionOutcome.DAMAGED, streams.keys()
         damaged = [part for part, stream in sealed.items() if attempt.differs(part, streams[part], stream.sha256)]
         if damaged:
-            found = "; ".join(f"step={part[0]} stream={part[1]} SHA-256 {sealed[part].sha256}" for part in damaged)
+            found = "; ".join(
+                f"step={step} stream={number} SHA-256 {sealed[step, number].sha256}" for step, number in damaged
+            )
             message = f"{where} stored logs do not match the agent's digests; not compacted: {found}"
             self._report_damaged(attempt, message)
         return (CompactionOutcome.DAMAGED if damaged else CompactionOutcome.SEALED), damaged
@@ -437,7 +473,7 @@ class LogCompactor:
         """
         into = self._directory / f"{attempt.id}.mending"
         where = f"run={attempt.run_id} attempt={attempt.id}"
-        is_hopeless = True
+        is_hopeless = True  # stays true only if every other master's copy turns out to be damaged too
         try:
             for node_id in self._repair.sources:
                 try:
@@ -446,7 +482,7 @@ class LogCompactor:
                     log.info("%s master=%s cannot repair it now: %s", where, node_id, refusal)
                     is_hopeless = False
                     continue
-                repaired_paths = {part: into / f"{part[0]}.{part[1]}" for part in damaged}
+                repaired_paths = {part: into / _file_name(part) for part in damaged}
                 outcome, _ = await self._write_sealed(attempt, streams, fresh, repaired_paths)
                 if outcome is CompactionOutcome.SEALED:
                     log.warning("%s repaired from master=%s", where, node_id)
@@ -459,7 +495,7 @@ class LogCompactor:
 
     def _report_damaged(self, attempt: _EndedAttempt, what: str) -> None:
         if attempt.id not in self.damaged:
-            self.damaged[attempt.id] = False
+            self.damaged[attempt.id] = False  # another master may still be able to repair it
             self._damaged_runs[attempt.id] = attempt.run_id
             log.error("%s", what)
 
@@ -470,10 +506,16 @@ class LogCompactor:
             raise PistageError(Code.UNAVAILABLE, "this master is stopping") from None
 
 
+def _file_name(part: StepStream) -> str:
+    step, stream_number = part
+    return f"{step}.{stream_number}"
+
+
 def _ended_attempt(rows: Sequence[Row]) -> _EndedAttempt:
-    reported: dict[StepStream, tuple[int, str]] = {}
+    """Build an attempt from its rows of `log_queries.reported_streams`, which has one row per step."""
+    reported: dict[StepStream, _ReportedStream] = {}
     for row in rows:
         for number, name in ((1, "stdout"), (2, "stderr")):
             if row[f"{name}_sha256"]:  # an interrupted step reports no digest
-                reported[row["step"], number] = (row[f"{name}_bytes"], row[f"{name}_sha256"])
+                reported[row["step"], number] = _ReportedStream(row[f"{name}_bytes"], row[f"{name}_sha256"])
     return _EndedAttempt(rows[0]["id"], rows[0]["run_id"], rows[0]["finished_at"] or 0, reported)

@@ -10,7 +10,8 @@ An attempt receives only the secrets that its steps use. `secrets_for` checks, i
 6. Each stored secret exists, and the task meets all its restrictions (docs/reference/secrets.md).
 
 The `refuse_unless_…` functions apply the same rules at other times. Throughout, `row` describes a task and its run,
-and `target` is the environment that the task deploys to, if any.
+and `target` is the environment that the task deploys to, if any. `row["spec"]` is the task as JSON, and `row["late"]`
+holds the values of its runtime expressions. A "use" is one step's request for one secret.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ async def secrets_for(
     row = await attempt_queries.requesting_attempt(snapshot, request, agent_id)
     _refuse_if_out_of_time(row)
     task = json.loads(row["spec"])
-    uses = [use for use in secret_uses_of(task, row["late"]) if only in {None, use.name}]
+    uses = [use for use in secret_uses_of(task, row["late"]) if only is None or use.name == only]
     if uses:
         _refuse_unless_same_repository(row)
     target = await environment_grants.load_target(snapshot, row) if task.get("deploys") else None
@@ -107,7 +108,8 @@ async def secrets_for(
 
     stored_uses = [use for use in uses if _is_stored(use, provider_tokens)]
     passwords = _passwords_of(task)
-    stored = await store.read_all(snapshot, row["project"], dict.fromkeys(_stored_names(stored_uses) + passwords), row)
+    distinct_names = dict.fromkeys(_stored_names(stored_uses) + passwords)
+    stored = await store.read_all(snapshot, row["project"], distinct_names, row)
     # Checked after reading the values, so that no change can slip in between. An environment can request approval too.
     if task.get("approval") or task.get("deploys"):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
@@ -122,7 +124,7 @@ async def secrets_for(
         if secret is None:
             raise _missing(row, target, name)
         await _refuse_unless_allowed(snapshot, row, target, replace(use, name=name), secret.rule)
-        if secret.rule.source:
+        if secret.rule.source:  # the value is in an external store
             places[use.name] = secret.rule.source
         else:
             values[use.name] = secret.value.decode()
@@ -134,6 +136,7 @@ async def secrets_for(
 
 async def refuse_unless_for_attempt(snapshot: Snapshot, attempt: Row, name: str, rule: SecretRule) -> None:
     """Apply the checks of `secrets_for` to a secret that a running attempt requests later, on no action's behalf."""
+    # No step declares this use, so it has no variable. Marking it as exposed rules out secrets restricted to an action.
     use = StepSecret(variable="", name=name, is_exposed=True)
     _refuse_if_out_of_time(attempt)
     _refuse_unless_same_repository(attempt)
@@ -184,7 +187,8 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     target = await environment_grants.load_target(snapshot, row)
     if target is not None:
         await environment_grants.refuse_if_branch_suspended(snapshot, row, target)
-        # The deployment will wait for these approvers and then for the lock, so check it as if it had both.
+        # The deployment will wait for the environment's approvers and then for its lock. To check it as if it had both,
+        # remove the approvers from the rule and mark the lock as held.
         approvers = target.rule.approved_by
         target = replace(target, has_lock=True, rule=replace(target.rule, approved_by=()))
 
@@ -218,7 +222,11 @@ async def _sign_id_tokens(
 async def _load_uses_of_jobs(
     snapshot: Snapshot, run_id: str, position: int, task: Mapping[str, Any], own_values: str | None
 ) -> list[StepSecret]:
-    """Return the distinct uses of secrets by a task with the runtime values `own_values`, or by its pending jobs."""
+    """Return the distinct uses of secrets by the pending jobs of a matrix, or else by the task itself.
+
+    The values of runtime expressions decide which steps are skipped and so use no secret. Each job has its own values,
+    and `own_values` are those of the task.
+    """
     values_of_pending = await attempt_queries.runtime_values_of_jobs(snapshot, run_id, position)
     values_of_jobs: Sequence[str | None] = values_of_pending or [own_values]
     if task.get("variants"):  # the jobs have different plans
@@ -244,16 +252,17 @@ async def _refuse_unless_usable(
         _refuse_unless_same_repository(row)
     await shell_rule.refuse_if_debugged(snapshot, row, uses)
     provider_tokens = await tokens_to_create(snapshot, row, uses)
-    for written in uses:
-        if written.name in provider_tokens:
+    for requested in uses:
+        if requested.name in provider_tokens:  # `tokens_to_create` has checked it
             continue
-        use = replace(written, name=stored_name_of(written.name))
+        use = replace(requested, name=stored_name_of(requested.name))
         if use.name.startswith(ID_TOKEN):
             await load_claims(snapshot, row, target, use)  # raises if the task may not have the token
         elif use.name not in rules:
             raise _missing(row, target, use.name)
         else:
-            await _refuse_unless_allowed(snapshot, row, target, use, replace(rules[use.name], agents=()))
+            rule_for_any_agent = replace(rules[use.name], agents=())
+            await _refuse_unless_allowed(snapshot, row, target, use, rule_for_any_agent)
 
 
 def _refuse_if_out_of_time(row: Row) -> None:
@@ -279,11 +288,15 @@ def _refuse_unless_same_repository(row: Row) -> None:
 async def _refuse_unless_allowed(
     snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret, rule: SecretRule
 ) -> None:
-    """Check the restrictions of one value of a secret, in the order of docs/reference/secrets.md."""
+    """Check the restrictions of one value of a secret, in the order of docs/reference/secrets.md.
+
+    A secret can have different values for different environments, and each value has its own `rule`.
+    """
     if rule.environments:
         await _refuse_unless_of_environment(snapshot, row, target, use.name, rule)
     if rule.repositories:
         await repository_grants.refuse_unless_bound(snapshot, row, use.name, rule)
+    # A strict project requires secrets to be bound to the run's repository, except for those supplied with the run.
     is_secret_input = use.name.startswith(SECRET_GIVEN)
     if not is_secret_input:
         repository_grants.refuse_if_unbound(row, use.name, rule)
@@ -325,7 +338,8 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
             wanted = constraint_text(constraint)
             reason = f"the secret {name!r} is only for agents with {wanted}, which {row['agent_name']} does not have"
             raise PistageError(Code.FORBIDDEN, reason, hint=f"make the task require such an agent: agent: {wanted!r}")
-    # `row["asker"]` is the `agent_id` that was passed to `secrets_for`.
+    # `row["asker"]` is the `agent_id` that was passed to `secrets_for`. It is None if the request itself was not made
+    # with an agent's own credential.
     uses_cluster_token = row["granted"] is None or row["asker"] is None
     if row["is_strict"] and uses_cluster_token:
         reason = (
@@ -335,15 +349,15 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
         raise PistageError(Code.FORBIDDEN, reason, hint="let the agent join with `pistage agent token --label …`")
 
 
-def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, askers: Mapping[str, bool]) -> None:
+def _refuse_unless_asked_by(actions: Sequence[str], use: StepSecret, is_current: Mapping[str, bool]) -> None:
     """Check that the current version of one of `actions` requests the secret.
 
-    `askers` maps the name of each action that requests it to whether the run has that action's current version.
+    `is_current` has an entry for each action that requests it: whether the run has that action's current version.
     """
-    if any(askers.get(name) for name in actions):
+    if any(is_current.get(name) for name in actions):
         return
     reason = f"the secret {use.name!r} is only for steps of the registered action {' or '.join(actions)}"
-    if any(name in askers for name in actions):
+    if any(name in is_current for name in actions):  # an allowed action requests it, but in an older version
         hint = "start a new run, which uses the current version"
         raise PistageError(Code.FORBIDDEN, f"{reason}, and this run has a version that was replaced", hint=hint)
     if use.shared:  # the reason why the action's steps are not isolated from the rest of the pipeline
@@ -386,5 +400,6 @@ def _how_to_add(row: Row, target: DeploymentTarget | None, name: str) -> Remedy:
     """Return the remedy that adds a missing secret, with the binding that a strict project requires."""
     if not (row["is_strict"] and row["has_repository"]):
         return repository_grants.how_to_add(name)
+    # Suggest binding it to the task's environment only if that is restricted to certain repositories.
     environment = target.name if target is not None and target.rule.repositories else ""
     return repository_grants.how_to_add(name, row["repository"], environment)

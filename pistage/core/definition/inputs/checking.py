@@ -23,8 +23,8 @@ UNKNOWN = "unknown-input"
 TOO_LARGE = "inputs-too-large"
 FAULT_CODES = frozenset({WRONG, MISSING, UNKNOWN, TOO_LARGE})
 
-At = tuple[str | int, ...]
-_DIGITS_MAX = 63
+At = tuple[str | int, ...]  # the path of a value: an input's name, and for an item of a list also its index
+_DIGITS_MAX = 63  # of an integer
 _NEAR_MAX = 10  # maximum number of unknown names that get a suggestion
 #: NUL and lone surrogates, which cannot be passed to a command.
 _FORBIDDEN = re.compile("[\0\ud800-\udfff]")
@@ -41,7 +41,7 @@ class InputFault(Frozen, kw_only=False):
     code: str
     message: str
     hint: str
-    is_of_type: bool = False  # the value has another type, as opposed to missing a pattern or the options
+    is_of_type: bool = False  # the value does not fit the input's type; false for a failed pattern, length or `enum`
 
 
 class CheckedInputs(Frozen, kw_only=False):
@@ -73,12 +73,14 @@ def check_inputs(
         label = f"the input '{shortened(name)}'{whose}"
         value = given.get(name)
         if value is not None:
-            converted, wrong = convert_input_value(one.domain, value, label, (name,))
-            is_secret = one.is_secret or isinstance(value, SecretText)
-            faults += [_hidden(fault, one.domain, label) for fault in wrong] if is_secret else wrong
-            if not wrong:
+            converted, value_faults = convert_input_value(one.domain, value, label, (name,))
+            if not value_faults:
                 # Conversion would lose the secret marker.
                 values[name] = value if isinstance(value, SecretText) else converted
+            elif one.is_secret or isinstance(value, SecretText):
+                faults += [_hidden(fault, one.domain, label) for fault in value_faults]
+            else:
+                faults += value_faults
         elif name in pending:
             continue
         elif one.default is not None:
@@ -88,7 +90,8 @@ def check_inputs(
             faults.append(InputFault((name,), MISSING, f"{label} is required", f"provide {what}"))
         if len(faults) >= limits.FINDINGS_MAX:
             break
-    supplied = [*(name for name, value in given.items() if value is not None), *pending]
+    supplied = [name for name, value in given.items() if value is not None]
+    supplied += pending
     undeclared = [name for name in dict.fromkeys(supplied) if name not in declared.entries]
     for number, name in enumerate(undeclared[: limits.FINDINGS_MAX]):
         faults.append(_unknown(name, declared, whose, suggests_name=number < _NEAR_MAX))
@@ -155,6 +158,7 @@ def _problem_of(value: object) -> tuple[str, str] | None:
     """Return a problem and a hint if a string is too long or cannot be passed to a command, otherwise None."""
     if not isinstance(value, str):
         return None
+    # The size in bytes is checked last, because `encode` fails on a lone surrogate.
     if len(value) > limits.INPUT_VALUE_BYTES_MAX:
         return _too_long(f"{len(value)} characters")
     if _FORBIDDEN.search(value):
@@ -217,7 +221,7 @@ def _number_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[
         same = [option for option in domain.options if isinstance(option, Number) and option.value == exact]
         if not same:
             return None, [_wrong(domain, value, label, at, "choose one of them")]
-        return same[0], []
+        return same[0], []  # in the option's own spelling: `1.0` for a supplied `1`
     return number, []
 
 
@@ -242,12 +246,12 @@ def _list_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Va
         shown_max = most if len(items) > most else domain.length_max  # the general limit is named only if exceeded
         allowed = _span(domain.length_min, shown_max, "item")
         faults.append(InputFault(at, WRONG, f"{label} must have {allowed}, not {len(items)}", "add or remove items"))
-    of_items = domain.items or InputDomain()
+    item_domain = domain.items or InputDomain()  # by default, any string
     values = []
     for number, item in enumerate(items[: limits.INPUT_ITEMS_MAX]):
-        converted, wrong = convert_input_value(of_items, item, f"item {number + 1} of {label}", (*at, number))
+        converted, item_faults = convert_input_value(item_domain, item, f"item {number + 1} of {label}", (*at, number))
         values.append(converted)
-        faults += wrong
+        faults += item_faults
         if len(faults) >= limits.FINDINGS_MAX:
             break
     if not faults and _size(values) > limits.INPUT_VALUE_BYTES_MAX:
@@ -288,7 +292,9 @@ def _number_of(value: object) -> Number | None:
             return None
     if kind_of(text) not in (ScalarKind.INTEGER, ScalarKind.FLOAT) or not isfinite(_as_float(text)):
         return None
-    return Number(text if _JSON_NUMBER.fullmatch(text) else str(number_of(text)))
+    if _JSON_NUMBER.fullmatch(text):
+        return Number(text)
+    return Number(str(number_of(text)))  # a spelling that only YAML allows, such as `+1` or `.5`
 
 
 def _digits_of(value: float) -> str:
@@ -338,11 +344,11 @@ def _size(value: Value) -> int:
     """Return the approximate JSON size of a valid value."""
     match value:
         case str():
-            return len(value.encode()) + 2
+            return len(value.encode()) + 2  # with the quotes
         case Number():
             return len(value.text)
         case Sequence():
-            return sum(_size(item) + 2 for item in value)
+            return sum(_size(item) + 2 for item in value)  # with a comma and a space after each item
         case _:
             return len("false")
 
@@ -413,10 +419,17 @@ def _is_between(count: int, least: int | None, most: int | None) -> bool:
 def _span(least: int | None, most: int | None, what: str) -> str:
     """Describe a range of counts, such as "at most 1 item" or "3 to 40 characters"."""
     if not least:
-        return f"at most {most} {what}{'' if most == 1 else 's'}"
+        return f"at most {_counted(most, what)}"
     if most is None:
-        return f"at least {least} {what}{'' if least == 1 else 's'}"
-    return f"{least} {what}{'' if least == 1 else 's'}" if least == most else f"{least} to {most} {what}s"
+        return f"at least {_counted(least, what)}"
+    if least == most:
+        return _counted(least, what)
+    return f"{least} to {most} {what}s"
+
+
+def _counted(count: int | None, what: str) -> str:
+    ending = "" if count == 1 else "s"
+    return f"{count} {what}{ending}"
 
 
 def _listed(names: Sequence[str]) -> str:

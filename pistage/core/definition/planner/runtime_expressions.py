@@ -45,7 +45,8 @@ from pistage.core.values.text import strip_invisible
 from pistage.value import Frozen, replace
 
 _WHOLE_TASK = ""  # in place of a step id
-_WITHOUT_VALUE = frozenset({LateKind.MATRIX, LateKind.SHARE})  # `SplitResolver` fills in the share
+#: The kinds whose value is left as "". A matrix's lists become jobs, and `SplitResolver` fills in a job's files.
+_WITHOUT_VALUE = frozenset({LateKind.MATRIX, LateKind.SHARE})
 
 
 class NeededTask(Frozen):
@@ -57,8 +58,8 @@ class NeededTask(Frozen):
     outputs: str = ""
     awaited: str | None = None  # the JSON of the runs that it waited for
     legs: tuple[EndedLeg, ...] | None = None  # the matrix jobs, in matrix order
-    call: Call | None = None
-    members: tuple[NeededTask, ...] = ()
+    call: Call | None = None  # set if the task calls another pipeline
+    members: tuple[NeededTask, ...] = ()  # of such a call: the called tasks or, if it has a matrix, its items
     exit_code: int | None = None  # of its last attempt
 
 
@@ -95,7 +96,7 @@ class ResolvedLeg(Frozen):
     matrix: str
     task: ResolvedTask
     may_fail: bool = False
-    variant: int | None = None
+    variant: int | None = None  # the index in `Task.variants` of what the job runs; None if the task has no variants
 
 
 class ResolutionError(Exception):
@@ -108,7 +109,7 @@ def resolve_task(task: Task, needed: Sequence[NeededTask]) -> ResolvedTask:
     evaluation = RuntimeEvaluator({"needs": needs})
     if task.matrix is not None:
         return _with_legs(task, task.matrix, evaluation, needed)
-    return _resolved(task, evaluation, needed, {})
+    return _resolved(task, evaluation, needed, matrix={})
 
 
 def values_of_task(needed: NeededTask) -> dict[str, Any]:
@@ -116,7 +117,7 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
 
     It holds the task's state, and its outputs or, for a matrix task, the matrix values, state and outputs of each job.
     """
-    if needed.call is not None and needed.call.has_items:
+    if needed.call is not None and needed.call.has_items:  # a call with a matrix, whose items appear as matrix jobs
         members = () if needed.state == State.SKIPPED else needed.members
         items = ((loads(one.call.values), one) for one in members if one.call)
         return {
@@ -125,7 +126,7 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
         }
     if needed.call is not None:
         return {"state": needed.state, "outputs": dict(_exported(needed, needed.call))}
-    if needed.legs is None:
+    if needed.legs is None:  # a single task
         runs = {"runs": awaited_runs_in(needed.awaited)} if needed.awaited else {}
         return {"state": needed.state, "outputs": with_defaults(needed.declared, needed.outputs), **runs}
     return {
@@ -152,9 +153,10 @@ def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
 
 def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]) -> ResolvedTask:
     """Expand a task's matrix into jobs, and evaluate each job's expressions. If all are skipped, so is the task."""
-    conditions = (one for one in task.late if one.kind is LateKind.WHEN and not one.at)  # those of the whole task
-    of_all_legs = [one for one in conditions if not _reads_matrix(one)]
-    reason = _reasons_to_skip(of_all_legs, {}, evaluation, needed).get(_WHOLE_TASK)
+    # A condition of the whole task that reads no matrix value is the same for all jobs, so it is decided first.
+    conditions = (one for one in task.late if one.kind is LateKind.WHEN and one.at == _WHOLE_TASK)
+    common_conditions = [one for one in conditions if not _reads_matrix(one)]
+    reason = _reasons_to_skip(common_conditions, {}, evaluation, needed).get(_WHOLE_TASK)
     if reason:
         return ResolvedTask(skip_reason=reason)
     lists, skipped = _lists_of(task, evaluation, needed)
@@ -165,7 +167,7 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
         raise ResolutionError(f"its matrix has {count} jobs; the limit is {limits.LEGS_MAX}")
     if problem := problem_of_labels(matrix.only, legs):
         raise ResolutionError(problem)
-    if matrix.only:
+    if matrix.only:  # a partial run names the jobs to create
         legs = [leg for leg in legs if leg.label in matrix.only]
     if not legs:
         return ResolvedTask(skip_reason="its matrix has no legs")
@@ -179,16 +181,14 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
             raise ResolutionError(f"the job {leg.label!r} merges items of 'include' by an output: write them as one")
         job = task_of_job(task, variant)
         texts = texts_of(leg.values)
-        own = replace(evaluation, values={**evaluation.values, "matrix": leg.values})
-        resolved_leg = (
-            ResolvedTask(skip_reason=job.skip_reason) if job.skip_reason else _resolved(job, own, needed, texts)
-        )
+        job_evaluation = replace(evaluation, values={**evaluation.values, "matrix": leg.values})
+        resolved_leg = _resolved_job(job, job_evaluation, needed, texts)
         if task.unchanged_jobs is not None and resolved_leg.skip_reason is None:
+            # Insert the job's values into `paths`, and skip the job if the planner found those paths unchanged.
             patterns = tuple(_for_job(one, texts) for one in task.unchanged_jobs.paths)
             if patterns in unchanged:
-                resolved_leg = ResolvedTask(
-                    skip_reason=NameFilter(patterns).unchanged_since(task.unchanged_jobs.passed_in)
-                )
+                skip_reason = NameFilter(patterns).unchanged_since(task.unchanged_jobs.passed_in)
+                resolved_leg = ResolvedTask(skip_reason=skip_reason)
         size += sum(len(value) for value in resolved_leg.values)
         if size > limits.LATE_VALUES_BYTES_MAX:
             raise ResolutionError(f"the values from other tasks have more than {size} characters in all matrix jobs")
@@ -197,9 +197,18 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
             ResolvedLeg(label=leg.label, matrix=text, task=resolved_leg, may_fail=leg.may_fail, variant=variant)
         )
     reasons = [leg.task.skip_reason for leg in made]
-    if None not in reasons:
+    if all(reason is not None for reason in reasons):  # every job is skipped
         return ResolvedTask(skip_reason=reasons[0])
     return ResolvedTask(legs=tuple(made), notes=tuple(merged_items(matrix, lists)))
+
+
+def _resolved_job(
+    job: Task, evaluation: RuntimeEvaluator, needed: Sequence[NeededTask], matrix: Mapping[str, str]
+) -> ResolvedTask:
+    """Evaluate the expressions of a matrix job, unless the plan already skips it."""
+    if job.skip_reason:
+        return ResolvedTask(skip_reason=job.skip_reason)
+    return _resolved(job, evaluation, needed, matrix)
 
 
 def _lists_of(
@@ -232,10 +241,13 @@ def _skipped_source(one: LateValue, needed: Sequence[NeededTask]) -> str | None:
     """Return a skipped task whose outputs a template reads, if all others that it reads succeeded or were skipped."""
     tasks = {task.name: task for task in needed}
     sources = []
-    for path in paths_read_by(one.text):  # such as (needs, TASK, outputs, NAME)
-        if path[0] == NEEDS and len(path) > 1 and path[1] in tasks:
+    for path in paths_read_by(one.text):  # (needs, TASK, outputs, NAME), or only the start of that
+        if path[0] != NEEDS or len(path) < 2:
+            continue
+        task_name = path[1]
+        if task_name in tasks:
             output = path[3] if len(path) > 3 else ""
-            sources.append(_source_of(tasks[path[1]], output))
+            sources.append(_source_of(tasks[task_name], output))
     unsuccessful = {source.name: source.state for source in sources if source.state is not State.SUCCEEDED}
     were_all_skipped = set(unsuccessful.values()) == {State.SKIPPED}
     return min(unsuccessful) if were_all_skipped else None
@@ -245,9 +257,9 @@ def _source_of(task: NeededTask, output: str) -> NeededTask:
     """Return the task that writes an output of `task`. For a call that succeeded, that is one of its members."""
     if task.call is None or task.state is not State.SUCCEEDED or output not in task.call.outputs:
         return task
-    name, inner = task.call.outputs[output]
+    name, member_output = task.call.outputs[output]
     member = next((one for one in task.members if one.name == member_name(task.name, name)), None)
-    return task if member is None else _source_of(member, inner)
+    return task if member is None else _source_of(member, member_output)
 
 
 def _reads_matrix(one: LateValue) -> bool:
@@ -264,8 +276,10 @@ def _reasons_to_skip(
     """
     reasons = dict(known)
     for one in late:
-        is_open = one.kind is LateKind.WHEN and one.at not in reasons and _WHOLE_TASK not in reasons
-        if is_open and not _holds(_evaluated(one, evaluation, needed)):
+        is_already_skipped = one.at in reasons or _WHOLE_TASK in reasons
+        if one.kind is not LateKind.WHEN or is_already_skipped:
+            continue
+        if not _holds(_evaluated(one, evaluation, needed)):
             reasons[one.at] = f"its condition is false: {shortened(one.text.template.strip('{} '))}"
     return reasons
 
@@ -275,7 +289,8 @@ def _resolved(
 ) -> ResolvedTask:
     """Evaluate the templates that a task deferred until the run, such as those that read other tasks' outputs.
 
-    Conditions are evaluated first, so that values needed only by skipped steps are never evaluated.
+    Conditions are evaluated first, so that values needed only by skipped steps are never evaluated. For a matrix job,
+    `matrix` holds its values as text.
     """
     planned = {step.id: step.skip_reason for step in task.steps() if step.skip_reason is not None}
     skipped = _reasons_to_skip(task.late, planned, evaluation, needed)
@@ -289,22 +304,26 @@ def _resolved(
         is_late = any(one.kind is LateKind.IMAGE and one.at == first.context for one in task.late)
         if is_late or task.context_of(first).image.startswith("<"):
             return ResolvedTask(skip_reason=skipped[first.id])
-    contexts = {step.context for step in running}
-    is_shared = any(step.shares_parameters for step in running)
+    used_containers = {step.context for step in running}
+    are_shared_parameters_read = any(step.shares_parameters for step in running)
     values: list[str] = []
     constraints: list[Constraint] = []
     for one in task.late:
+        is_unread_parameter = _is_shared_parameter(one) and not are_shared_parameters_read
         if one.kind is LateKind.WHEN:
-            values.append(skipped.get(one.at, ""))
+            values.append(skipped.get(one.at, ""))  # a condition's value is the reason to skip, or "" if there is none
         elif one.kind is LateKind.CHECKOUT_PATTERN:
             values.append(_for_job(one.name, matrix))
-        elif one.kind is LateKind.IMAGE and one.at not in contexts and not is_service_step(one.at):
-            values.append(f"<{shortened(one.text.template)}>")  # a placeholder, which agents do not check
-        elif one.kind in _WITHOUT_VALUE or one.at in skipped or (_is_shared_parameter(one) and not is_shared):
+        elif one.kind is LateKind.IMAGE and one.at not in used_containers and not is_service_step(one.at):
+            # No step will run in this container, so its image gets a placeholder, which agents do not check.
+            values.append(f"<{shortened(one.text.template)}>")
+        elif one.kind in _WITHOUT_VALUE or one.at in skipped or is_unread_parameter:
             values.append("")
         else:
-            values.append(_checked(one, str(_evaluated(one, evaluation, needed))))
-            constraints += _constraints(one, values[-1]) if one.kind is LateKind.AGENT else ()
+            text = _checked(one, str(_evaluated(one, evaluation, needed)))
+            values.append(text)
+            if one.kind is LateKind.AGENT:
+                constraints += _constraints(one, text)
     if constraints and (found := contradiction_in([*task.constraints, *constraints])):
         raise ResolutionError(f"no agent can match {' and '.join(map(constraint_text, found))}: change 'agent'")
     size = sum(len(value.encode()) for value in values)
@@ -357,7 +376,11 @@ def _holds(value: Value) -> bool:
 
 
 def _constraints(one: LateValue, text: str) -> list[Constraint]:
-    """Parse the evaluated `text`: the allowed values of the agent label `one.name`, or without a name, selectors."""
+    """Convert the evaluated `text` of an `agent` setting into constraints.
+
+    If `one.name` names a label, such as `os`, the text is its allowed value, or a JSON list of such values. Otherwise
+    the text consists of whole selectors, such as `gpu=true`.
+    """
     if one.name:
         values = tuple(text_of(item, Fuel()) for item in loads(text)) if one.text.is_structure else (text,)
         wrong = next(filterfalse(is_label_value, values), None)

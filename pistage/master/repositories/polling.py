@@ -4,7 +4,8 @@ A `_Sight` is the raw result of one poll.
 
 A "head" is a branch, tag or pull request with its commit, and a "move" is a change of that commit. `at_forge` is the
 API client for the repository at its Git provider, or None if it has no provider. A repository's `fence` changes with
-its settings, so that the commands of a poll that used older settings are rejected.
+its settings, so that the commands of a poll that used older settings are rejected. Its `has_heads` is false until the
+first poll has recorded its refs.
 
 The `_knows_*` properties and other tests of `command_version` turn a feature off until all masters support it.
 """
@@ -113,7 +114,8 @@ class RepositoryPoller:
         #: Whether the server denied listing the repository in its latest response; None before the first response.
         self.is_lost: bool | None = None
         self._push_tracker = PushTracker(parts.replica)
-        self._awaited: dict[tuple[str, str], float] = {}  # until when to wait for a pusher, by ref and commit
+        # By ref and commit: the monotonic time until which an event is put off, because its pusher is still unknown.
+        self._pusher_deadlines: dict[tuple[str, str], float] = {}
         #: Whether the next poll must reread the provider's push history, which lags behind its refs.
         self.is_behind = False
         #: The branches and tags that the latest poll found at new commits.
@@ -138,6 +140,7 @@ class RepositoryPoller:
         fingerprint = (repository.fence, hashlib.sha256(polled.listing).digest(), pulls, version)
         has_moved = False
         provider_error = None  # set if the provider did not confirm the repository's id or a branch's protection
+        # The repository is in place if it is confirmed to be the original one, and no request has found it moved.
         is_in_place = repository.standing is RepositoryStanding.SAME and not Requester.current().is_redirected
         if fingerprint != self._processed_fingerprint or not is_in_place:
             self._processed_fingerprint = None
@@ -146,12 +149,14 @@ class RepositoryPoller:
                 self._confirmed_reader(repository, polled, history_source, sender),
                 self._fetch_protection(repository, polled),
             )
-            await protection.record(self._parts.replica, repository.id)  # not for a repository that was replaced
+            # Record the protection only after the id check, so that it is not recorded for a replaced repository.
+            await protection.record(self._parts.replica, repository.id)
             is_protection_awaited = protection.is_awaited
             has_moved = await self._compare(repository, reader, cause)
-            self._processed_fingerprint = fingerprint if provider_error is None and not self._awaited else None
+            is_complete = provider_error is None and not self._pusher_deadlines
+            self._processed_fingerprint = fingerprint if is_complete else None
             self.is_behind = (has_moved or self.is_behind) and history_source is not None
-        else:
+        else:  # no ref has moved, but the provider may have answers that it lacked before
             is_protection_awaited = await self._check_protection(repository, polled)
             if (self.is_behind or self._push_tracker.expects_pushes) and history_source is not None:
                 self.is_behind = False  # also if the request raises
@@ -173,7 +178,9 @@ class RepositoryPoller:
 
     async def read_default_branch(self, repository: StoredRepository) -> Commit | None:
         """Return the latest commit of the default branch without creating runs, or None if the repository is empty."""
-        return await (await self._reader_of(repository, await self._fetch_refs(repository))).read_default_branch()
+        polled = await self._fetch_refs(repository)
+        reader = await self._reader_of(repository, polled)
+        return await reader.read_default_branch()
 
     async def last_reader(self, repository: StoredRepository) -> CommitReader:
         """Return a reader for the branches, tags and pull requests that the last poll of the repository found.
@@ -184,6 +191,7 @@ class RepositoryPoller:
         return await self._with_distrust(repository, await self._reader_of(repository, self._last_result))
 
     async def _with_distrust(self, repository: StoredRepository, reader: CommitReader) -> CommitReader:
+        """Return `reader` with the rules that decide which of the repository's runs are untrusted."""
         async with self._parts.replica.reader.single() as snapshot:
             project = (await project_queries.settings_of(snapshot, [repository.project]))[repository.project]
         return replace(reader, distrust=UntrustedRules.of(repository.settings, is_strict=project.is_strict))
@@ -232,9 +240,10 @@ class RepositoryPoller:
             self.is_lost = self._push_tracker.is_replaced
 
     async def _check_protection(self, repository: StoredRepository, polled: _Sight) -> bool:
+        """Refresh branch protection when no ref has moved. Return whether tasks wait for a missing answer."""
         if polled.at_forge is None or not self._knows_protection:
             return False
-        return await check_protection(self._parts.replica, repository, polled.at_forge, None)
+        return await check_protection(self._parts.replica, repository, polled.at_forge, seen=None)
 
     async def _fetch_protection(self, repository: StoredRepository, polled: _Sight) -> BranchProtection:
         if polled.at_forge is None or not self._knows_protection:
@@ -264,25 +273,26 @@ class RepositoryPoller:
                 moved = {ref: head for ref, head in reader.seen.items() if known.get(ref) != head.commit}
             # Accept a recorded push only if it starts from the ref's last known commit. Otherwise, an earlier webhook
             # delivery may have been lost, for example one for a deletion of the ref.
-            next_pushers = [
+            recorded_pushers = [
                 await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit, known.get(ref, ""))
                 for ref, head in moved.items()
             ]
-            self.is_behind = await suspension_queries.last_unconfirmed_at(snapshot, repository.id) > 0
-        may_lack_pushes = None in next_pushers or self.is_behind or not repository.has_heads
+            unconfirmed_at = await suspension_queries.last_unconfirmed_at(snapshot, repository.id)
+            self.is_behind = unconfirmed_at > 0  # it is 0 if no branch is unconfirmed
+        may_lack_pushes = None in recorded_pushers or self.is_behind or not repository.has_heads
         moved_branches = {ref for ref in moved if ref in known and ref.startswith(BRANCHES)}
-        if is_confirmed and may_lack_pushes:
+        if is_confirmed and may_lack_pushes:  # record what the provider's history says about pushes and merges
             authors = [replace(one, after=moved[one.ref].commit) for one in polled.authors if one.ref in moved]
             await self._push_tracker.hear(repository.id, polled.at_forge, beside=authors)
             merged = [head.commit for ref, head in moved.items() if ref in moved_branches]
             await self._push_tracker.hear_merges(repository.id, polled.at_forge, merged)
         unexplained = [
             RefSpan(ref=ref, before=known[ref], after=head.commit)
-            for (ref, head), pusher in zip(moved.items(), next_pushers, strict=True)
+            for (ref, head), pusher in zip(moved.items(), recorded_pushers, strict=True)
             if pusher is None and ref in moved_branches
         ]
         await self._push_tracker.note_moves(repository.id, unexplained, reader.default_branch)
-        async with self._parts.replica.reader.snapshot() as snapshot:
+        async with self._parts.replica.reader.snapshot() as snapshot:  # read the pushers again, with the new records
             senders = {
                 ref: await repository_queries.pusher_of(snapshot, repository.id, ref, head.commit)
                 for ref, head in moved.items()
@@ -304,6 +314,7 @@ class RepositoryPoller:
         except PistageError as problem:
             if problem.code not in TRANSIENT_CODES:
                 self.is_lost = True
+                # The repository may have been renamed or transferred, so look for it by its id.
                 if repository.forge_id and (at_forge := await self._parts.remotes.at_forge(repository)) is not None:
                     await self._push_tracker.follow(repository, at_forge)
             raise
@@ -320,7 +331,7 @@ class RepositoryPoller:
             async with self._parts.replica.reader.single() as snapshot:  # pushes are processed even if the API is down
                 known = await repository_queries.pull_requests(snapshot, repository.id)
             return replace(polled, pull_requests=known, problem=problem)
-        if not self._knows_edits:
+        if not self._knows_edits:  # older masters record neither drafts nor labels
             listed = [replace(one, about=replace(one.about, is_draft=False, labels=())) for one in listed]
         heads = (ObservedHead(commit=one.commit, git_ref=one.git_ref, pull_request=one.about) for one in listed)
         authors = (
@@ -370,14 +381,15 @@ class RepositoryPoller:
             reader = replace(reader, were_open=await repository_queries.pull_requests(snapshot, repository.id))
         reader = await self._with_distrust(repository, reader)
         events = events_between(known, reader.seen, reader.were_open)
-        unread = []
+        unread = []  # the events that could not be processed, each with its error
         self.pushes = _pushes_in(events)
         if self._knows_edits:
             events += edits_between(reader.were_open, reader.seen)
         if reader.at_forge is not None and self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE:
             reader = await self._with_stored_pushers(repository, reader, events)
         for event in events:
-            if time.monotonic() < self._awaited.get((event.git_ref, event.commit), 0):
+            waits_for_pusher = time.monotonic() < self._pusher_deadlines.get((event.git_ref, event.commit), 0)
+            if waits_for_pusher:
                 continue
             try:
                 await self._move(repository, reader, event, cause)
@@ -410,8 +422,8 @@ class RepositoryPoller:
         commits.pop(BRANCHES + reader.default_branch, None)  # it is always trusted
         until_s = time.monotonic() + limits.PUSHER_WAIT_MS / 1000
         waits_for_pushers = reader.distrust.authors and not repository.is_restored
-        self._awaited = {
-            (ref, commit): self._awaited.get((ref, commit), until_s)
+        self._pusher_deadlines = {
+            (ref, commit): self._pusher_deadlines.get((ref, commit), until_s)
             for ref, commit in commits.items()
             if waits_for_pushers and pushers[ref] is None
         }
@@ -464,9 +476,8 @@ class RepositoryPoller:
         try:
             await follow_default_branch(replica, self._parts.planner, repository, await reader.read_default_branch())
         except PistageError as refusal:
-            if (
-                refusal.code not in _COMMIT_ERROR_CODES
-            ):  # errors in the commit itself are reported by the next push's run
+            # Errors in the commit itself are reported by the next push's run.
+            if refusal.code not in _COMMIT_ERROR_CODES:
                 raise
         await replica.propose(NoteRepository(repository_id=repository.id, default_branch=name))
 
@@ -497,7 +508,7 @@ class RepositoryPoller:
         """Return the event's moves, each with its planned runs or the reason why it has none."""
         first = event.moves[0]
         ignores_forks = repository.settings.forks is ForkRule.IGNORE
-        if not event.commit:
+        if not event.commit:  # the ref is gone
             if first.ref.startswith(PULL_REQUESTS):
                 return await self._plan_closing(repository, reader, first)
             return [replace(first, reason="it was deleted")]
@@ -511,19 +522,30 @@ class RepositoryPoller:
         if first.ref == BRANCHES + reader.default_branch:
             await follow_default_branch(self._parts.replica, self._parts.planner, repository, commits[0])
         moves = await self._with_runs(repository, reader, event, commits)
+        return self._within_rate_limit(repository, event, moves, is_untrusted=commits[0].git.is_untrusted)
+
+    def _within_rate_limit(
+        self, repository: StoredRepository, event: RepositoryEvent, moves: list[HeadMove], *, is_untrusted: bool
+    ) -> Sequence[HeadMove]:
+        """Return an event's planned moves, with failed runs if the repository has had too many events in a minute."""
+        first = event.moves[0]
         # Only events that start runs count toward the rate limit, and no run starts while restoring.
         is_counted = any(move.runs for move in moves) and not repository.is_restored
-        is_admitted = not is_counted or self._rate.admits(
-            is_of_fork=commits[0].git.is_untrusted, is_tag=first.ref.startswith(TAGS)
-        )
-        if not is_admitted and event.is_edit:
+        if not is_counted:
+            return moves
+        if self._rate.admits(is_of_fork=is_untrusted, is_tag=first.ref.startswith(TAGS)):
+            return moves
+        if event.is_edit:  # a later poll repeats the edit
             raise PistageError(Code.UNAVAILABLE, f"too many events in a minute; edited {ref_text(first.ref)} waits")
-        return moves if is_admitted else event_runs.with_failed_runs(moves, _TOO_MANY)
+        return event_runs.with_failed_runs(moves, _TOO_MANY)
 
     async def _plan_closing(
         self, repository: StoredRepository, reader: CommitReader, move: HeadMove
     ) -> Sequence[HeadMove]:
-        """Plan the runs for a closed pull request. At the rate limit they wait, since no push can repeat this event."""
+        """Plan the runs for a closed pull request.
+
+        At the rate limit, the runs of a fork fail. Others wait for a later poll, since no push can repeat this event.
+        """
         move = replace(move, reason="it was closed")
         version = self._parts.replica.command_version
         about = next((one.pull_request for one in reader.were_open if one.git_ref == move.ref), None)
@@ -550,7 +572,7 @@ class RepositoryPoller:
     ) -> list[HeadMove]:
         replica = self._parts.replica
         planner = self._parts.planner
-        if replica.command_version < versions.RESULTS_SINCE:
+        if replica.command_version < versions.RESULTS_SINCE:  # during an upgrade: no merge queues or skipped tasks
             commits = [one for one in commits if not one.git.queue_branch]
             return event_runs.for_version_4(
                 await event_runs.with_runs(planner, repository.project, event.moves, commits)
@@ -566,14 +588,17 @@ class RepositoryPoller:
             moves = await event_runs.with_runs(planner, project, event.moves, commits, skipper, finder=finder)
         if not self._knows_edits or event.is_of_fork or moves[0].pull_request is None:
             return moves
-        return [await edits.with_outdated_pushes(*one, reader.seen) for one in zip(moves, commits, strict=True)]
+        return [
+            await edits.with_outdated_pushes(move, commit, reader.seen)
+            for move, commit in zip(moves, commits, strict=True)
+        ]
 
 
 def _pushes_in(events: Sequence[RepositoryEvent]) -> FoundPushes:
     pushes = set()
     for event in events:
         for move in event.moves:
-            has_new_commit = move.after not in {"", move.before}
+            has_new_commit = move.after not in {"", move.before}  # "" means that the ref was deleted
             if has_new_commit and not move.ref.startswith(PULL_REQUESTS):
                 pushes.add((move.ref, move.after))
     return frozenset(pushes)

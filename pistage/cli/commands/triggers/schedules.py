@@ -29,9 +29,10 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.client import Schedule
 
-_FIELDS = range(5, 8)  # valid field counts of a cron expression
+_CRON_FIELD_COUNTS = range(5, 8)  # valid field counts of a cron expression
+# A gap is a period in which a schedule was due, but for which it has no successful run.
 _GAPS_SHOWN = 10
-_ALL_GAPS = 1_000_000
+_ALL_GAPS = 1_000_000  # a limit so high that the server returns all gaps
 _NO_TIME = ": no future date matches"
 
 
@@ -70,7 +71,8 @@ async def list_schedules(client: Client, *, fmt: str) -> None:
 @stdio.result_option
 @connected()
 async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> None:
-    one: Any = await client.fetch_schedule(name, gaps=None if fmt == "table" else _ALL_GAPS)
+    gaps_max = None if fmt == "table" else _ALL_GAPS  # None asks for the server's default
+    one: Any = await client.fetch_schedule(name, gaps=gaps_max)
     facts = {
         "schedule": one["name"],
         "runs": _runs_cell(one),
@@ -148,14 +150,16 @@ def add_schedule(
 def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again: str = "", fmt: str = "table") -> None:
     """Print newly registered schedules with their next run times.
 
-    Also suggest the command line `again` for running the pipeline immediately. The default suggestion is `pistage run
-    --now TARGET`, where `target` is the user's pipeline argument. If `target` is "-" (stdin), the default is `pistage
-    schedule run` for the first schedule.
+    Also suggest a command that runs the pipeline immediately. It is the first of these that applies:
+
+    - `again`, if it is given.
+    - `pistage run --now TARGET`, where `target` is the user's pipeline argument, unless that is "-" (stdin).
+    - `pistage schedule run NAME`, for the first schedule.
     """
     for one in schedules:
         upcoming = one["next"]
-        first = f"next {format_timestamp(upcoming[0])}" if upcoming else "will not run" + _why_not(one)
-        stdio.print_message(f"schedule {one['name']}: {one['cron']} in {one['timezone']}, {first}")
+        next_run = f"next {format_timestamp(upcoming[0])}" if upcoming else "will not run" + _why_not(one)
+        stdio.print_message(f"schedule {one['name']}: {one['cron']} in {one['timezone']}, {next_run}")
         if fmt == "table":
             terminal.echo(one["name"])
     if schedules:
@@ -234,7 +238,8 @@ async def run_schedule(
 @stdio.result_option
 @options.client_options
 def next_times(*, subject: str, timezone: str, count: int, config: Config[ClientConfig], fmt: str = "table") -> None:
-    if subject.startswith("@") or "*" in subject or len(subject.split()) in _FIELDS:
+    is_expression = subject.startswith("@") or "*" in subject or len(subject.split()) in _CRON_FIELD_COUNTS
+    if is_expression:
         times = _times_of(subject, timezone, count)
         zone = timezone
         why = _NO_TIME
@@ -274,6 +279,7 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
 @stdio.format_option()
 @connected()
 async def show_history(client: Client, *, name: str, count: int, fmt: str) -> None:
+    # An entry covers `count` occurrences, from the scheduled time `nominal` to `until`.
     columns: dict[str, stdio.Cell] = {
         "TIME": lambda one: format_timestamp(one["nominal"]),
         "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else format_timestamp(one["until"]),
@@ -295,6 +301,7 @@ def _suggest_backfills(schedule: Schedule) -> None:
     failed = [gap for gap in recent if gap["state"] != "missing"]
     for only, gaps in (("missing", missing), ("failed", failed)):
         if gaps:
+            # A gap has the `date` of its first occurrence, and lasts from the timestamp `previous` to `at`.
             last_gap = gaps[-1]
             end_day = last_gap["at"][:10]  # the YYYY-MM-DD of a timestamp
             dates = f"--from {gaps[0]['date']} --to {max(last_gap['date'], end_day)}"
@@ -311,6 +318,7 @@ def _gaps_cell(gaps: list[dict[str, str]]) -> str:
 
 
 def _runs_cell(schedule: dict[str, Any]) -> str:
+    """Describe what a schedule runs: a repository's file, an action or a pipeline."""
     if schedule.get("file"):
         return f"{schedule['file']} of {schedule['repository']}"
     return str(schedule["action"] or schedule["definition"] or "a pipeline")

@@ -80,7 +80,8 @@ _TAKES_PROGRAM: Final = re.compile(r"(?:^|[\s/])(?:awk|sed)\s")  # a quoted argu
 #: The rest of a pipeline that executes its input, such as `| sudo /bin/sh`.
 _PIPE_INTO_SHELL: Final = re.compile(rf"(?<!\|)\|&?\s*(?:sudo\s+)?(?:[\w.]*/){{0,5}}(?:ssh|{_SHELLS})(?![\w.-])")
 
-#: A prefix for code with unknown quoting rules. It opens a here-document, in which quotes give no protection.
+#: A prefix for code with unknown quoting rules. It opens a here-document with the delimiter `~`, so the scanner treats
+#: the code as that document's text, in which quotes give no protection.
 _UNKNOWN_QUOTING: Final = "<<'~'\n"
 #: Stands in the text of a command for a part that was in quotes or brackets.
 _ELIDED: Final = '""'
@@ -109,9 +110,11 @@ class QuotingContext(Frozen, kw_only=False):
 def script_for(words: list[str]) -> str | None:
     """Determine whether the command line `words` runs its next argument as code, as `sh -c` does.
 
-    Return None if the argument is not code. Otherwise return a prefix that the script injection check prepends to the
-    argument. The prefix is "" for shell code. For another language, the prefix makes the check treat the quoting as
-    unknown.
+    If it does, return a prefix that the script injection check prepends to the argument:
+
+        ["echo"]          None: the argument is not code
+        ["sh", "-c"]      "": it is shell code, and is checked as it is
+        ["python", "-c"]  `_UNKNOWN_QUOTING`: it is code in another language
     """
     command = "".join(f"{word} " for word in words)[-_COMMAND_CHARS_MAX:]
     if not _EVALUATES.search(command):
@@ -128,7 +131,7 @@ class ShellReader:
 
     def __init__(self, script: str) -> None:
         self._script = script
-        self._at = 0
+        self._at = 0  # the offset up to which the script has been scanned
         self._command = ""  # the current command so far, without its quoted parts
         self._open: list[_Opening] = []  # innermost last
         self._here_documents: list[_HereDocument] = []  # those that start on the next line
@@ -138,7 +141,7 @@ class ShellReader:
     def place_at(self, offset: int, length: int) -> QuotingContext:
         """Return the shell quoting rules that apply to the `length` characters at `offset` in the script."""
         self._scan_to(offset)
-        is_skipped = self._at > offset
+        is_skipped = self._at > offset  # it is in a comment, backticks or a here-document, or is escaped
         opener = self._opener()
 
         is_in_skipped_code = is_skipped and self._skipped_code
@@ -147,7 +150,7 @@ class ShellReader:
             syntax = _unquoted_syntax(self._inner_command(offset, is_skipped=is_skipped))
             return QuotingContext(syntax, syntax)
         if is_skipped or opener == "${" or self._is_in_arithmetic():
-            return QuotingContext()
+            return QuotingContext()  # the rules are uncertain here, so every metacharacter counts as code
 
         unquoted = _unquoted_syntax(self._command)
         is_nested_in_expansion = len(self._open) > 1 and self._open[-2].token == "${"
@@ -168,7 +171,7 @@ class ShellReader:
         """Return whether the shell certainly expands a `$` at `offset`: it is neither escaped nor in single quotes."""
         self._scan_to(offset)
         if any(offset in text for text in self._expanded):
-            return not self._script.endswith("\\", 0, offset)
+            return not self._script.endswith("\\", 0, offset)  # in a here-document, only a backslash prevents it
         return self._at == offset and self._opener() not in {"'", "$'"}
 
     def _opener(self) -> str:
@@ -204,7 +207,8 @@ class ShellReader:
         while self._at < offset:
             opener = self._opener()
             found = _TOKEN_INSIDE.get(opener, _UNQUOTED_TOKEN).search(self._script, self._at, offset)
-            if opener not in _TOKEN_INSIDE:
+            is_quoted = opener in _TOKEN_INSIDE
+            if not is_quoted:
                 plain_text = self._script[self._at : found.start() if found else offset]
                 self._command = _without_middle(self._command + plain_text)
             self._at = found.end() if found else offset
@@ -213,16 +217,18 @@ class ShellReader:
                 self._take_token(found, opener)
 
     def _take_token(self, found: re.Match[str], opener: str) -> None:
+        """Update the state for the token `found`, which lies inside the quote or bracket `opener`."""
         token = found[0]
         if token in {"case", "esac"} and not self._expects_command_name():
             self._command += token  # an ordinary word, as in `echo case`
         elif token == _CLOSER_OF.get(opener):
             self._close()
         elif token in {"$[", "\\'"} or (token == "'" and opener == "${"):
-            # Shells disagree on where these end, so the rest of the script counts as code.
+            # The token is the start of $[…], a \' inside $'…', or a ' inside ${…}. Shells disagree on where these end,
+            # so the rest of the script counts as code.
             self._skip_rest()
             self._skipped_code = True
-        elif token in _CLOSER_OF:
+        elif token in _CLOSER_OF:  # its keys are the opening quotes and brackets
             self._open_with(token)
         elif token == "\\":
             self._skip_escaped_character()
@@ -237,7 +243,7 @@ class ShellReader:
         token = found[0]
         if token == "#" and self._is_between_words():
             self._skip_past("$")  # skips the comment: this pattern matches the end of the line
-        elif found["end"] is not None and not self._is_in_arithmetic():
+        elif found["end"] is not None and not self._is_in_arithmetic():  # a token such as <<EOF, whose `end` is EOF
             self._here_documents.append(_here_document(found))
         elif token in _COMMAND_ENDS:
             # If the command is a shell, its here-document is code. That text is skipped below.
@@ -249,7 +255,7 @@ class ShellReader:
             self._command += token
 
     def _is_between_words(self) -> bool:
-        return not self._command[-1:].strip()
+        return not self._command or self._command[-1].isspace()
 
     def _expects_command_name(self) -> bool:
         return self._is_between_words() and _WITHOUT_ARGUMENTS.fullmatch(self._command) is not None

@@ -69,9 +69,14 @@ async def last_runs(snapshot: Snapshot, project: str, name: str, branch: str | N
     Ordinary trusted runs are preferred. If there are none, backfill runs are returned, and if there are none of those
     either, untrusted runs.
     """
-    sql, ref = (_LAST_RUNS, ()) if branch is None else (_LAST_RUNS_OF_REF, (BRANCHES + branch,))
-    for is_untrusted, is_backfill in ((None, 0), (None, 1), (1, 0)):  # `is_untrusted` is NULL for a trusted run
-        if runs := await snapshot.rows(sql, (project, name, count, is_untrusted, is_backfill, *ref)):
+    sql = _LAST_RUNS if branch is None else _LAST_RUNS_OF_REF
+    ref_parameter = () if branch is None else (BRANCHES + branch,)
+    # Each kind of run is a pair of the columns `is_untrusted`, which is NULL for a trusted run, and `is_backfill`.
+    ordinary = (None, 0)
+    backfill = (None, 1)
+    untrusted = (1, 0)
+    for is_untrusted, is_backfill in (ordinary, backfill, untrusted):
+        if runs := await snapshot.rows(sql, (project, name, count, is_untrusted, is_backfill, *ref_parameter)):
             return runs
     return []
 
@@ -117,7 +122,11 @@ async def reports_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 
 
 async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], count: int) -> list[Row]:
-    """Run a query for a few runs at a time, so that runs beyond the first `count` rows are not unpacked."""
+    """Return the first `count` rows that a query finds for the runs `run_ids`.
+
+    The details of old runs are compacted, and `of_runs` must unpack them. The query therefore takes a few runs at a
+    time, so that no more are unpacked once there are enough rows.
+    """
     rows: list[Row] = []
     for start in range(0, len(run_ids), _RUNS_AT_ONCE):
         if len(rows) < count:
@@ -128,11 +137,13 @@ async def _first_rows(snapshot: Snapshot, sql: str, run_ids: Sequence[str], coun
 
 
 # Parameters of the queries for `pipelines`: ?1 project, ?2 `after`, ?3 `name_part`, ?4 `count`, ?5 `among` as JSON or
-# NULL, ?6 `only_existing`, ?7 `with_unrun`.
+# NULL, ?6 `only_existing`, ?7 `with_unrun`. `latest` is the pipeline's latest run.
 
-# A repository's pipeline is "absent" if the repository is gone, or if its default branch is known not to have the
-# pipeline. A run for that branch's current commit also proves that the pipeline exists, even if the run only reports
-# that no file could be read.
+# Whether a repository's pipeline is "absent". It is present if the repository still exists, and one of these holds:
+# - The pipelines of its default branch have not been read (`pipelines` is NULL).
+# - They include this pipeline.
+# - The pipeline's latest run on that branch is for the branch's current commit. This counts even if the run only
+#   reports that no file could be read.
 _IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
   SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = latest.repository AND (
     repository.pipelines IS NULL OR pipeline.name IN (SELECT value FROM json_each(repository.pipelines))
@@ -141,7 +152,8 @@ _IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
       WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
         AND run.repository_id IS NOT NULL
       ORDER BY run.id DESC LIMIT 1))))"""
-# The columns and conditions for pipelines that have runs.
+# The rest of a SELECT, after its cursor column, for pipelines that have runs. `repository` comes from any run that has
+# one. The conditions apply `name_part`, `among` and `only_existing`, and omit a pipeline whose latest run is remote.
 _PIPELINES: Final = f"""
 pipeline.name, latest.created_at AS active_at, {_IS_ABSENT} AS is_absent, (
   SELECT repository FROM run INDEXED BY run_by_name_and_ref
@@ -152,7 +164,8 @@ WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
 AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5))) AND NOT (?6 AND is_absent)
 AND NOT {is_remote_sql("latest")}
 """
-# The same for the pipelines of default branches that have no runs.
+# The same for the pipelines of default branches that have no runs. It selects nothing without `with_unrun`. Its
+# columns are `name`, `active_at` (NULL), `is_absent` (0) and `repository`.
 _UNRUN: Final = """
 listed.value, NULL, 0, repository.name FROM repository, json_each(repository.pipelines) AS listed
 WHERE ?7 AND repository.project = ?1 AND instr(lower(listed.value), lower(?3)) > 0
@@ -164,13 +177,15 @@ SELECT pipeline.name AS cursor, {_PIPELINES} AND pipeline.name > ?2
 UNION ALL SELECT listed.value, {_UNRUN} AND listed.value > ?2
 ORDER BY 1 LIMIT ?4
 """
-# '!' sorts before every run id, so pipelines without runs come last.
+# The cursor is the id of the latest run, or '!' and the name for a pipeline without runs. '!' sorts before every run
+# id, so those pipelines come last. ?2 is '' for the first page.
 _BY_ACTIVITY: Final = f"""
 SELECT latest.id AS cursor, {_PIPELINES} AND (?2 = '' OR latest.id < ?2)
 UNION ALL SELECT '!' || listed.value, {_UNRUN} AND (?2 = '' OR '!' || listed.value < ?2)
 ORDER BY 1 DESC LIMIT ?4
 """
 # ?1 is the project, ?2 the possible repository names as JSON, ?3 the pipeline, and ?4 the ref prefix of branches.
+# Manual runs do not count. If several repositories qualify, the one with the longest name wins.
 _DEFAULT_BRANCH: Final = """
 SELECT default_branch FROM repository WHERE project = ?1 AND name IN (SELECT value FROM json_each(?2))
 AND EXISTS (
@@ -198,8 +213,11 @@ WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4 AND git_ref = ?6 AND rep
   AND git_event IS NOT 'manual' AND is_backfill = ?5
 ORDER BY id DESC LIMIT ?3
 """
-# A schedule's row does not have the name of the pipeline that it runs. Take the name from the latest run of the
-# schedule's pipeline file, or of the schedule itself.
+# ?1 is the project, ?2 the pipeline names as JSON, and ?3 the ref prefix of branches. A schedule's row does not have
+# the name of the pipeline that it runs, so COALESCE takes the first of these that exists:
+# 1. the name of the latest run of the schedule's file on the default branch,
+# 2. the name of the schedule's own latest run,
+# 3. the schedule's `action` or `definition`.
 _SCHEDULES: Final = """
 SELECT pipeline, spec, decided_until FROM (
   SELECT spec, decided_until, COALESCE(
@@ -211,8 +229,10 @@ SELECT pipeline, spec, decided_until FROM (
   FROM schedule WHERE project = ?1 AND is_enabled = 1)
 WHERE pipeline IN (SELECT value FROM json_each(?2))
 """
-# CROSS JOIN preserves the order of the list, so that LIMIT stops the scan early.
+# The remaining queries take a JSON list of ids (`asked`) and a limit. CROSS JOIN preserves the order of the list, so
+# that LIMIT stops the scan early.
 _OF_RUNS: Final = "FROM json_each(?) AS asked CROSS JOIN task ON task.run_id = asked.value"
+# The task was executed to its end in this run. `kept_from` is set if its result was taken from another run.
 _HAS_RUN: Final = "task.attempt_id IS NOT NULL AND task.kept_from IS NULL AND task.finished_at IS NOT NULL"
 _TASKS: Final = f"""
 SELECT task.run_id, task.name, task.state, task.started_at, task.finished_at, task.reuse_state, {SAVED_MS} AS saved_ms,

@@ -65,10 +65,11 @@ KEYS_OF_TYPES: Mapping[InputType, frozenset[str]] = {
 _ALL_KEYS = frozenset().union(*KEYS_OF_TYPES.values())
 _TYPES = [one.value for one in InputType]
 
+#: The types of a single value, which are the types that a list's items can have.
 _SINGLE: Final = [kind for kind in InputType if kind is not InputType.LIST]
 _SINGLE_TYPE: Final = schemas.choice([*_SINGLE, *(other for other, same in SAME_TYPES.items() if same in _SINGLE)])
 _CHARS: Final = schemas.count(limits.INPUT_VALUE_BYTES_MAX)
-#: The aliases are the names from JSON Schema.
+#: The keys that declare the items of a list. `INPUT` extends them. The `spellings` are the names from JSON Schema.
 ITEMS: Final = level_of(
     "the items of an input",
     KeySpec("type", "The type of each item.", _SINGLE_TYPE, default="string", example="integer"),
@@ -100,7 +101,7 @@ ITEMS: Final = level_of(
         spellings=("maxItems",),
         example=5,
     ),
-    KeySpec("items", "", {}),
+    KeySpec("items", "", {}),  # known here only so that a nested list gets a specific error; `INPUT` redefines it
 )
 INPUT_SPELLINGS: Final = spellings_of(ITEMS.declared)
 
@@ -115,15 +116,15 @@ def _bounds_schema(kind: InputType) -> Schema:
         is_kind["properties"]["type"]["enum"].append(None)
     else:
         is_kind["required"] = ["type"]
-    absent = [spelling for key in sorted(keys_of_other_types) for spelling in spellings_by_key.get(key, (key,))]
+    forbidden = [spelling for key in sorted(keys_of_other_types) for spelling in spellings_by_key.get(key, (key,))]
     needed = schemas.one_present(*spellings_by_key["options"]) if kind is InputType.ENUM else {}
-    return {"if": is_kind, "then": schemas.none_of(absent, f"has no effect for the type {kind}") | needed}
+    return {"if": is_kind, "then": schemas.none_of(forbidden, f"has no effect for the type {kind}") | needed}
 
 
 _ITEM: Final = schemas.mapping(ITEMS) | {"allOf": [_bounds_schema(kind) for kind in _SINGLE]}
 INPUT: Final = level_of(
     "an input",
-    *ITEMS.declared,
+    *ITEMS.declared,  # the later declarations of `type` and `items` replace those in here
     KeySpec(
         "type", "The type of the value.", schemas.choice([*InputType, *SAME_TYPES]), default="string", example="integer"
     ),
@@ -177,6 +178,7 @@ def inputs_field(
         return Inputs(is_sound=False, place=mapping)
     unusable: frozenset[str] = frozenset()
     if what == "inputs":
+        # `check_names` takes a scope, so build one with placeholder values. It returns the names that it rejected.
         scope = Scope({name: ScopedParameter("", what) for name in mapping.entries})
         unusable = check_names(scope, report, mapping)
     own_values = with_.entries if with_ else {}
@@ -202,18 +204,16 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
     if is_null(node):
         return Input(name=name, place=place)
     if not isinstance(node, MapNode):
-        hint = f"write {{default: {shortened(node.text, 40)}}}" if isinstance(node, ScalarNode) else None
-        if isinstance(node, ScalarNode) and (node.text in _TYPES or node.text in SAME_TYPES):
-            hint = f"write {{type: {node.text}}}"
-        wrong_kind(report, node, label, "a mapping", hint or "give it 'type', 'default', 'description' and so on")
+        wrong_kind(report, node, label, "a mapping", _hint_for_non_mapping(node))
         return Input(name=name, place=place)
     node = with_canonical_keys(report, node, INPUT_SPELLINGS)
     check_keys(report, node, INPUT)
     domain = _domain(report, node, label)
     is_secret = boolean_field(report, node.get("secret"), f"{label}.secret")
-    of_schedule = name_alone_in(node.get("default")) if has_time else ""
+    # A default is one of three kinds: a field of `.schedule`, a literal value, or a stored secret (read further down).
+    schedule_field = name_alone_in(node.get("default")) if has_time else ""  # "date" for `{{ .schedule.date }}`
     default = None
-    if domain is not None and not is_secret and not of_schedule:
+    if domain is not None and not is_secret and not schedule_field:
         default = _default(report, node.get("default"), domain, label)
     required = node.get("required")
     is_manual = has_time and isinstance(required, ScalarNode) and required.text == "manual"
@@ -230,13 +230,14 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
         if domain is not None and domain.type is not InputType.STRING:
             message = f"{label} is secret, so it must be a string"
             report.error(node.entries["type"], "wrong-kind", message, "remove 'type'")
+    has_default = default is not None or bool(schedule_field)
     return Input(
         name=name,
         domain=domain or InputDomain(),
         is_secret=is_secret,
-        is_required=is_required and default is None and not of_schedule,
+        is_required=is_required and not has_default,
         is_required_if_manual=is_manual,
-        of_schedule=of_schedule,
+        of_schedule=schedule_field,
         days_added=days_added_in(node.get("default")),
         default=default,
         title=scalar_field(report, node.get("title"), f"{label}.title") or "",
@@ -244,6 +245,15 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
         declared=dumps({key: value_of(item) for key, item in node.entries.items() if key in {"type", *_ALL_KEYS}}),
         place=place,
     )
+
+
+def _hint_for_non_mapping(node: Node) -> str:
+    """Return the hint for an input that is declared with a bare type name, a bare value or a list."""
+    if not isinstance(node, ScalarNode):
+        return "give it 'type', 'default', 'description' and so on"
+    if node.text in _TYPES or node.text in SAME_TYPES:
+        return f"write {{type: {node.text}}}"
+    return f"write {{default: {shortened(node.text, 40)}}}"
 
 
 # --- types and constraints ---
@@ -257,8 +267,9 @@ def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool
     if of_items and type_ is InputType.LIST:
         report.error(node.entries["type"], "wrong-kind", f"{label} cannot be nested lists", "use a list of strings")
         return None
-    own = KEYS_OF_TYPES[type_]
-    for key in node.keys.keys() & (_ALL_KEYS - own):
+    own_keys = KEYS_OF_TYPES[type_]
+    keys_of_other_types = _ALL_KEYS - own_keys
+    for key in node.keys.keys() & keys_of_other_types:
         if node.get(key) is not None:
             _report_without_effect(report, node, key, type_, label)
     domain = InputDomain(type=type_)
@@ -278,7 +289,9 @@ def _domain(report: DocumentReport, node: MapNode, label: str, *, of_items: bool
         case InputType.ENUM if node.get("options") is None:
             at = node.keys.get("type") or node
             report.error(at, "no-options", f"{label} is an enum without 'options'", "give it 'options: [a, b]'")
-    return replace(domain, options=_options(report, node, domain, label)) if "options" in own else domain
+    if "options" not in own_keys:
+        return domain
+    return replace(domain, options=_options(report, node, domain, label))
 
 
 def _type_of(report: DocumentReport, node: MapNode, label: str) -> InputType | None:
@@ -392,12 +405,14 @@ def _options(report: DocumentReport, node: MapNode, domain: InputDomain, label: 
         value, faults = convert_input_value(domain, value_of(option), f"an item of {label}")
         for fault in faults:
             report.error(option, "bad-option", fault.message, fault.hint)
-        key = value.value if isinstance(value, Number) else value
-        if not faults and key in found:
+        if faults:
+            continue
+        key = value.value if isinstance(value, Number) else value  # so that 1 and 1.0 count as the same option
+        if key in found:
             report.error(
                 option, "repeated-option", f"{describe_node(option)} appears twice in {label}", "keep one of them"
             )
-        elif not faults:
+        else:
             found[key] = value
     return tuple(found.values())
 
@@ -406,6 +421,7 @@ def _options(report: DocumentReport, node: MapNode, domain: InputDomain, label: 
 
 
 def _default(report: DocumentReport, node: Node | None, domain: InputDomain, label: str) -> Value:
+    """Read a literal default and convert it to the input's type. Return None if it is absent or invalid."""
     if node is None:
         return None
     for scalar in walk_nodes(node):

@@ -44,7 +44,8 @@ IS_HELD: Final = """
 _DUE_RUNS: Final = f"""
 SELECT id, {IS_HELD} FROM run WHERE id IN (SELECT run_id FROM task INDEXED BY task_key_due WHERE {_IS_DUE}) ORDER BY id
 """
-# For a matrix job, `pass_name` comes from its matrix task, whose position is `leg_of`.
+# `pass_name` is the name under which the task's successes are recorded; see `REUSE_NAME`. `planned` is the task itself
+# or, for a matrix job, its matrix task, whose position is `leg_of`. `is_test` is true if the task tests a deployment.
 _DUE_TASKS: Final = f"""
 SELECT task.position, task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix,
   (SELECT {REUSE_NAME} FROM task AS planned WHERE planned.run_id = task.run_id
@@ -58,6 +59,8 @@ WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
 _FIRST_RUN: Final = """
 WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain USING (id)) SELECT MIN(id) FROM chain
 """
+# `nominal` is the time of the schedule's occurrence that the run is for, or NULL. `is_scheduled` is the result of all
+# three conditions before it.
 _RUN: Final = f"""
 SELECT id, project, name, plan, is_untrusted, {home_repository_sql()} AS repository_id, retry_of, nominal,
   nominal IS NOT NULL OR is_backfill OR git_event IS 'schedule' AS is_scheduled,
@@ -68,7 +71,8 @@ _PATTERNS: Final = """
 SELECT DISTINCT json_extract(spec, '$.reuse.paths') FROM task
 WHERE run_id = ? AND leg_of IS NULL AND reuse_state IS NOT NULL AND finished_at IS NULL
 """
-# ?1 is the project, ?2 a JSON list of secret names, and ?3 and ?4 are the task's run id and position.
+# Selects each requested secret's name, version string and rule. ?1 is the project, ?2 a JSON list of secret names, and
+# ?3 and ?4 are the task's run id and position.
 _SECRETS: Final = f"""
 SELECT asked.value, version || ' ' || value_index, rule FROM {values_for_task("?1", "?2", "?3", "?4")}
 """
@@ -84,12 +88,15 @@ _IF_MERGED: Final = f"""
 SELECT result.run_id, result.position, source.name || '#' || source.number, source.git_ref, source.git_commit
 {IF_MERGED_RESULTS} ORDER BY result.until DESC, result.ref LIMIT 20
 """
+# Describes the task that `_LAST_MISS` found. `is_debugged` is true if somebody had a debug shell in the run, or if the
+# task was paused on a failure. `until` is when its stored result expires, or NULL if it has none.
 _LAST_WITH_KEY: Final = f"""
 SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
   EXISTS (SELECT 1 FROM attempt WHERE (attempt.run_id, attempt.position) = (task.run_id, task.position)
           AND attempt.state = 'failed') AS has_failed_attempt,
-  run.name || '#' || run.number AS title, task.state, run.is_untrusted, run.git_ref, run.debugged IS NOT NULL
-  OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name) AS is_debugged,
+  run.name || '#' || run.number AS title, task.state, run.is_untrusted, run.git_ref,
+  run.debugged IS NOT NULL
+    OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND hold.task = task.name) AS is_debugged,
   (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until
 FROM task CROSS JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
@@ -134,7 +141,8 @@ async def due_tasks(snapshot: Snapshot, run_id: str, count: int) -> list[Row]:
 
 async def first_run_id(snapshot: Snapshot, run_id: str) -> str:
     """Return the id of the original run in a series of retries."""
-    return str((await snapshot.rows(_FIRST_RUN, (run_id,)))[0][0])
+    [(first_id,)] = await snapshot.rows(_FIRST_RUN, (run_id,))
+    return str(first_id)
 
 
 async def repository_id_of(snapshot: Snapshot, run_id: str) -> str | None:
@@ -155,12 +163,17 @@ async def run(snapshot: Snapshot, run_id: str) -> Row:
 async def patterns_of(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> list[tuple[str, ...]]:
     """Return the distinct `reuse.paths` lists of a run's unfinished tasks.
 
-    Lists with matrix values are returned only for the jobs in `due`, with each job's values.
+    A list that reads matrix values, such as `src/{{ .matrix.app }}/**`, is returned once for each matrix job in `due`,
+    with that job's values filled in.
     """
     planned = [tuple(json.loads(paths)) for (paths,) in await snapshot.rows(_PATTERNS, (run_id,))]
-    jobs = ((json.loads(row["paths"]), texts_of(loads(row["matrix"]))) for row in due if row["matrix"])
-    of_jobs = (tuple(pattern_for_job(one, texts) for one in paths) for paths, texts in jobs)
-    return list(dict.fromkeys([*(one for one in planned if not has_matrix_values(one)), *of_jobs]))
+    found = [paths for paths in planned if not has_matrix_values(paths)]
+    for row in due:
+        if row["matrix"]:
+            job_paths = json.loads(row["paths"])
+            job_values = texts_of(loads(row["matrix"]))
+            found.append(tuple(pattern_for_job(pattern, job_values) for pattern in job_paths))
+    return list(dict.fromkeys(found))
 
 
 async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict[int, CacheOwner]:
@@ -171,15 +184,21 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
     """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
     # Query only the first task, and substitute each task's spec. The other columns are the same for all these tasks,
-    # because a task with `reuse` has no approval. The spec is the column with index 5.
-    by_spec = {spec: cache_owner((*row[:5], spec, *row[6:])) for spec in {one["spec"] for one in due}}
+    # because a task with `reuse` has no approval.
+    before_spec = row[:5]
+    after_spec = row[6:]
+    specs = {one["spec"] for one in due}
+    by_spec = {spec: cache_owner((*before_spec, spec, *after_spec)) for spec in specs}
     return {one["position"]: by_spec[one["spec"]] for one in due}
 
 
 async def secrets(
     snapshot: Snapshot, project: str, names: Iterable[str], run_id: str = "", position: int = 0
 ) -> dict[str, tuple[str, str]]:
-    """Map the name of each secret in `names` to (version string, access restrictions as JSON) of a task's value.
+    """Map the name of each secret in `names` to (version string, access restrictions as JSON).
+
+    If a secret has several values, the one for the task at `run_id` and `position` is described. The defaults name no
+    task, and so select the first value.
 
     The version string changes whenever the secret's value or restrictions change. Result reuse can thus detect a
     changed secret without reading its value.
@@ -205,10 +224,9 @@ async def results_if_merged(snapshot: Snapshot, run_id: str, key: str, now_ms: i
 
 async def with_source(snapshot: Snapshot, found: Row) -> tuple[str, str, Row] | None:
     """Complete a row of `results_if_merged` to the form that `result` returns, unless its run was removed."""
-    run_id = found[0]
-    position = found[1]
-    title = found[2]
-    source = await (await snapshot.of_runs([run_id])).row(_SOURCE, (run_id, position))
+    run_id, position, title, *_ = found
+    details = await snapshot.of_runs([run_id])  # the run's details may have been compacted
+    source = await details.row(_SOURCE, (run_id, position))
     return None if source is None else (run_id, title, source)
 
 
@@ -220,7 +238,8 @@ async def last_with_key(snapshot: Snapshot, key: str, *, hides_remote: bool) -> 
     miss = await snapshot.row(_LAST_MISS, (key, hides_remote))
     if miss is None:
         return None
-    return await (await snapshot.of_runs([miss["run_id"]])).row(_LAST_WITH_KEY, tuple(miss))
+    details = await snapshot.of_runs([miss["run_id"]])
+    return await details.row(_LAST_WITH_KEY, (miss["run_id"], miss["position"]))
 
 
 async def last_result(snapshot: Snapshot, run_id: str, task: str, refs: Iterable[str]) -> Row | None:
@@ -243,7 +262,8 @@ async def of_run(snapshot: Snapshot, run_id: str) -> dict[int, TaskReuse]:
     Only tasks with the `reuse` setting are included. Each entry also has the reason for a miss, and the time that a hit
     saved, which is None for a miss.
     """
-    return {
-        position: {"is_hit": state == "hit", "reason": reason, "saved_s": saved_ms and max(0, saved_ms) / 1000}
-        for position, state, reason, saved_ms in await snapshot.rows(_OF_RUN, (run_id,))
-    }
+    found: dict[int, TaskReuse] = {}
+    for position, state, reason, saved_ms in await snapshot.rows(_OF_RUN, (run_id,)):
+        saved_s = max(0, saved_ms) / 1000 if saved_ms else saved_ms  # None and 0 stay as they are
+        found[position] = {"is_hit": state == "hit", "reason": reason, "saved_s": saved_s}
+    return found

@@ -46,7 +46,7 @@ _API_VERSION_MAX = (1, 51)  # the newest tested version, that of Docker 28.5
 _OUTPUT = frozenset({1, 2})  # stdout and stderr; other streams carry the engine's own messages
 _HEADER = struct.Struct(">BxxxL")  # precedes each log message: stream number, three unused bytes, message length
 _NO_CONNECTION = 900  # aiodocker's status for a failed connection
-_PATH_STAT = "X-Docker-Container-Path-Stat"
+_PATH_STAT = "X-Docker-Container-Path-Stat"  # a response header: the file's metadata, as JSON in base64
 _MODE_SYMLINK = 1 << 27  # in Go's fs.FileMode
 _WATCH_AGAIN_S = 0.5
 _DESCRIBE_EVERY_S = 300.0  # rarely, because Podman runs several programs for each answer
@@ -74,7 +74,7 @@ class Engine:
         self._restart_signs = 0
         self._restart_signs_handled = 0  # the count when the last successful `describe` began
         self._describing = asyncio.Lock()
-        self.api_version = (0, 0)
+        self.api_version = (0, 0)  # (major, minor); zeros until `connect` has negotiated it
         self.architecture = ""  # as the engine names it, such as "amd64"
         self.absence_count = 0  # number of engine outages so far
         # For each outage: its number, and its start in UTC nanoseconds and in monotonic seconds.
@@ -96,9 +96,8 @@ class Engine:
     async def connect(self) -> dict[str, Any]:
         """Find the engine, connect to it and return its version information."""
         await self.close()
-        self._endpoint = endpoint = find_engine(
-            self._configured_address
-        )  # a socket may have appeared since the last try
+        endpoint = find_engine(self._configured_address)  # a socket may have appeared since the last try
+        self._endpoint = endpoint
         # A connector allows 100 connections by default, and each wait for a container takes one.
         if self.socket_path is not None:
             self._connector = aiohttp.UnixConnector(self.socket_path, limit=0)
@@ -106,7 +105,9 @@ class Engine:
         else:
             tls = _tls_of(endpoint.certificates, endpoint.certificates_origin) if endpoint.certificates else None
             self._connector = aiohttp.TCPConnector(limit=0, ssl=tls or False)
-            url = f"{'https' if tls else 'http'}://{self.address.partition('://')[2]}"
+            scheme = "https" if tls else "http"
+            _, _, host_and_port = self.address.partition("://")
+            url = f"{scheme}://{host_and_port}"
         self._docker = aiodocker.Docker(url, connector=self._connector)
         try:
             return await self._negotiate()
@@ -143,7 +144,10 @@ class Engine:
                     await self.describe()
 
     async def _negotiate(self) -> dict[str, Any]:
-        """Select the newest tested API version that the engine supports, or else the engine's oldest."""
+        """Select the newest tested API version that the engine supports, or else the engine's oldest.
+
+        Return the engine's version information.
+        """
         version = await self._fetch("version", versioned=False)
         try:
             oldest = _parse_api_version(version.get("MinAPIVersion") or "0.0")
@@ -213,16 +217,17 @@ class Engine:
 
     async def clock_ahead_ns(self) -> int:
         """Return how many nanoseconds the engine's clock is ahead of the agent's."""
-        if self.socket_path is not None and platforms.IS_LINUX:  # on macOS, it runs in a virtual machine
+        # A local engine on Linux shares the agent's clock. On macOS, it runs in a virtual machine with its own.
+        if self.socket_path is not None and platforms.IS_LINUX:
             return 0
         before_ns = time.time_ns()
         info = await self.info()
-        between_ns = (before_ns + time.time_ns()) // 2
+        midpoint_ns = (before_ns + time.time_ns()) // 2  # the best guess of when the engine read its clock
         try:
             engine_time = datetime.fromisoformat(str(info["SystemTime"]))
         except (KeyError, ValueError):
             return 0
-        return int(engine_time.timestamp() * 1_000_000) * 1_000 - between_ns
+        return int(engine_time.timestamp() * 1_000_000) * 1_000 - midpoint_ns
 
     # --- calls ----------------------------------------------------------------------------------------------
 
@@ -274,11 +279,11 @@ class Engine:
         A 400 makes this negotiate the version again. If the version changes, the engine was replaced during the call,
         which is reported as an outage.
         """
-        version = self.api_version
+        version_used = self.api_version
         try:
             async with self._translating(call, timeout_s) as docker:
                 await self._describe_if_stale()
-                version = self.api_version
+                version_used = self.api_version  # `describe` may have changed it
                 yield docker
         except EngineGoneError:
             self._restart_signs += 1
@@ -287,7 +292,7 @@ class Engine:
             if error.status == HTTPStatus.BAD_REQUEST:  # also the answer to an unsupported API version
                 self._restart_signs += 1
                 await self._describe_if_stale()
-                if self.api_version != version:
+                if self.api_version != version_used:
                     raise EngineGoneError(f"it was replaced by another version: {error.message}") from None
             raise
 
@@ -369,20 +374,21 @@ class Engine:
         if since_s is not None:
             query["since"] = f"{since_s:.9f}"
         async with self._request("GET", f"containers/{container}/logs", query=query) as response:
-            rest = b""
+            rest = b""  # received, but not yet yielded
             async for chunk in response.content.iter_any():
                 rest += chunk
                 position = 0
                 while len(rest) - position >= _HEADER.size:
                     stream, length = _HEADER.unpack_from(rest, position)
-                    if len(rest) - position - _HEADER.size < length:
+                    start = position + _HEADER.size
+                    end = start + length
+                    if end > len(rest):  # the message continues in the next chunk
                         break
-                    position += _HEADER.size
-                    message = rest[position : position + length]
+                    message = rest[start:end]
                     if stream not in _OUTPUT:
                         raise EngineGoneError(f"it reported: {message.decode('utf-8', 'replace')}")
                     yield stream, message
-                    position += length
+                    position = end
                 rest = rest[position:]
             if rest:
                 raise EngineGoneError("the log stream ended unexpectedly")
@@ -481,11 +487,12 @@ class Engine:
             except EngineError as error:
                 if error.status == 404:
                     return
-                status = await self.status(container)
-                if status is None:
+                container_status = await self.status(container)
+                if container_status is None:
                     return
                 # An earlier removal may be in progress. Docker answers 409, but reports "running" until the kill.
-                if status != "removing" and error.status != 409:
+                is_being_removed = container_status == "removing" or error.status == 409
+                if not is_being_removed:
                     raise
                 await asyncio.sleep(0.25)
         raise EngineGoneError(f"timed out removing container {container[:12]}")
@@ -528,9 +535,11 @@ class Engine:
             async with self._calling("image remove") as docker:
                 await docker.images.delete(name, noprune=True)
         except EngineError as error:
-            if error.status not in {404, 409}:
-                raise
-            return error.status == 404
+            if error.status == HTTPStatus.NOT_FOUND:  # it is gone already
+                return True
+            if error.status == HTTPStatus.CONFLICT:
+                return False
+            raise
         return True
 
     async def tag_image(self, name: str, tag: str) -> None:

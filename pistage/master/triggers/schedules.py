@@ -4,7 +4,8 @@ Every occurrence of a schedule ("fire" in identifiers) is decided exactly once: 
 missed, skipped or failed. An occurrence is identified by its `nominal` time: its scheduled time without jitter.
 
 In this module, `about` is a schedule as stored. `sized` is the plan for its run, or the error that prevented planning.
-Three types wrap each other: `sized.plan` is a `FirePlan`, and `sized.plan.plan` is the `Plan` itself.
+`sized.plan` is a `FirePlan`, which the Raft command carries, and `sized.run_plan` is the `Plan` in it. A plan with a
+`refusal` creates a run that fails at once, which is how users are told of an error.
 """
 
 from __future__ import annotations
@@ -68,6 +69,10 @@ class _SizedPlan(Frozen, kw_only=False):
     plan: FirePlan
     size: int
 
+    @property
+    def run_plan(self) -> Plan:
+        return self.plan.plan
+
     def with_plan(self, plan: Plan) -> _SizedPlan:
         return replace(self, plan=replace(self.plan, plan=plan))
 
@@ -99,14 +104,14 @@ class _Batch(Mutable, kw_only=False):
             self.plans.append(made.plan)
             self.size += made.size
         self.fires.append(replace(fire, plan=number))
-        self.tasks += len(made.plan.plan.tasks)
+        self.tasks += len(made.run_plan.tasks)
 
     def has_room(self, made: _SizedPlan | None) -> bool:
         """Return whether the batch can take one more scheduled run and still be sent as one Raft command.
 
         `made` is the plan of that run, if there is one.
         """
-        size, tasks = (0, 0) if made is None else (made.size, len(made.plan.plan.tasks))
+        size, tasks = (0, 0) if made is None else (made.size, len(made.run_plan.tasks))
         if not self.fires:
             return True
         return (
@@ -148,7 +153,7 @@ class CronTrigger:
         self._now_ms = now_ms
         self._boottime_ms = boottime_ms
         self._clock_base = 0  # boot time by the wall clock; changes only when the clock is adjusted
-        self._clock_jumped_to = 0  # the time to which the clock was last set forward
+        self._clock_jumped_to = 0  # the time to which the clock was last set forward, or 0 if it never was
         self._entries: dict[str, _Entry] = {}
         self._queue: list[tuple[int, str]] = []  # a heap of due times and schedule ids; may have outdated items
         self._changed: set[str] = set()
@@ -246,12 +251,12 @@ class CronTrigger:
             self._refuse_unless_space()
             # Use a thread: after days without a leader, there are many occurrences to compute.
             due = await asyncio.to_thread(
-                lambda: [self._timer(entry).due(entry.about.decided_until, now) for entry in entries]
+                lambda: [(entry, self._timer(entry).due(entry.about.decided_until, now)) for entry in entries]
             )
-            pairs = list(zip(entries, due, strict=True))
             timelines = {entry.about.id: await self._load_timeline(entry.about, now) for entry in entries}
-            sized = await self._planned([(entry, one) for entry, one in pairs if _needs_plan(one)], timelines, now)
-            await self._decide(pairs, sized, timelines, now)
+            to_plan = [(entry, occurrences) for entry, occurrences in due if _needs_plan(occurrences)]
+            sized = await self._planned(to_plan, timelines, now)
+            await self._decide(due, sized, timelines, now)
         except BaseException:
             self._changed.update(entry.about.id for entry in entries)  # they were popped from the queue, so reload them
             raise
@@ -262,11 +267,13 @@ class CronTrigger:
             return await schedule_queries.load_timeline(snapshot, about.id, about.schedule, about.decided_until, now)
 
     def _time_of(self, about: EnabledSchedule, period: Period | None, nominal: int) -> ScheduledTime:
+        """Return the logical date of the occurrence at `nominal`. `period` is None if other runs already cover it."""
         if period is None:  # the plan is needed only for its name and notification channels
             return days.time_of(about.schedule, about.id, nominal)
         return period.scheduled_time(about.id, is_stored=self._replica.command_version >= versions.INTERVALS_SINCE)
 
     def _detect_clock_jump(self, now: int) -> None:
+        """Record a forward jump of the wall clock, which shows as a later boot time than at the previous check."""
         base = now - self._boottime_ms()
         if base > self._clock_base + LATE_MS:
             self._clock_jumped_to = now
@@ -285,8 +292,11 @@ class CronTrigger:
     def _due_by(self, now: int) -> list[_Entry]:
         """Take one batch of due schedules off the queue, and discard outdated items on the way."""
         entries: list[_Entry] = []
-        while self._queue and self._queue[0][0] <= now and len(entries) < limits.FIRES_AT_ONCE:
-            due_at, schedule_id = heapq.heappop(self._queue)
+        while self._queue and len(entries) < limits.FIRES_AT_ONCE:
+            due_at, schedule_id = self._queue[0]
+            if due_at > now:
+                break
+            heapq.heappop(self._queue)
             entry = self._entries.get(schedule_id)
             if entry is not None and entry.due_at == due_at:
                 entry.due_at = None
@@ -380,13 +390,13 @@ class CronTrigger:
         concurrency group.
         """
         backlog = Backlog(self._replica)
-        fires = []
-        for entry, one in due:
-            admitted = await self._admitted(backlog, entry, one, sized.get(entry.about.id), now)
-            fires.append(self._fires(entry, one, admitted))
+        fires = []  # for each schedule, an iterator of its decisions with their plans
+        for entry, occurrences in due:
+            admitted = await self._admitted(backlog, entry, occurrences, sized.get(entry.about.id), now)
+            fires.append(self._fires(entry, occurrences, admitted))
         batch = _Batch()
         schedules = {entry.about.id: entry.about for entry, _ in due}
-        for undated, undated_plan in heapq.merge(*fires, key=lambda one: one[0].nominal):
+        for undated, undated_plan in heapq.merge(*fires, key=_nominal_of):
             schedule_id = undated.schedule_id
             if not backlog.has_room(schedule_id):
                 continue
@@ -412,7 +422,7 @@ class CronTrigger:
         """Set the logical date of a scheduled run that is about to start, that is, the date that it is for.
 
         `fire` describes the run and `sized` is its plan. Both are returned, updated. A plan that was built for another
-        date is rebuilt, and retains its concurrency group.
+        date is rebuilt, and retains its concurrency group. The plan is None if no run is to be created.
         """
         if sized is None:
             return fire, None
@@ -424,17 +434,17 @@ class CronTrigger:
             return replace(fire, is_covered=is_covered, reason=_COVERED), None
         timeline.add(period)
         time = self._time_of(about, period, fire.nominal)
-        original = sized.plan.plan
+        original = sized.run_plan
         if original.scheduled not in {None, time}:  # a plan without a date suits every occurrence
             rebuilt = await self._plan(about, time)
             if isinstance(rebuilt, PistageError):
                 return replace(fire, outcome="failed", reason=str(rebuilt)[: limits.REASON_CHARS_MAX]), None
-            concurrency = rebuilt.plan.plan.concurrency or original.concurrency
-            sized = rebuilt.with_plan(replace(rebuilt.plan.plan, concurrency=concurrency))
+            concurrency = rebuilt.run_plan.concurrency or original.concurrency
+            sized = rebuilt.with_plan(replace(rebuilt.run_plan, concurrency=concurrency))
         if self._replica.command_version >= versions.DATES_SINCE:
             return replace(fire, scheduled=time), sized
         if original.scheduled is not None:  # older masters know no logical dates
-            sized = sized.with_plan(without_date(sized.plan.plan))
+            sized = sized.with_plan(without_date(sized.run_plan))
         return fire, sized
 
     async def _admitted(
@@ -446,8 +456,8 @@ class CronTrigger:
         # An occurrence is overdue if it was due before this master became the leader, or more than `LATE_MS` ago.
         overdue_before = max(self._leader_since, now - LATE_MS)
         is_late = len(due.fires) > 1 or due.fires[0] + entry.timer.delay_ms < overdue_before
-        plan = await backlog.admit(entry.about, sized.plan.plan, is_late=is_late)
-        return sized if plan is sized.plan.plan else sized.with_plan(plan)
+        plan = await backlog.admit(entry.about, sized.run_plan, is_late=is_late)
+        return sized if plan is sized.run_plan else sized.with_plan(plan)
 
     def _fires(
         self, entry: _Entry, due: DueOccurrences, sized: _SizedPlan | PistageError | None
@@ -458,11 +468,12 @@ class CronTrigger:
         they share one failure. The `after` of each decision is the last occurrence of the one before it.
         """
         about = entry.about
+        # Each decision is a copy of `template` that replaces the placeholder in `nominal`.
         template = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
         if (missed := due.missed) is not None:
             yield self._missed(entry, template, missed, sized)
             template = replace(template, after=missed.last)
-        if isinstance(sized, _SizedPlan) and not sized.plan.plan.refusal:
+        if isinstance(sized, _SizedPlan) and not sized.run_plan.refusal:
             for nominal in due.fires:
                 yield replace(template, nominal=nominal), sized
                 template = replace(template, after=nominal)
@@ -487,7 +498,7 @@ class CronTrigger:
         """
         fire = replace(template, nominal=missed.first, until=missed.last, count=missed.count)
         if isinstance(sized, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
-            fire = replace(fire, pipeline=sized.plan.plan.name, notify=sized.plan.plan.notify)
+            fire = replace(fire, pipeline=sized.run_plan.name, notify=sized.run_plan.notify)
         schedule = self._timer(entry).schedule
         if schedule.catch_up is not CatchUp.ALL:
             who = "no leader" if missed.last < self._leader_since else "the leader was delayed"
@@ -497,7 +508,7 @@ class CronTrigger:
         if isinstance(sized, _SizedPlan) and (limit, window_ms) == default_bounds(CatchUp.ALL):
             message = f"the times from {rfc3339(missed.first)} to {rfc3339(missed.last)} did not run: {reason}"
             loss = PistageError(Code.CONFLICT, message, hint="start them with pistage schedule backfill")
-            if (refused := refused_run.plan_instead_of(sized.plan.plan, loss, self._replica)) is not None:
+            if (refused := refused_run.plan_instead_of(sized.run_plan, loss, self._replica)) is not None:
                 return replace(fire, outcome="failed"), sized.with_plan(refused)
         return replace(fire, reason=reason), None
 
@@ -521,6 +532,7 @@ class CronTrigger:
             await self._propose(batch.part(batch.fires[middle:]))
             return
         (fire,) = batch.fires
+        # `fire.plan` is an index into `batch.plans`. If the rejected decision would run nothing, there is no fallback.
         if fire.plan is None or batch.plans[fire.plan].plan.refusal:
             raise refusal
         log.error("schedule=%s nominal=%d: %s", fire.schedule_id, fire.nominal, refusal)
@@ -528,7 +540,7 @@ class CronTrigger:
         failed = replace(fire, plan=None, outcome="failed", reason=str(refusal)[: limits.REASON_CHARS_MAX])
         if instead is None:
             await self._propose(_Batch(fires=[failed]))
-        else:
+        else:  # create a run that fails at once, from the only plan of the new batch
             await self._propose(_Batch(plans=[FirePlan(plan=instead)], fires=[replace(failed, plan=0)]))
 
 
@@ -554,6 +566,11 @@ class _PlanCache:
         while self._size > _PLANS_BYTES_MAX:
             forgotten, oldest = self._kept.popitem(last=False)
             self._size -= len(forgotten) + oldest.size
+
+
+def _nominal_of(decision: tuple[Fire, _SizedPlan | None]) -> int:
+    fire, _ = decision
+    return fire.nominal
 
 
 def _needs_plan(due: DueOccurrences) -> bool:

@@ -5,9 +5,14 @@ searches it without holding the GIL; only lines that span two chunks are reassem
 MiB is searched in 1 MiB parts that overlap by 64 KiB, so a match is missed if it is longer than the overlap and crosses
 the end of a part.
 
-A task (`_SearchTask`) is a group of chunks that are searched in parallel, and has nothing to do with a pipeline's
-tasks. A gap is a piece that marks missing output. A `place` is a byte offset in a stream's file, and a `source` is the
-position of a run in `StreamSelection.sources`.
+Other terms:
+
+- A piece is the data of one record of the log index. Its `kept` is its size in bytes, `lines` the number of newlines
+  before it, and `skip` the number of bytes that are left out at the record's start because the search began there.
+- A gap is a piece that marks missing output.
+- A task (`_SearchTask`) is a group of chunks that are searched in parallel. It is unrelated to a pipeline's tasks.
+- A `place` is a byte offset in a stream's file.
+- A `source` is the position of a run in `StreamSelection.sources`. A `Key` is a source together with a stream's key.
 """
 
 from __future__ import annotations
@@ -98,41 +103,44 @@ class _Chunk(Frozen, kw_only=False):
         The search starts at byte `start`, which must be 0 or directly follow a newline.
         """
         data = read_whole(self.directory, self.pieces[0].record.key, self.place, self.size)
-        first, last = data.find(b"\n"), data.rfind(b"\n")
-        if first < 0:
+        # Only the complete lines between the first and the last newline are searched here.
+        first = data.find(b"\n")
+        last = data.rfind(b"\n")
+        if first < 0:  # no newline: the whole chunk is the middle of one line
             return _ChunkMatches(first=None, before=data if len(data) <= _WHOLE_BYTES_MAX else None)
-        spans, searched = pattern.lines_in(data, max(start, first + 1), last + 1, count_max)
+        spans, stopped_at = pattern.lines_in(data, max(start, first + 1), last + 1, count_max)
+        # Locate the chunk's first newline, followed by the newline that ends each matching line.
         newlines = self._newlines(data, [first, *(end for _, end in spans)])
         found = _ChunkMatches(
             first=next(newlines),
             before=data[:first] if first <= _WHOLE_BYTES_MAX else None,
             after=data[last + 1 :] if len(data) - last <= _WHOLE_BYTES_MAX else None,
             after_place=self.place + last + 1,
-            more=searched if searched <= last else None,
+            more=stopped_at if stopped_at <= last else None,
         )
         for (begin, end), newline in zip(spans, newlines, strict=True):
             text = data[begin:end] if end - begin <= PART_BYTES else None
             found.lines.append((newline, newline.line(self.place + begin, end - begin, text)))
         return found
 
-    def _newlines(self, data: bytes, places: Sequence[int]) -> Iterator[_Newline]:
+    def _newlines(self, data: bytes, offsets: Sequence[int]) -> Iterator[_Newline]:
         """Yield the location of each given newline within its piece, from which line numbers are computed.
 
-        `places` lists the offsets of the newlines in `data`, in ascending order.
+        `offsets` lists the offsets of the newlines in `data`, in ascending order.
         """
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
-        current_piece = -1
+        current_piece = -1  # none yet
         counted_to = 0
-        count = 0
-        for place in places:
-            number = bisect_right(starts, place) - 1
+        count = 0  # the newlines from the start of the current piece to the offset `counted_to`
+        for offset in offsets:
+            number = bisect_right(starts, offset) - 1  # the piece that contains this offset
             if number != current_piece:
                 current_piece = number
                 counted_to = starts[number]
                 count = 0
-            count += data.count(b"\n", counted_to, place)
-            counted_to = place
-            yield _Newline(self.pieces[current_piece], count, self.place + place)
+            count += data.count(b"\n", counted_to, offset)
+            counted_to = offset
+            yield _Newline(self.pieces[current_piece], count, self.place + offset)
 
 
 class _Newline(Frozen, kw_only=False):
@@ -163,7 +171,8 @@ class _ChunkMatches(Mutable, kw_only=False):
 
     The range may start and end in the middle of a line. The caller must join these fragments with the adjacent ranges.
     `before` is the data up to the first newline, and `first` is the location of that newline. `after` is the data past
-    the last newline. A fragment that is too long to buffer is None.
+    the last newline. A fragment that is too long to buffer is None. If the range has no newline, `first` is None and
+    `before` is all of its data.
 
     `more` is the offset at which the search must continue, or None if the whole range was searched.
     """
@@ -248,7 +257,7 @@ class LineSearch:
         """Return whether a line matches the pattern, reading it from disk if necessary."""
         if line.data is not None and line.length <= PART_BYTES:
             return self._pattern.matches(line.data)
-        return await self._is_match(line.source, _OpenLine(line.place, line.record, line.length, None))
+        return await self._is_match(line.source, _OpenLine(line.place, line.record, line.length, held=None))
 
     async def found(self, batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[list[LineSpan | OutputPiece], None]:
         """Yield lists of matching lines, in the order in which their newlines arrived."""
@@ -287,13 +296,14 @@ class LineSearch:
                         end = _end_of(batch, start, self._task_bytes)
                         ahead.append(self._start_task(batch[start:end]))
                         start = end
-                    is_whole = await ahead[0].is_whole()
+                    oldest = ahead[0]  # it stays in `ahead` until it is done, so that `finally` can cancel it
+                    is_whole = await oldest.is_whole()
                 if is_whole:
-                    yield await self._collect(ahead[0])
+                    yield await self._collect(oldest)
                     self._task_bytes = min(_AT_ONCE_BYTES, 2 * self._task_bytes)
                 else:
                     self._task_bytes = max(_AT_ONCE_BYTES // 64, self._task_bytes // 4)
-                    async with aclosing(self._search_halves(ahead[0].pieces)) as found:
+                    async with aclosing(self._search_halves(oldest.pieces)) as found:
                         async for lines in found:
                             yield lines
                 ahead.popleft()
@@ -309,13 +319,13 @@ class LineSearch:
         """
         if len(pieces) == 1:
             task = self._start_task(pieces)
-            more = None if await task.is_whole() else await task.more()
+            resume_at = None if await task.is_whole() else await task.more()
             yield await self._collect(task)
-            while more is not None:
-                chunk, at = more
-                rest = await self._searchers.start(partial(chunk.search, self._pattern, _FOUND_AT_ONCE, at))
+            while resume_at is not None:
+                chunk, offset = resume_at
+                rest = await self._searchers.start(partial(chunk.search, self._pattern, _FOUND_AT_ONCE, offset))
                 yield [(newline.order, line) for newline, line in rest.lines]
-                more = None if rest.more is None else (chunk, rest.more)
+                resume_at = None if rest.more is None else (chunk, rest.more)
             return
         middle = len(pieces) // 2
         for half in (pieces[:middle], pieces[middle:]):
@@ -329,6 +339,7 @@ class LineSearch:
 
     def _start_task(self, pieces: PieceBatch) -> _SearchTask:
         task = _SearchTask(pieces, self._files.of(self._selection.sources[pieces[0].source]))
+        # The task's limit on matches is divided evenly among its chunks.
         count_max = max(16, _FOUND_AT_ONCE // max(1, len(task.steps)))
         task.start(lambda chunk: self._searchers.start(partial(chunk.search, self._pattern, count_max)))
         return task
@@ -354,20 +365,23 @@ class LineSearch:
 
     async def _find_line_starts(self, batch: PieceBatch) -> None:
         """Find where the current line starts in each stream, since a search may start in the middle of a line."""
-        first: dict[Key, OutputPiece] = {}
+        first_pieces: dict[Key, OutputPiece] = {}
         for piece in batch:
-            first.setdefault((piece.source, piece.record.key), piece)
-        unknown = {key: piece for key, piece in first.items() if key not in self._open_lines}
-        keys = [key for (_, key), piece in unknown.items() if piece.place and not piece.skip]
+            first_pieces.setdefault((piece.source, piece.record.key), piece)
+        new_streams = {key: piece for key, piece in first_pieces.items() if key not in self._open_lines}
+        # A piece starts its own line if it is at the start of its file, or if the search began inside its record. For
+        # the other streams, look up the line's start in the log index.
+        keys = [stream for (_, stream), piece in new_streams.items() if piece.place and not piece.skip]
         source = batch[0].source
         directory = self._files.of(self._selection.sources[source])
         line_starts = await self._files.do(lambda: line_starts_of(directory, keys, self._start.record)) if keys else {}
-        for key, piece in unknown.items():
-            line_start = line_starts.get(key[1])
+        for key, piece in new_streams.items():
+            _, stream = key
+            line_start = line_starts.get(stream)
             if line_start is None:
                 self._open_lines[key] = _OpenLine(piece.place, piece.record)
             else:
-                self._open_lines[key] = _OpenLine(line_start.place, line_start.last, line_start.length, None)
+                self._open_lines[key] = _OpenLine(line_start.place, line_start.last, line_start.length, held=None)
 
     async def _join_lines(self, chunk: _Chunk, found: _ChunkMatches) -> list[_OrderedLine]:
         """Return a chunk's matches, including the line that began in an earlier chunk and ends in this one.
@@ -377,7 +391,7 @@ class LineSearch:
         source = chunk.pieces[0].source
         key = chunk.pieces[0].record.key
         open_line = self._open_lines[source, key]
-        if found.first is None:
+        if found.first is None:  # the chunk has no newline, so all of it continues the open line
             self._extend(open_line, chunk.pieces[-1].record, chunk.size, found.before)
             await self._search_ahead(source, open_line, _WHOLE_BYTES_MAX)
             return []
@@ -464,13 +478,15 @@ class _SearchTask:
     """One batch of log data that several threads search for a pattern in parallel.
 
     The batch is split into contiguous ranges, each of which one thread searches. `steps` lists these ranges and any
-    markers for missing output, in their original order within each log stream.
+    markers for missing output, in their original order within each log stream. Each is paired with the future of its
+    search, which is None for a marker, and for a range until `start` is called.
     """
 
     def __init__(self, pieces: PieceBatch, directory: Path) -> None:
         self.pieces = pieces
         self.steps: list[tuple[_Chunk | OutputPiece, asyncio.Future[_ChunkMatches] | None]] = []
         self._directory = directory
+        # The pieces of each stream's unfinished chunk. A chunk ends at a gap, or when the next piece would not fit.
         by_stream: dict[StreamKey, list[OutputPiece]] = {}
         for piece in pieces:
             chunk_pieces = by_stream.setdefault(piece.record.key, [])

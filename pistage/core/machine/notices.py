@@ -47,11 +47,12 @@ ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.
   known_by = excluded.known_by
 """
 _RECEIVERS = "SELECT name, spec FROM receiver WHERE project = ? ORDER BY name"
+# ?1 is the id of a run or of a schedule. `known_by` lists the other users who created the API token of its owner.
 _KNOWN_BY = "SELECT known_by FROM run WHERE id = ?1 UNION ALL SELECT known_by FROM schedule WHERE id = ?1"
-_MAKER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
+_RECEIVER_OWNER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
 # A corrupt row must neither prevent a run from finishing nor crash every master. The `notify` settings of a fork's
 # pipeline file are ignored until the run is approved.
-_ENDED = f"""
+_RUN_SUBJECT = f"""
 SELECT project, name, owner, repository_id, state, {SHORT_NAME},
   CASE WHEN json_valid(plan) AND NOT {IS_UNAPPROVED} THEN json_extract(plan, '$.notify') END
 FROM run WHERE id = ?
@@ -63,8 +64,9 @@ INSERT INTO delivery (run_id, position, project, pipeline, receiver, notify, sta
                       status, reason, approval, is_fixed, missed, pause)
 VALUES (?, ?, ?, ?, ?, ?, ?, 0, ?, ?, ?, NULL, ?, ?, ?, ?, ?)
 """
-_LAST = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id = ?"
+_LAST_POSITION = "SELECT COALESCE(MAX(position), 0) FROM delivery WHERE run_id = ?"
 _SCHEDULE = "SELECT project, owner, repository_id FROM schedule WHERE id = ?"
+# Finds a run of a schedule whose scheduled time (`nominal`) is after the given time.
 _RUN_SINCE = "SELECT 1 FROM run WHERE schedule_id = ? AND nominal > ? LIMIT 1"
 # Whether none of a schedule's last three occurrences has started a run.
 _IS_STALLED = """
@@ -72,19 +74,20 @@ SELECT SUM(run_id IS NULL) = 3 FROM (SELECT run_id FROM fire WHERE schedule_id =
 """
 _LAST_MISSED = "SELECT created_at, missed FROM delivery WHERE run_id = ? ORDER BY position DESC LIMIT 1"
 _EXTEND_MISSED = "UPDATE delivery SET missed = ? WHERE run_id = ? AND created_at = ?"
-# The last row is retained: the next position is derived from it, and recipients identify a notification by its
-# position.
+# Deletes a schedule's finished notifications. The last row is retained: the next position is derived from it, and
+# recipients identify a notification by its position.
 _FORGET_MISSED = """
 DELETE FROM delivery WHERE run_id = ?1 AND state != 'waiting'
 AND position < (SELECT MAX(position) FROM delivery WHERE run_id = ?1)
 """
-# Selects the pending notifications beyond the newest ?. `LIMIT -1` means no limit.
+# Selects all pending notifications except the newest N, where N is the parameter. `LIMIT -1` means no limit.
 _OLDEST = """
 SELECT run_id, position FROM delivery WHERE state = 'waiting'
 ORDER BY created_at DESC, run_id DESC, position DESC LIMIT -1 OFFSET ?
 """
-# Drop notifications from the project that has the most, starting with those of untrusted runs. Each project's
-# notifications are numbered, trusted and new ones first. Sorting by that number puts the longest list's tail last.
+# Like `_OLDEST`, but selects from the project that has the most, starting with its untrusted runs. Each project's
+# notifications are numbered, trusted and new ones first. If project A has three and B has one, the order is A1, B1, A2,
+# A3. With N = 3, the query selects A3.
 _OLDEST_OF_FULLEST = """
 SELECT run_id, position FROM delivery LEFT JOIN run ON run.id = run_id WHERE delivery.state = 'waiting'
 ORDER BY ROW_NUMBER() OVER (
@@ -166,7 +169,8 @@ def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
     ended_at = None if command.verdict is NoticeState.WAITING else tx.at
     reason = command.reason[: limits.REASON_CHARS_MAX]
     result = (command.verdict, command.number, command.due_at, ended_at, command.status, reason)
-    changed = tx.db.execute(_RECORD, (*result, command.run_id, command.position, command.number - 1)).rowcount
+    earlier_tries = command.number - 1  # the row must still have this count, so that no attempt is recorded twice
+    changed = tx.db.execute(_RECORD, (*result, command.run_id, command.position, earlier_tries)).rowcount
     if not changed:
         raise PistageError(Code.CONFLICT, "this try is not the next one of a notice that waits")
     tx.deliveries.append((command.run_id, command.position))
@@ -181,8 +185,8 @@ class _Due(Frozen, kw_only=False):
     If `problem` is set, it is the reason why the notification can never be delivered.
     """
 
-    receiver: str | None
-    notify: int | None
+    receiver: str | None  # None if the `notify` entry has its own URL
+    notify: int | None  # the index of the `notify` entry; None if the channel itself subscribes
     problem: str = ""
 
 
@@ -200,15 +204,15 @@ class _Subject(Frozen):
     repository_id: str | None
     occasions: frozenset[str]
     notifies: tuple[Notify, ...]
-    short_name: str | None = None
-    approval: int | None = None
-    missed: MissedTimes | None = None
-    pause: str | None = None
+    short_name: str | None = None  # for a run of a working tree, the pipeline's name without the tree's prefix
+    approval: int | None = None  # the position of the task that waits for approval
+    missed: MissedTimes | None = None  # set if and only if the subject is a schedule
+    pause: str | None = None  # the stored reason why a deployment is paused
 
 
 def run_ended(tx: Transaction, run_id: str) -> None:
     """Create the notifications for a finished run. Call this once, in the transaction that finishes the run."""
-    if tx.db.execute(_IS_PARTIAL, (run_id,)).fetchone():
+    if tx.db.execute(_IS_PARTIAL, (run_id,)).fetchone():  # a run of only some tasks does not reflect its pipeline
         return
     is_fixed = command_version(tx.db) >= versions.CHATS_SINCE and last_results.note_result(tx.db, run_id)
     run = _run(tx, run_id)
@@ -233,6 +237,7 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
     """
     if command_version(tx.db) < versions.CHATS_SINCE:
         return
+    # `previous` is what the schedule's latest notification reported. It is None if there is no such notification.
     previous_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or (0, "")
     previous: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
     occasions: frozenset[str] = frozenset({NoticeEvent.MISSED})
@@ -240,13 +245,14 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
     if knows_stalls and tx.db.execute(_IS_STALLED, (schedule_id,)).fetchone()[0]:
         missed = replace(missed, is_stalled=True)
         occasions = occasions | {State.FAILED}
-    if previous is not None and previous_at == tx.at:  # created by the same command, so not sent yet
+    if previous is not None and previous_at == tx.at:  # created by the same command and not sent yet, so extend it
         # A count of None means too many to count, and then so is the sum.
         total = previous.count and missed.count and previous.count + missed.count
         both = replace(previous, last=missed.last, count=total)
         tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, previous_at))
         return
     if previous is not None:
+        # A notification is followed by a quiet time, whose length depends on whether the schedule has run since.
         has_run = tx.db.execute(_RUN_SINCE, (schedule_id, previous.last)).fetchone() is not None
         quiet_ms = limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS
         if 0 <= tx.at - previous_at < quiet_ms:
@@ -268,7 +274,7 @@ def forget_schedule(tx: Transaction, schedule_id: str) -> None:
 
 
 def _run(tx: Transaction, run_id: str) -> _Subject:
-    row = tx.db.execute(_ENDED, (run_id,)).fetchone()
+    row = tx.db.execute(_RUN_SUBJECT, (run_id,)).fetchone()
     project, pipeline, owner, repository_id, state, short_name, notify_json = row
     notifies: tuple[Notify, ...] = ()
     if notify_json:
@@ -278,54 +284,61 @@ def _run(tx: Transaction, run_id: str) -> _Subject:
 
 
 def _create(tx: Transaction, about: _Subject) -> None:
-    rows = tx.db.execute(_RECEIVERS, (about.project,)).fetchall()
-    if not about.notifies and not rows:
+    """Store the notifications about an event. One that can never be delivered is stored as given up."""
+    receiver_rows = tx.db.execute(_RECEIVERS, (about.project,)).fetchall()
+    if not about.notifies and not receiver_rows:
         return
     if tx.db.execute(_IS_REMOTE, (about.id,)).fetchone():
         return
-    read = {name: codec.from_json_or_none(Receiver, spec) for name, spec in rows}
+    read = {name: codec.from_json_or_none(Receiver, spec) for name, spec in receiver_rows}
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}
-    due = list(_due(about.pipeline if _is_meant(tx, about) else "", about, receivers))
+    subscribed_name = about.pipeline if _matches_by_name(tx, about) else ""
+    due = list(_due(subscribed_name, about, receivers))
     if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
         due = [replace(one, problem=one.problem or _stop_reason(tx, about, one.receiver)) for one in due]
-    (last,) = tx.db.execute(_LAST, (about.id,)).fetchone()
+    (last,) = tx.db.execute(_LAST_POSITION, (about.id,)).fetchone()
     missed = None if about.missed is None else codec.to_json(MissedTimes, about.missed)
     is_fixed = True if NoticeEvent.FIXED in about.occasions else None  # the column is NULL instead of 0
     for position, one in enumerate(due, last + 1):
-        is_over = bool(one.problem)
-        verdict = NoticeState.GIVEN_UP if is_over else NoticeState.WAITING
-        due_at = None if is_over else tx.at
-        ended_at = tx.at if is_over else None
-        times = (due_at, tx.at, ended_at)
+        is_given_up = bool(one.problem)
+        verdict = NoticeState.GIVEN_UP if is_given_up else NoticeState.WAITING
+        due_at = None if is_given_up else tx.at
+        created_at = tx.at
+        ended_at = tx.at if is_given_up else None
+        times = (due_at, created_at, ended_at)
         head = (about.id, position, about.project, about.pipeline, one.receiver, one.notify, verdict)
         details = (about.approval, is_fixed, missed, about.pause)
         tx.db.execute(_INSERT, (*head, *times, one.problem, *details))
         tx.deliveries.append((about.id, position))
-        if is_over:
+        if is_given_up:
             failing_notices.note_result(tx, about.id, position)
     if due:
         _give_up_excess(tx)
 
 
-def _is_meant(tx: Transaction, about: _Subject) -> bool:
+def _matches_by_name(tx: Transaction, about: _Subject) -> bool:
     """Return whether the channels that subscribe to a pipeline by name should be notified of an event.
 
     `about` is the run or schedule that the event concerns. If the pipeline is in a repository, only the repository's
     schedules and the runs of its default branch qualify.
     """
-    if about.missed is None:
+    is_run = about.missed is None
+    if is_run:
         return matches_pipeline_rule(tx.db, about.id)
+    # A schedule of the pipeline `shop/CI` must belong to the repository `shop`, if there is one, and otherwise to none.
     named = repository_named_in(tx.db, about.project, about.pipeline)
-    named_repository_id = None if named is None else named[0]
-    return named_repository_id == about.repository_id
+    if named is None:
+        return about.repository_id is None
+    repository_id, _default_branch = named
+    return repository_id == about.repository_id
 
 
 def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iterator[_Due]:
     """Yield the notifications to send about a run or schedule.
 
     Those that the pipeline file requests come first. Then each notification channel that subscribes to the pipeline
-    gets a notification, unless the file has already named that channel. If `pipeline` is "", the event is not meant for
-    subscriptions to the pipeline's full name.
+    gets a notification, unless the file has already named that channel. `pipeline` is the name that subscriptions are
+    compared with. Pass "" to reach only the channels that follow all pipelines, or the pipeline's short name.
     """
     told: set[str] = set()
     for number, notify in enumerate(about.notifies):
@@ -349,19 +362,21 @@ def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
     may be sent.
     """
     if receiver is not None:
-        (maker,) = tx.db.execute(_MAKER, (about.project, receiver)).fetchone()
-        reason = owners.stop_reason(tx, about.project, maker, owners.DependentKind.RECEIVER, receiver)
+        (owner,) = tx.db.execute(_RECEIVER_OWNER, (about.project, receiver)).fetchone()
+        reason = owners.stop_reason(tx, about.project, owner, owners.DependentKind.RECEIVER, receiver)
         return f"its receiver has stopped: {reason}" if reason else reason
+    # The address is in the pipeline file. Only a file outside any repository depends on the user who submitted it.
     if about.repository_id is not None:
         return ""
-    holders = rows.credential_holders(about.owner, tx.db.execute(_KNOWN_BY, (about.id,)).fetchone()[0])
+    (known_by,) = tx.db.execute(_KNOWN_BY, (about.id,)).fetchone()
+    holders = rows.credential_holders(about.owner, known_by)
     leaver = owners.first_without_role(tx, holders, about.project, Role.VIEWER)
     return f"its address is from {leaver}, who has no role in the project any more" if leaver else leaver
 
 
 def _give_up_excess(tx: Transaction) -> None:
     excess = tx.db.execute(_OLDEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
-    if excess and has_allow_list(tx.db):
+    if excess and has_allow_list(tx.db):  # masters from before the allow-lists drop the oldest of all projects
         excess = tx.db.execute(_OLDEST_OF_FULLEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
     for run_id, position in excess:
         _give_up(tx, run_id, position, f"more than {limits.NOTICES_WAITING_MAX} notices wait, and this is the oldest")

@@ -5,7 +5,9 @@ members of a call with a matrix are "items", such as `ci:linux`, each of which i
 are known only during the run, or are too many, the plan has one "template" item, `ci:*`, which is copied for each.
 
 Throughout, `use` is the calling file, `group` is the calling task as it is written there, and `inner` is what the
-call's members inherit. A "late" value is an expression that is evaluated during the run.
+call's members inherit. `inner.name` is the name of the call being planned, whereas `use.call.name` is that of the call
+around the calling file, or "" in the root file. A "late" value is an expression that is evaluated during the run. A
+call's "exports" are the outputs and artifacts of its members, under the names by which the caller reads them.
 """
 
 from __future__ import annotations
@@ -66,19 +68,24 @@ class CallPlanner(Frozen, kw_only=False):
             if group.matrix
             else self._plan_single(use, group, inner, use.call.name)
         )
-        # Check the tasks within calls that may fail. Those are "tolerant", as are all calls if a matrix row may fail.
-        rows = loads(tasks[0].matrix.include) if tasks[0].matrix else []
-        has_tolerant_row = any("may_fail" in row for row in rows)
+        self._check_may_fail(use, group, tasks)
+        return tasks
+
+    def _check_may_fail(self, use: CallSite, group: TaskSource, tasks: Sequence[Task]) -> None:
+        """Report each task with `approve`, `deploys` or `changed` that is within a call that may fail."""
+        calling_task = tasks[0]
+        # It has a matrix only if its items are copied from a template. Any copy may then get the `may_fail` of a row.
+        rows = loads(calling_task.matrix.include) if calling_task.matrix else []
+        row_may_fail = any("may_fail" in row for row in rows)
         calls = (one for one in tasks if one.call)
-        tolerant = {one.name for one in calls if one.may_fail or has_tolerant_row}
-        within = tasks_within(tolerant, {one.name: one.called_by for one in tasks})
+        calls_that_may_fail = {one.name for one in calls if one.may_fail or row_may_fail}
+        within = tasks_within(calls_that_may_fail, {one.name: one.called_by for one in tasks})
         for task in tasks:
             if task.name not in within or task.skip_reason is not None:
                 continue
             if task.approval or task.deploys or task.name in self.graph.with_changed:
                 message = f"'may_fail' would bypass the 'approve', 'deploys' or 'changed' of '{shortened(task.name)}'"
                 use.definition.report.error(group.node, "conflicting-keys", message, "move it to the called tasks")
-        return tasks
 
     def _plan_matrix(self, use: CallSite, group: TaskSource, inner: EnclosingCall) -> list[Task]:
         """Plan a call with a matrix. The calling task is derived from its first item, which has the same exports."""
@@ -90,18 +97,21 @@ class CallPlanner(Frozen, kw_only=False):
         legs, count = legs_of(matrix, {}) if matrix and not late_lists else ([], 0)
         self._check_values_are_passed(use, group)
         if not late_lists and count <= limits.PLANNED_ITEMS_MAX:
+            # Plan every item now. Each evaluates its own conditions, so the calling task has no late values.
             if matrix and legs:
                 for message in merged_items(matrix, {}):
                     report.warn(group.node, "merged-items", message, "add a field that tells them apart, such as an id")
             members = self._items(use, group, inner, legs)
             task = replace(members[0], late=(), skip_reason=_common_skip(members, inner.name))
         else:
+            # Plan one template. The calling task keeps the matrix and the condition, to evaluate them during the run.
             verdict = self._decide_when(use, group)
             members = self._templates(use, group, inner)
             expressions = (*late_lists, *_conditions(verdict))
             late = (replace(one, text=written_in(use.call.name, one.text)) for one in expressions)
             task = replace(members[0], matrix=matrix, late=tuple(late), when=verdict.when or members[0].when)
         assert task.call is not None, "an item is a call"
+        # `task` is still a copy of the first item. Replace what is specific to that item.
         call = replace(
             task.call, has_items=True, values="", has_paths=False, computed=matrix.computed if matrix else ()
         )
@@ -130,7 +140,11 @@ class CallPlanner(Frozen, kw_only=False):
             use.definition.report.warn(group.matrix, "unused-matrix", message, f"add with: {{{passed}}}")
 
     def _items(self, use: CallSite, group: TaskSource, inner: EnclosingCall, legs: Sequence[LegValues]) -> list[Task]:
-        """Plan each item with `.matrix` as a parameter, which is as trusted as the text that its values come from."""
+        """Plan one item for each of `legs`, with its values as the parameter `.matrix`.
+
+        That parameter is a copy of `entry`, the rendered `matrix` key, so it is untrusted if that key reads untrusted
+        text. Without `legs`, one placeholder item with unknown values is planned.
+        """
         assert group.matrix is not None, "only a matrix has items"
         renderer = self.expander.renderer
         written = MapNode(entries={MATRIX: group.matrix}, keys={})
@@ -139,10 +153,12 @@ class CallPlanner(Frozen, kw_only=False):
             use = use.skipped("its matrix has no items")
         tasks: list[Task] = []
         for leg in legs or [LegValues(values={})]:
-            name = free_name(f"{inner.name}:{leg.label if legs else TEMPLATE_LABEL}", {one.name for one in tasks})
-            own = replace(entry, value=leg.values, is_unknown=entry.is_unknown or not legs)
-            item = replace(inner, name=name, paths=None if own.is_unknown else _paths_of(use, group, inner, leg))
-            with_values = replace(use, scope=replace(use.scope, entries={MATRIX: own, **use.scope.entries}))
+            label = leg.label if legs else TEMPLATE_LABEL
+            name = free_name(f"{inner.name}:{label}", {one.name for one in tasks})
+            item_entry = replace(entry, value=leg.values, is_unknown=entry.is_unknown or not legs)
+            paths = None if item_entry.is_unknown else _paths_of(use, group, inner, leg)
+            item = replace(inner, name=name, paths=paths)
+            with_values = replace(use, scope=replace(use.scope, entries={MATRIX: item_entry, **use.scope.entries}))
             tasks += self._plan_single(
                 with_values, replace(group, may_fail=leg.may_fail), item, inner.name, dumps(leg.values)
             )
@@ -169,37 +185,44 @@ class CallPlanner(Frozen, kw_only=False):
     def _plan_single(
         self, use: CallSite, group: TaskSource, inner: EnclosingCall, called_by: str, values: str = ""
     ) -> list[Task]:
-        """Plan a call without a matrix, or one item."""
+        """Plan a call without a matrix, or one item.
+
+        `called_by` names the call that it is a member of, or is "" in the root file. `values` is an item's matrix
+        values as JSON.
+        """
         assert group.call is not None and group.call.dep is not None, "the task has no call"
         report = use.definition.report
         name = group.call.dep.text
-        verdict = self._decide_when(use, group)
-        use = use.skipped(verdict.skip_reason)
+        of_caller = self._decide_when(use, group)  # the `when` of the calling task
+        use = use.skipped(of_caller.skip_reason)
         definition = self.expander.library.pipeline_of(group.call.dep, report, use.chain, group.call.remote)
         self.sizes.add_call(definition, (*use.chain, name), report, group.node)
-        own = ConditionResult()
+        of_callee = ConditionResult()  # the `when` at the top of the called file
         members = []
-        if scope := self._scope(use, group, definition, reads_item=inner.is_template and not use.call.is_template):
+        is_template_item = inner.is_template and not use.call.is_template  # as opposed to a call within a template
+        if scope := self._scope(use, group, definition, reads_item=is_template_item):
             assert definition is not None, "a missing pipeline has no scope"
             _check_keys_of_runs(definition, use, group)
-            own = decide_when(definition.when, scope, self.expander.renderer, definition.report)
+            of_callee = decide_when(definition.when, scope, self.expander.renderer, definition.report)
             is_file = self.expander.library.is_file(name)
             chain = (*use.chain, name)
-            site = CallSite(definition=definition, scope=scope, chain=chain, when=own.when, is_file=is_file, call=inner)
-            members = self._members(site.skipped(use.skip_reason or own.skip_reason))
+            site = CallSite(
+                definition=definition, scope=scope, chain=chain, when=of_callee.when, is_file=is_file, call=inner
+            )
+            members = self._members(site.skipped(use.skip_reason or of_callee.skip_reason))
         _check_deployments(use, group, members)
         # The call's direct members, by their names without the prefix `CALL/`.
         direct = {one.name[len(inner.name) + 1 :]: one for one in members if one.called_by == inner.name}
         outputs = exports_of({key: [one.name for one in task.outputs] for key, task in direct.items()})
         artifacts = exports_of({key: _artifact_names(task) for key, task in direct.items()})
         declared = {(key, one.name): one for key, task in direct.items() for one in task.outputs}
-        late = (replace(one, text=written_in(use.call.name, one.text)) for one in _conditions(verdict, own))
+        late = (replace(one, text=written_in(use.call.name, one.text)) for one in _conditions(of_caller, of_callee))
         task = Task(
             name=inner.name,
             body=SequenceBlock(children=()),
             contexts=(),
             needs=(*inner.needs, *(one.name for one in direct.values())),
-            when=verdict.when or use.when or When.SUCCESS,
+            when=of_caller.when or use.when or When.SUCCESS,
             skip_reason=use.skip_reason or _common_skip(members, inner.name),
             outputs=tuple(replace(declared[source], name=export) for export, source in outputs.items()),
             late=tuple(late),
@@ -216,7 +239,10 @@ class CallPlanner(Frozen, kw_only=False):
     def _scope(
         self, use: CallSite, group: TaskSource, definition: Definition | None, *, reads_item: bool
     ) -> Scope | None:
-        """Return the parameters of the called pipeline, or None if it cannot be loaded."""
+        """Return the parameters of the called pipeline, or None if it cannot be loaded.
+
+        With `reads_item`, the runtime expressions in `with` get the matrix values of the item that is being called.
+        """
         assert group.call is not None, "the task has no call"
         given = {}
         for key, entry in self.expander.arguments(use, group.call, use.scope, "with of the call").items():
@@ -244,11 +270,12 @@ class CallPlanner(Frozen, kw_only=False):
         else:
             given = shared_with_caller(and_variants(tasks), action)
         for task in tasks:
-            use = ActionUse(action=action, task=task.name, steps=range(1, len([*task.steps()]) + 1), given=given)
+            all_steps = range(1, len([*task.steps()]) + 1)
+            action_use = ActionUse(action=action, task=task.name, steps=all_steps, given=given)
             if task.variants:
-                self.graph.action_uses += [replace(use, variant=index) for index in range(len(task.variants))]
+                self.graph.action_uses += [replace(action_use, variant=index) for index in range(len(task.variants))]
             else:
-                self.graph.action_uses += [use]
+                self.graph.action_uses += [action_use]
         return tasks
 
     def _plan_json(self, site: CallSite) -> list[Task]:
@@ -288,15 +315,20 @@ def _artifact_names(task: Task) -> Iterable[str]:
 
 
 def exports_of(names: Mapping[str, Iterable[str]]) -> Exports:
-    """Export the names that the members declare. A name that several of them declare becomes `TASK/NAME`."""
+    """Export the names that the members declare. A name that several of them declare becomes `TASK/NAME`.
+
+    For example, `{"a": ["x", "y"], "b": ["y"]}` gives `{"x": ("a", "x"), "a/y": ("a", "y"), "b/y": ("b", "y")}`.
+    """
     pairs = [(task, name) for task, own in names.items() for name in own]
     counts = Counter(name for _, name in pairs)
-    exports = dict[tuple[str, str], str]()
-    taken: set[str] = set()  # an inner call may already export `TASK/NAME`, so shorter names come first
+    exported_as = dict[tuple[str, str], str]()
+    taken: set[str] = set()
+    # A member that is itself a call may declare a name of the form `TASK/NAME`. Names with fewer slashes go first, so
+    # that such a name is found in `taken` if it clashes, and gets a prefix too.
     for task, name in sorted(pairs, key=lambda pair: pair[1].count("/")):
-        exports[task, name] = name if counts[name] == 1 and name not in taken else f"{task}/{name}"
-        taken.add(exports[task, name])
-    return {exports[pair]: pair for pair in pairs}
+        exported_as[task, name] = name if counts[name] == 1 and name not in taken else f"{task}/{name}"
+        taken.add(exported_as[task, name])
+    return {exported_as[pair]: pair for pair in pairs}
 
 
 def _paths_of(use: CallSite, group: TaskSource, inner: EnclosingCall, leg: LegValues) -> NameFilter | None:
@@ -323,6 +355,7 @@ def _check_deployments(use: CallSite, group: TaskSource, members: Sequence[Task]
 
 
 def _check_keys_of_runs(callee: Definition, use: CallSite, group: TaskSource) -> None:
+    """Report the keys of a called pipeline that apply only to a whole run, and so have no effect in a call."""
     report = use.definition.report
     name = shortened(callee.name, 40)
     for key in OF_WHOLE_RUNS:

@@ -78,6 +78,7 @@ _EXPECTED: Final = (
     ' "approved_by": ["role:admin"], "repositories": [names], "branches": ["main"], "tags": ["v*"],'
     ' "environments": ["production"]}'
 )
+# The query parameters that select one of a secret's values.
 _SELECTORS: Final = "environment repository environment_id repository_id"
 _EXTERNAL_VALUE: Final = b""  # the stored value of a secret that has an external source
 _AUDITED_AT_ONCE: Final = 2_000  # audit entries per request; the remaining attempts send their own requests
@@ -110,13 +111,15 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
                 decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
                 async with refusal_noted(request, snapshot, asked, partial(_refusals, decide)):
                     granted = await decide()
-            read = await self._sources.read_all(granted.places)
-            created = await self.provider_tokens.create(granted.attempt, granted.tokens)
+            external_values = await self._sources.read_all(granted.places)
+            tokens = await self.provider_tokens.create(granted.attempt, granted.tokens)
         except PistageError as refusal:
-            if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:  # the task must wait on its agent
+            # Older masters cannot requeue a task during an outage of its Git provider. Without this detail, the task
+            # waits on its agent instead.
+            if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:
                 refusal.details.pop(PROVIDER_OUTAGE, None)
             raise
-        given = GivenSecrets(values=granted.values | read | created)
+        given = GivenSecrets(values=granted.values | external_values | tokens)
         await self.audit.write(handout_entries(request, granted.attempt, given.values))
         return web.Response(body=pack_fields(given), content_type="application/msgpack")
 
@@ -134,7 +137,7 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
                 try:
                     granted = await secrets_for(self.secrets, self.id_tokens, snapshot, one, agent_id)
                 except PistageError:
-                    continue
+                    continue  # an omitted attempt sends its own request, which then gets the error
                 bytes_left -= sum(len(value) for value in granted.values.values())
                 if bytes_left < 0 or len(entries) > _AUDITED_AT_ONCE:
                     break
@@ -194,7 +197,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     one with ?environment=, ?repository= or both, or with ?environment_id= or ?repository_id=.""")
     async def show(self, request: web.Request) -> web.Response:
         values, key = await self._selected(request, request.match_info["name"])
-        return http.answer(await self._shown(self.callers.project_of(request), key or values.only(list(values.rules))))
+        project = self.callers.project_of(request)
+        if not key:  # the query selects nothing, so the secret must have exactly one value
+            key = values.only(list(values.rules))
+        return http.answer(await self._shown(project, key))
 
     @Route(
         "PUT",
@@ -233,8 +239,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         async with self.replica.reader.single() as snapshot:
             environments = await secret_queries.environments(snapshot, project, sent.environments or ())
 
-        def changed(rule: SecretRule) -> SecretRule:
-            """Return the new rule, or raise if it is not allowed. `values` and `key` are set below, before the call."""
+        def changed_rule(values: SecretValues, key: str, rule: SecretRule) -> SecretRule:
+            """Apply the request to `rule`, the current rule of the value `key`. Raise if the result is not allowed."""
             new = replace(rule, **fields)
             if sent.environments is not None:
                 new = environment_grants.bound_to(new, tuple(dict.fromkeys(sent.environments)), environments)
@@ -245,7 +251,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
                 remedy = RemedyCode.NAME_REPOSITORY.of()
                 raise PistageError(Code.INVALID, "branches and tags require a repository", remedy=remedy)
             values.refuse_overlap(key, new)
-            if values.rules and key not in values.rules:
+            if values.rules and key not in values.rules:  # the secret gets an additional value
                 self._refuse_unless_upgraded(name, new)
             return new
 
@@ -255,23 +261,25 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             values, selected = await self._selected(request, name)
             is_new = bool(create_key) and not await self._is_retry(create_key)
             key = selected or (values.new_key() if is_new else _key_to_set(values, sent, environments))
+            changed = partial(changed_rule, values, key)
             await self.secrets.put(project, key, value, changed, owner, is_renewal=is_renewal, create_key=create_key)
-        moves = [*values.warnings_of_move(key, sent.environments or ())]
+        findings = [*values.warnings_of_move(key, sent.environments or ())]
         if not selected:
-            moves += values.warnings_of_repositories(key, sent.repositories or ())
-        return http.answer(await self._shown_with_warnings(project, key, sent, moves))
+            findings += values.warnings_of_repositories(key, sent.repositories or ())
+        return http.answer(await self._shown_with_warnings(project, key, sent, findings))
 
     async def _is_retry(self, create_key: str) -> bool:
+        """Return whether a create-only request (`If-None-Match: *`) has succeeded before. Others have no key."""
         async with self.replica.reader.single() as snapshot:
             return await create_only_queries.has_created(snapshot, create_key)
 
     async def _shown_with_warnings(
-        self, project: str, key: str, sent: SecretBody, moves: Iterable[Finding]
+        self, project: str, key: str, sent: SecretBody, findings: Iterable[Finding]
     ) -> ShownSecret:
         approvers = tuple(dict.fromkeys(sent.approved_by or ()))
         async with self.replica.reader.single() as snapshot:
             warnings = await unknown_approvers(snapshot, project, approvers, "approved_by")
-        warnings += map(finding_view, moves)
+        warnings += map(finding_view, findings)
         shown = await self._shown(project, key)
         warnings += await branch_warnings(
             self.replica, self.watcher, project, shown["repositories"], sent.branches or ()
@@ -282,7 +290,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
 
     async def _value_in(self, request: web.Request, name: str, sent: SecretBody) -> bytes | None:
         """Validate the value or the source of a request, and return what to store; None keeps the stored value."""
-        value = None if sent.value is None else _checked(sent.value)
+        value = None if sent.value is None else _checked_value(sent.value)
         if name.startswith(PUSH_LOGIN):
             if (login := _push_login_in(sent)) is None:
                 return None
@@ -365,6 +373,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     async def delete(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = secret_name(request.match_info["name"])
+        # Deleting counts as a change to the empty rule, so it takes an admin if the secret has any restriction.
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
         async with self._changing:
             values, key = await self._selected(request, name)
@@ -374,9 +383,9 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             if "repository" in request.query and not values.rules[key].environments:
                 values.refuse_if_shared(key, request.query.getall("repository"))
             if values.are_per_repository and not key:
-                key = values.only(list(values.rules))
+                key = values.only(list(values.rules))  # there are several, so this raises and asks for a selection
             keys = [key] if key else list(values.rules)
-            for one in keys or [name]:
+            for one in keys or [name]:  # for an unknown secret, the store raises `not_found`
                 await self.secrets.delete(project, one, check)
         return web.Response(status=204)
 
@@ -387,11 +396,11 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     async def rotate_key(self, request: web.Request) -> web.Response:
         return http.answer(SealedAnew(sealed=await self.secrets.rotate_key()))
 
-    async def _shown(self, project: str, name: str) -> ShownSecret:
+    async def _shown(self, project: str, key: str) -> ShownSecret:
         async with self.replica.reader.single() as snapshot:
-            row = await secret_queries.listed_secret(snapshot, project, name)
+            row = await secret_queries.listed_secret(snapshot, project, key)
             if row is None:
-                raise PistageError(Code.NOT_FOUND, f"no secret {name[:100]!r}", hint="pistage secret ls lists them")
+                raise PistageError(Code.NOT_FOUND, f"no secret {key[:100]!r}", hint="pistage secret ls lists them")
             return await secret_view(snapshot, row)
 
 
@@ -447,6 +456,7 @@ def _key_to_set(values: SecretValues, sent: SecretBody, environments: Sequence[R
     if values.rules and sent.environments and not values.are_per_repository:
         own = values.of_environments(sent.environments, sent.repositories or (), environments)
         return values.key_to_set(own, may_add=has_value)
+    # The body selects no value, so there must be at most one. A new secret is stored under its plain name.
     return values.only(list(values.rules) or [values.name])
 
 
@@ -474,7 +484,7 @@ def _push_login_in(sent: SecretBody) -> StoredLogin | None:
     return StoredLogin(username=username, password=password, source=sent.source or "") if is_changed else None
 
 
-def _checked(value: str) -> bytes:
+def _checked_value(value: str) -> bytes:
     content = value.encode()
     if "\0" in value or len(content) > limits.SECRET_BYTES_MAX:
         raise PistageError(
@@ -503,7 +513,8 @@ def _approver(text: str) -> str:
 async def _refusals(decide: Callable[..., Awaitable[object]], attempt: Row) -> dict[str, str]:
     """Map the name of each secret that an attempt may not use to the reason for the denial.
 
-    Each secret is checked separately, because a combined check stops at the first denial.
+    `decide` is `secrets_for`, bound to the attempt's request. Each secret is checked separately, because a combined
+    check stops at the first denial.
     """
     reasons = {}
     for name in dict.fromkeys(use.name for use in secret_uses_of(json.loads(attempt["spec"]), attempt["late"])):

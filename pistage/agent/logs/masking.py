@@ -19,7 +19,7 @@ from pistage.core.values.plaintext import to_plain_text
 MASK = b"***"
 #: The search uses only this many leading bytes of each encoded secret, which for most is the whole of it. A match is
 #: then compared with the full encoded secret.
-_SOUGHT_BYTES = 64
+_PREFIX_BYTES_MAX = 64
 #: The limit on the total size of the searched prefixes. If they exceed it, they are shortened, so that RE2's automaton
 #: stays within its memory limit. The automaton builds its states lazily, and needs only a few hundred for input without
 #: secrets.
@@ -28,7 +28,7 @@ _AUTOMATON_BYTES_MAX = 256 * limits.MIB
 #: Code that truncates a step's string must insert this marker (see `truncate_end` and `end_of`), so that a fragment of
 #: a secret next to it can be masked.
 _CUT = re.compile(" ?… ?".encode())
-_PIECE_BYTES_MIN = 4  # shorter fragments reveal almost nothing and match ordinary text
+_FRAGMENT_BYTES_MIN = 4  # shorter fragments reveal almost nothing and match ordinary text
 #: ANSI color sequences. Tools such as grep and diff insert them in the middle of a word, where readers do not see them.
 #: The pattern captures a run of one or more sequences, each like `ESC[1;31m`, `ESC[K` or `ESC(B`.
 _COLOURS = re.compile(rb"(\x1b(?:\[[0-9;:]{0,40}[mK]|\(B)(?:\x1b(?:\[[0-9;:]{0,40}[mK]|\(B))*)")
@@ -39,7 +39,7 @@ _BEGUN_COLOUR = re.compile(rb"\x1b(?:\[[0-9;:]{0,40}|\()?\Z")
 #: only at the first of several blanks, so that a long run of blanks is not rescanned from each position.
 _WRAPPING = re.compile(rb"((?:(?<![ \t])[ \t]*[\r\n][ \t\r\n]*|\\)+)")
 
-_Span = tuple[int, int]
+_Span = tuple[int, int]  # the offsets of a match's first byte and of the byte after its last
 
 
 class Masks:
@@ -48,8 +48,10 @@ class Masks:
     `added` are values from `::add-mask::`. They may be shorter than secrets, and may contain surrogate escapes.
 
     An "encoding" is a byte string that must be masked: a secret or a part of it, as it is or, for example, in base64.
-    Its "key" is its first `_key_bytes` bytes. A search has two stages. An RE2 expression finds where an encoding may
-    start, and the encodings that have the key at that position are then compared in full, longest first.
+    Its "key" is its first `_key_bytes` bytes, and its "prefix" a longer part of up to `_PREFIX_BYTES_MAX`. A search has
+    two stages. `_prefix_pattern` finds where an encoding may start, and the encodings that have the key at that
+    position are then compared in full, longest first. `_key_pattern` is used only at the end of a chunk, where an
+    encoding may be cut off within its prefix.
 
     `is_last` means that no more text follows, so nothing needs to be withheld as the possible start of a secret.
     """
@@ -57,25 +59,29 @@ class Masks:
     def __init__(self, secrets: Iterable[str], added: Iterable[str] = ()) -> None:
         self._given = tuple(secrets)
         self._added = tuple(added)
-        exact = [value.encode(errors="surrogateescape") for value in self._added]
-        values = (*(raw.decode(errors="replace") for raw in exact), *self._given)
-        self._secrets = dict(zip(exact, self._added, strict=True))  # maps each encoding to its secret
-        self._secrets |= {encoding: secret for secret in values for encoding in encodings_of(secret)}
-        encodings = set(self._secrets)
-        self._key_bytes = min([limits.MASK_CHARS_MIN, *map(len, exact)])  # no encoding is shorter
-        self._longest = max(map(len, encodings), default=0)
+        # An added value is masked as the exact bytes that the step printed, however short. Like a secret, it is also
+        # masked in its other encodings, which are computed from valid text.
+        added_bytes = [value.encode(errors="surrogateescape") for value in self._added]
+        added_texts = [raw.decode(errors="replace") for raw in added_bytes]
+        values = (*added_texts, *self._given)
+        self._secret_by_encoding = dict(zip(added_bytes, self._added, strict=True))
+        self._secret_by_encoding |= {encoding: secret for secret in values for encoding in encodings_of(secret)}
+        encodings = set(self._secret_by_encoding)
+        self._key_bytes = min([limits.MASK_CHARS_MIN, *map(len, added_bytes)])  # no encoding is shorter
+        self._longest_bytes = max(map(len, encodings), default=0)
         by_key: defaultdict[bytes, list[bytes]] = defaultdict(list)
         for encoding in sorted(encodings, key=lambda one: (-len(one), one)):
             by_key[encoding[: self._key_bytes]].append(encoding)
         self._by_key = {key: tuple(longest_first) for key, longest_first in by_key.items()}
         #: `_beginnings[n]` holds the first n bytes of every encoding, for each n that is less than the length of a key.
         self._beginnings = tuple(frozenset(key[:length] for key in by_key) for length in range(self._key_bytes))
-        if encodings:
-            self._sought = _any_of(_sought_of(encodings, self._key_bytes))
-            self._keys = _any_of(set(by_key))
+        if encodings:  # otherwise this object is falsy, has no patterns, and must not be asked to scan
+            self._prefix_pattern = _any_of(_prefixes_of(encodings, self._key_bytes))
+            self._key_pattern = _any_of(set(by_key))
 
     def __bool__(self) -> bool:
-        return bool(self._longest)
+        """Return whether there is anything to mask."""
+        return bool(self._longest_bytes)
 
     def plus(self, secrets: Iterable[str], added: Iterable[str] = ()) -> Masks:
         """Return masks for these secrets, and for `secrets` and `added`."""
@@ -117,7 +123,7 @@ class Masks:
             spans, _ = self._find(data, is_last=True)
             if spans:
                 start, stop = spans[0]
-                return self._secrets[data[start:stop]]
+                return self._secret_by_encoding[data[start:stop]]
         return None
 
     def scan(self, text: bytes, *, is_last: bool) -> tuple[bytes, bytes]:
@@ -135,7 +141,9 @@ class Masks:
 
         Like `scan`, return the masked text and an unmasked remainder that may be the start of a secret.
         """
-        begun = None if is_last else _BEGUN_COLOUR.search(text, max(0, text.rfind(b"\x1b")))
+        # An incomplete color sequence at the end is not searched, so it becomes part of the remainder.
+        last_escape = max(0, text.rfind(b"\x1b"))
+        begun = None if is_last else _BEGUN_COLOUR.search(text, last_escape)
         whole = text[: begun.start()] if begun else text
         pieces = _COLOURS.split(whole)  # alternating text and color sequences
         if max(map(len, pieces[1::2]), default=0) > _COLOURS_BYTES_MAX:
@@ -149,14 +157,18 @@ class Masks:
         The pieces `[b"sec", colour, b"ret"]` are searched as the plain text `b"secret"`. The returned offsets refer to
         all pieces joined, so the span of that match includes the color sequence.
         """
-        plain_ends = list(accumulate(map(len, pieces[::2])))
-        ignored_bytes = [0, *accumulate(map(len, pieces[1::2]))]
+        plain_pieces = pieces[::2]
+        ignored_pieces = pieces[1::2]
+        plain_ends = list(accumulate(map(len, plain_pieces)))  # where each plain piece ends in the plain text
+        ignored_bytes = [0, *accumulate(map(len, ignored_pieces))]  # item n is the size of the first n ignored pieces
 
         def full_offset(plain_offset: int) -> int:
-            ignored_pieces_before = min(bisect_right(plain_ends, plain_offset), len(ignored_bytes) - 1)
+            # An ignored piece follows each plain piece except the last.
+            plain_pieces_before = bisect_right(plain_ends, plain_offset)
+            ignored_pieces_before = min(plain_pieces_before, len(ignored_pieces))
             return plain_offset + ignored_bytes[ignored_pieces_before]
 
-        spans, end = self._find(b"".join(pieces[::2]), is_last=is_last)
+        spans, end = self._find(b"".join(plain_pieces), is_last=is_last)
         # A span ends right after its last byte, which leaves out an ignored piece that follows it.
         return [(full_offset(start), full_offset(stop - 1) + 1) for start, stop in spans], full_offset(end)
 
@@ -169,10 +181,10 @@ class Masks:
         """
         spans: list[_Span] = []
         at = 0
-        end = len(text) if is_last else self._unfinished_start(text, 0)
-        while (found := self._sought.search(text, at)) is not None:
+        safe_end = len(text) if is_last else self._unfinished_start(text, 0)
+        while (found := self._prefix_pattern.search(text, at)) is not None:
             start = found.start()
-            if start >= end:
+            if start >= safe_end:
                 break
             known = self._by_key[text[start : start + self._key_bytes]]
             encoding = next((one for one in known if text.startswith(one, start)), None)
@@ -181,15 +193,17 @@ class Masks:
                 continue
             at = start + len(encoding)
             spans.append((start, at))
-            if end < at:  # the match extends into the bytes that were to be withheld
-                end = self._unfinished_start(text, at)
-        return spans, end
+            if safe_end < at:  # the match extends into the bytes that were to be withheld
+                safe_end = self._unfinished_start(text, at)
+        return spans, safe_end
 
     def _mask_with_fragments(self, text: str, *, is_cut: bool) -> str:
         """Mask whole secrets and the fragments next to a `…`. With `is_cut`, drop a secret's start at the very end."""
         data = text.encode(errors="replace")
         spans, end = self._find(data, is_last=not is_cut)
-        return _replaced(data[:end], sorted([*spans, *self._beside_cuts(data[:end])])).decode(errors="replace")
+        kept = data[:end]
+        fragments = self._beside_cuts(kept)
+        return _replaced(kept, sorted([*spans, *fragments])).decode(errors="replace")
 
     def _beside_cuts(self, text: bytes) -> Iterator[_Span]:
         """Yield the (start, end) offsets of partial secrets next to a `…` that marks a truncation in `text`.
@@ -203,23 +217,27 @@ class Masks:
             piece = text[start:stop]
             if stop < len(text):  # a marker follows, so the piece may end with the start of a secret
                 at = self._unfinished_start(piece, 0)
-                if len(piece) - at >= _PIECE_BYTES_MIN:
+                if len(piece) - at >= _FRAGMENT_BYTES_MIN:
                     yield start + at, stop
-            if not start:
-                continue
-            # A marker precedes the piece. Find the piece's longest prefix that is the end of a secret.
-            for length in range(min(len(piece), self._longest), _PIECE_BYTES_MIN - 1, -1):
-                known = self._by_end.get(piece[length - _PIECE_BYTES_MIN : length], ())
-                if any(one.endswith(piece[:length]) for one in known):
+            if start > 0:  # a marker precedes the piece, so it may start with the end of a secret
+                length = self._leading_fragment_bytes(piece)
+                if length:
                     yield start, start + length
-                    break
+
+    def _leading_fragment_bytes(self, piece: bytes) -> int:
+        """Return the length of the longest start of `piece` that is the end of a secret, or 0 if there is none."""
+        for length in range(min(len(piece), self._longest_bytes), _FRAGMENT_BYTES_MIN - 1, -1):
+            known = self._by_end.get(piece[length - _FRAGMENT_BYTES_MIN : length], ())
+            if any(one.endswith(piece[:length]) for one in known):
+                return length
+        return 0
 
     @cached_property
     def _by_end(self) -> dict[bytes, list[bytes]]:
-        """Return the encodings, grouped by their last `_PIECE_BYTES_MIN` bytes."""
+        """Return the encodings, grouped by their last `_FRAGMENT_BYTES_MIN` bytes."""
         by_end: defaultdict[bytes, list[bytes]] = defaultdict(list)
-        for encoding in self._secrets:
-            by_end[encoding[-_PIECE_BYTES_MIN:]].append(encoding)
+        for encoding in self._secret_by_encoding:
+            by_end[encoding[-_FRAGMENT_BYTES_MIN:]].append(encoding)
         return by_end
 
     def _unfinished_start(self, text: bytes, start: int) -> int:
@@ -228,8 +246,8 @@ class Masks:
         Return the offset of the longest such suffix at or after `start`, or `len(text)` if there is none. All encodings
         of the secrets are considered.
         """
-        at = max(start, len(text) - self._longest + 1)
-        while (found := self._keys.search(text, at)) is not None:
+        at = max(start, len(text) - self._longest_bytes + 1)
+        while (found := self._key_pattern.search(text, at)) is not None:
             at = found.start()
             rest = text[at:]
             if any(len(one) > len(rest) and one.startswith(rest) for one in self._by_key[rest[: self._key_bytes]]):
@@ -247,7 +265,9 @@ class Masker:
 
     def __init__(self, masks: Masks) -> None:
         self.masks = masks  # may be replaced; the withheld bytes are then searched for the new secrets too
-        self._held = self._held_coloured = b""
+        # The stream passes through two scans, and each withholds its own remainder.
+        self._held = b""  # by `scan`
+        self._held_coloured = b""  # by `scan_coloured`, which searches the output of `scan`
 
     def feed(self, data: bytes) -> bytes:
         """Return the masked output that is safe to emit. Bytes that may be the start of a secret are withheld."""
@@ -277,7 +297,9 @@ def _replaced(text: bytes, spans: list[_Span], *, keeps_colours: bool = False) -
     done = 0
     for start, stop in spans:
         if start >= done:
-            pieces += (text[done:start], MASK, *(_COLOURS.findall(text, start, stop) if keeps_colours else ()))
+            pieces += (text[done:start], MASK)
+            if keeps_colours:  # the color sequences within the secret follow its mask
+                pieces += _COLOURS.findall(text, start, stop)
         done = max(done, stop)
     return b"".join([*pieces, text[done:]]) if pieces else text
 
@@ -286,25 +308,29 @@ def _with_long_colour_runs_as_text(pieces: list[bytes]) -> list[bytes]:
     """Return alternating text and color `pieces`, with each overlong run of colors moved into the text after it."""
     joined = pieces[:1]
     for colours, text in zip(pieces[1::2], pieces[2::2], strict=True):
-        joined += (b"", colours + text) if len(colours) > _COLOURS_BYTES_MAX else (colours, text)
+        if len(colours) > _COLOURS_BYTES_MAX:
+            joined += (b"", colours + text)  # an empty run of colors keeps the pieces alternating
+        else:
+            joined += (colours, text)
     return joined
 
 
-def _sought_of(encodings: set[bytes], length_min: int) -> set[bytes]:
+def _prefixes_of(encodings: set[bytes], length_min: int) -> set[bytes]:
     """Return prefixes of the encoded secrets (`encodings`), to build the pattern that finds them in logs.
 
     The pattern has a size limit, so the prefixes are shortened as needed to stay within that limit. Shortening also
     merges encodings that start with the same bytes.
     """
-    length = _SOUGHT_BYTES
+    length = _PREFIX_BYTES_MAX
     while True:
-        sought = {encoding[:length] for encoding in encodings}
-        if length == length_min or sum(map(len, sought)) <= _PROGRAM_BYTES:
-            return sought
+        prefixes = {encoding[:length] for encoding in encodings}
+        if length == length_min or sum(map(len, prefixes)) <= _PROGRAM_BYTES:
+            return prefixes
         length = max(length_min, length // 2)
 
 
 def _any_of(literals: set[bytes]) -> Any:
+    """Compile an RE2 expression that matches any of the `literals`, byte for byte."""
     options = re2.Options()
     options.encoding = re2.Options.Encoding.LATIN1
     options.never_capture = True

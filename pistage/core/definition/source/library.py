@@ -67,12 +67,12 @@ def suggest_action(actions: Actions | None, name: str) -> str | None:
 
 _COMPARED_MAX = 10  # maximum number of missing actions that get a suggestion; each is compared with all names
 # Top-level keys that reveal the format of a file.
-_PISTAGES = ("uses", "run", "script")  # the YAML syntax
-_PIPELINE = ("pipelineTasks", "pipeline")  # pipeline JSON
-_RUNS = ("command", "entrypoint", "dep", "settings")  # the YAML syntax, for a file that is a single step
-# Pistage's keys that hold tasks or steps, and all that define work. Another tool's key for one of them gets a hint.
-_GROUPS = frozenset({"tasks", "uses", "steps"})
-_WORK = _GROUPS | {"run", "dep"}
+_YAML_KEYS = ("uses", "run", "script")  # the YAML syntax, whose dialect is "pistages"
+_JSON_KEYS = ("pipelineTasks", "pipeline")  # pipeline JSON, whose dialect is "pipeline"
+_SINGLE_STEP_KEYS = ("command", "entrypoint", "dep", "settings")  # the YAML syntax, for a file that is a single step
+# If a file uses another tool's key in place of one of these, the error points to that key.
+_GROUP_KEYS = frozenset({"tasks", "uses", "steps"})  # they hold tasks or steps
+_WORK_KEYS = _GROUP_KEYS | {"run", "dep"}  # they define something to run
 
 
 def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
@@ -85,24 +85,22 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
     if root.entries.keys() >= {"tasks", "uses"}:
         message = "'tasks' cannot be combined with 'uses', its older name"
         report.slip(root.keys["tasks"], "two-dialects", message, "move all tasks under 'tasks', and remove 'uses'")
-    keys = [key for key in (*_PISTAGES, *_PIPELINE) if key in root.entries]
+    keys = [key for key in (*_YAML_KEYS, *_JSON_KEYS) if key in root.entries]
     present = [key for key in keys if root.get(key) is not None]
     if not present:  # if all of these keys are null, the first one still decides the format
         present = keys[:1]
     if len(present) > 1:
-        report.error(
-            root.keys[present[1]],
-            "two-dialects",
-            f"a pipeline file cannot have both '{present[0]}' and '{present[1]}'",
-            f"remove one of them, or move '{present[1]}' into a task"
-            if present[0] == "uses" and present[1] in _PISTAGES
-            else "keep one of them",
-        )
+        first, second = present[:2]
+        hint = "keep one of them"
+        if first == "uses" and second in _YAML_KEYS:
+            hint = f"remove one of them, or move '{second}' into a task"
+        message = f"a pipeline file cannot have both '{first}' and '{second}'"
+        report.error(root.keys[second], "two-dialects", message, hint)
         return None
     if present:
-        return "pistages" if present[0] in _PISTAGES else "pipeline"
+        return "pistages" if present[0] in _YAML_KEYS else "pipeline"
     has_image_step = looks_like_build(root.get("build")) or names_tags(root.get("publish"))
-    if has_image_step or any(root.get(key) is not None for key in _RUNS):
+    if has_image_step or any(root.get(key) is not None for key in _SINGLE_STEP_KEYS):
         return "pistages"
     _note_no_dialect(root, report)
     return None
@@ -111,18 +109,21 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
 def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     """Report that the file defines nothing to run, pointing to a misspelled key or another tool's key if present."""
     for key in root.keys:
-        if key.lower() in {"tasks", *_PISTAGES}:
+        if key.lower() in {"tasks", *_YAML_KEYS}:
             hint = f"did you mean '{key.lower()}'?"
             report.error(root.keys[key], "no-dialect", f"'{key}' is not recognized in a pipeline file", hint)
             return
     if note_resource(root, report):
         return
     explanations = {key: explain_unknown_key(key, DEFINITION, homes=HOMES) for key in root.keys if key not in LEAF.keys}
-    found = [key for key, one in explanations.items() if key in UNSUPPORTED_KEYS or one.called in _WORK]
-    if found:
-        work = next((key for key in found if explanations[key].called in _GROUPS), found[0])
-        code = explanations[work].code if work in UNSUPPORTED_KEYS else "no-dialect"
-        report.error(root.keys[work], code, explanations[work].message, explanations[work].hint)
+    # `called` is Pistage's name for another tool's key.
+    suspects = [key for key, one in explanations.items() if key in UNSUPPORTED_KEYS or one.called in _WORK_KEYS]
+    if suspects:
+        # Report only one key, preferably one that holds tasks or steps.
+        culprit = next((key for key in suspects if explanations[key].called in _GROUP_KEYS), suspects[0])
+        explanation = explanations[culprit]
+        code = explanation.code if culprit in UNSUPPORTED_KEYS else "no-dialect"
+        report.error(root.keys[culprit], code, explanation.message, explanation.hint)
         return
     if typo := misspelt_run(root.keys):
         report.error(
@@ -141,6 +142,9 @@ class Library(Mutable, kw_only=False):
     """Loads and caches the actions (reusable pipelines) that a pipeline calls, while that pipeline is planned.
 
     A missing action is an error if `is_strict` is set. Otherwise, as in `lint`, it is a warning.
+
+    The "root" is the file that is being planned. A `dep` or `call` can name a registered action, a file of the root's
+    repository, or a "remote" file of another repository.
     """
 
     actions: Actions | None
@@ -153,19 +157,19 @@ class Library(Mutable, kw_only=False):
     commit: Commit | None = None
     root_text: str | bytes = ""
     pins: dict[str, Pin] = field(default_factory=dict)
-    has_private_files: bool = False
+    has_private_files: bool = False  # a remote file was loaded from a private repository
     missing: dict[str, None] = field(default_factory=dict)  # the names that were not found, as an ordered set
-    _definitions: dict[str, Definition | None] = field(default_factory=dict)
-    _scheduled_names: set[str] | None = None
+    _definitions: dict[str, Definition | None] = field(default_factory=dict)  # None: it is missing or invalid
+    _scheduled_names: set[str] | None = None  # None until `is_scheduled` computes it
     # For each called name, the file of another repository that it means, or None for an action or a local file.
     _remotes: dict[str, RemoteFile | None] = field(default_factory=dict)
-    _is_root_accepted: bool | None = None
+    _is_root_accepted: bool | None = None  # None until `is_root_accepted` computes it
     parse: TreeReader = read_tree
 
     def is_root_accepted(self) -> bool:
         """Return whether the root file is the latest version of a registered action, and an admin accepted it."""
         if isinstance(self.actions, Catalogue) and not self.actions.knows_acceptance:
-            return False  # a failed lookup would print warnings
+            return False  # the lookup could only say no, and would print warnings if it failed
         if self._is_root_accepted is None:
             try:
                 own = None if self.actions is None or self.is_of_repository else self.actions(self.root_name)
@@ -193,11 +197,12 @@ class Library(Mutable, kw_only=False):
         name = shortened(dep.text)
         if found is None:
             return None
-        if found.groups and not any(group.call for group in found.groups):
-            return found
-        problem = "has a task with 'call', so it cannot become steps"
-        if not found.groups:
+        if not found.groups:  # the groups are its tasks; pipeline JSON is not parsed here, so it has none
             problem = "is pipeline JSON; 'dep' must name an action with 'run' or 'tasks'"
+        elif any(group.call for group in found.groups):
+            problem = "has a task with 'call', so it cannot become steps"
+        else:
+            return found
         report.error(dep, "dep-on-pipeline", f"'{name}' {problem}", f"write a task with call: {name}")
         return None
 
@@ -206,6 +211,7 @@ class Library(Mutable, kw_only=False):
     ) -> Definition | None:
         """Return the pipeline that `call` names. Unlike `definition_of`, this accepts any pipeline."""
         name = dep.text
+        # The first use of a name decides whether it means a remote file, and which. All later uses must agree.
         if self._remotes.setdefault(name, remote) != remote:
             report.error(dep, "repeated-name", f"'{shortened(name)}' names an action and a file", "rename the action")
             return None
@@ -230,11 +236,14 @@ class Library(Mutable, kw_only=False):
                 self._load_remote(dep, report, remote) if remote else self._load(dep, report, chain)
             )
         elif name in self.missing and remote is None:
-            self._note_missing(dep, report, chain)
+            self._note_missing(dep, report, chain)  # the lookup is cached, but each use gets its own diagnostic
         return self._definitions[name]
 
     def full_name(self, name: str, chain: tuple[str, ...] = ()) -> str:
-        """Return the name of the pipeline at the end of `chain`, prefixed with its own repository if it has one."""
+        """Prefix `name`, the name of a pipeline, with the repository that its file comes from, if any.
+
+        The pipeline is the last one that `chain` calls, or the root if `chain` is empty.
+        """
         if chain and (remote := self._remotes.get(chain[-1])):
             return f"{remote.repository}/{name}"[: limits.NAME_CHARS_MAX].rstrip()
         if self.commit is None:
@@ -290,8 +299,9 @@ class Library(Mutable, kw_only=False):
         return self._parse(path, self.commit.files[path], file=path)
 
     def _load_remote(self, dep: ScalarNode, report: DocumentReport, remote: RemoteFile) -> Definition | None:
-        """Load a file of another repository. `found` is its commit, a reason for refusal, or None outside a master."""
+        """Load a file of another repository, or return None after reporting why that is not possible."""
         commits = self.actions.commits if isinstance(self.actions, Catalogue) else None
+        # `found` is the commit, or a string that says why it is refused, or None if this process is not a master.
         found = commits(remote.repository, remote.ref) if commits else None
         place = f"{remote.repository}@{remote.ref}"
         if isinstance(found, CalledCommit) and remote.path in found.files:
@@ -343,7 +353,7 @@ class Library(Mutable, kw_only=False):
         if self.is_file(name):
             self._note_missing_file(dep, report)
             return
-        if name == self.root_name and not self.is_of_repository:
+        if name == self.root_name and not self.is_of_repository:  # the root calls itself, before it is registered
             self._refuse_cycle(dep, report, (name, *chain, name))
             return
         if names_a_file(name) and self.is_strict:
@@ -358,15 +368,13 @@ class Library(Mutable, kw_only=False):
         advice = hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")
         if self.is_of_repository and name.endswith(ENDINGS):
             advice = f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"
-        hint = (
-            f"did you mean '{shortened(near, 40)}'?"
-            if near
-            else advice or "register it with pistage action put FILE, or correct the name"
-        )
+        if near:
+            advice = f"did you mean '{shortened(near, 40)}'?"
         if self.is_strict:
+            hint = advice or "register it with pistage action put FILE, or correct the name"
             report.error(dep, "unknown-action", f"there is no action '{shortened(name)}'{via}", hint)
         else:
-            hint = hint if near or advice else "register it before the run"
+            hint = advice or "register it before the run"
             report.warn(dep, "unknown-action", f"the action '{shortened(name)}' was not found{via}", hint)
 
     def _refuse_cycle(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> None:

@@ -1,4 +1,9 @@
-"""Queries for agent join tokens ("invitations"), agent credentials, browser sessions and passwords."""
+"""Queries for agent join tokens ("invitations"), agent credentials, browser sessions and passwords.
+
+A join token is valid only under the cluster token that it was created with, whose digest is in its column `token`.
+Older masters left that column NULL, and `COALESCE(token, ?) = ?` accepts such a join token too. The column `once` is
+"fresh" or "spent" for an agent that runs only one task, and NULL for any other.
+"""
 
 from __future__ import annotations
 
@@ -68,19 +73,21 @@ async def password_of(snapshot: Snapshot, user: str) -> str | None:
     return None if row is None else row["password"]
 
 
-#: Also match the agent's credential. An agent that has joined repeats its request if the response was lost, possibly
-#: after its join token has been deleted.
+#: Matches the join token ?1 under the cluster token ?3, or the agent's credential ?2. The credential counts because an
+#: agent that has joined repeats its request if the response was lost, possibly after its join token has been deleted.
 _IS_KNOWN: Final = """
 SELECT 1 FROM agent_invitation WHERE digest = ?1 AND COALESCE(token, ?3) = ?3
 UNION ALL SELECT 1 FROM agent_credential WHERE digest = ?2
 """
-#: ?1 is the current time, and ?2 the cluster token's digest. `token` is NULL in a join token from older masters.
+#: ?1 is the current time, which `IS_OPEN` reads, and ?2 the cluster token's digest. `maker` is the digest of the
+#: credential that created the join token. If that was an API token, `maker_token` is its id.
 _INVITATIONS: Final = f"""
 SELECT digest, owner, ends_at, maker, (SELECT id FROM token WHERE token.digest = maker) AS maker_token,
   agents_max, {AGENTS_LEFT} AS agents_left, name, labels, projects, once,
   {IS_OPEN} AND COALESCE(token, ?2) = ?2 AS is_open
 FROM agent_invitation ORDER BY ends_at, digest
 """
+#: `ORDER BY 3` sorts by the third result column, the name.
 _JOINED: Final = """
 SELECT invitation, agent_id, COALESCE(credential.name, agent.name, agent_id) AS name
 FROM agent_credential AS credential LEFT JOIN agent ON agent.id = agent_id WHERE revoked_at IS NULL ORDER BY 3, agent_id
@@ -108,10 +115,10 @@ async def is_enrollment_closed(snapshot: Snapshot, agent_id: str, token_digest: 
 
 async def is_name_of_other_agent(snapshot: Snapshot, word: str, agent_id: str) -> bool:
     """Return whether `word` is the name or id of any agent other than `agent_id`, connected or not."""
-    return bool(await snapshot.value(_IS_ANOTHERS, (word, agent_id)))
+    return bool(await snapshot.value(_IS_NAME_OF_OTHER, (word, agent_id)))
 
 
-_IS_ANOTHERS: Final = """
+_IS_NAME_OF_OTHER: Final = """
 SELECT EXISTS (SELECT 1 FROM agent WHERE ?1 IN (id, name) AND id != ?2)
 OR EXISTS (SELECT 1 FROM agent_credential WHERE (agent_id = ?1 OR name = ?1) AND agent_id != ?2 AND revoked_at IS NULL)
 """
@@ -120,8 +127,8 @@ OR EXISTS (SELECT 1 FROM agent_credential WHERE (agent_id = ?1 OR name = ?1) AND
 async def credential(snapshot: Snapshot, digest: str) -> Row | None:
     """Look up an agent's credential by the digest of its secret, or return None if there is no match.
 
-    The row names the agent (`agent_id`) and the time of any revocation (`revoked_at`). It also has the columns
-    `granted_from` and `once` of the table `agent_credential`.
+    The row has the agent (`agent_id`), the time of any revocation (`revoked_at`) and `once`. `granted_from` is the log
+    index at which the agent was granted its name and labels, or NULL if it joined under older masters.
     """
     return await snapshot.row(
         "SELECT agent_id, revoked_at, granted_from, once FROM agent_credential WHERE digest = ?", (digest,)
@@ -140,8 +147,8 @@ async def credentials_to_refresh(snapshot: Snapshot, now: int, *, seen_before: i
     If a row's `is_known` is true, the credential belongs to a registered agent and was last marked at or before the
     time `seen_before`. Otherwise the credential is obsolete and should be deleted.
     """
-    bounds = (seen_before, now - limits.CREDENTIAL_KEPT_MS, now)
-    return await snapshot.rows(_TO_REFRESH, (*bounds, limits.CREDENTIALS_REFRESHED_AT_ONCE))
+    obsolete_before = now - limits.CREDENTIAL_KEPT_MS
+    return await snapshot.rows(_TO_REFRESH, (seen_before, obsolete_before, now, limits.CREDENTIALS_REFRESHED_AT_ONCE))
 
 
 async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
@@ -155,21 +162,24 @@ async def is_adoption_due(snapshot: Snapshot, token_digest: str) -> bool:
 
 
 async def grant(snapshot: Snapshot, credential: str) -> Row | None:
-    """Return the agent name and labels that were assigned to an agent's credential when it joined, or None if the
-    credential is revoked.
+    """Return the name and labels that an agent was granted when it joined.
+
+    `credential` is the digest of the agent's secret. Return None if it is unknown or revoked.
     """
     return await snapshot.row(_GRANT, (credential,))
 
 
 async def is_name_reserved(snapshot: Snapshot, name: str, now: int) -> bool:
-    """Return whether an agent name is taken, because a valid join token or agent credential was issued for that
-    name.
-    """
-    return bool(await snapshot.value(_IS_PROMISED, (now, name)))
+    """Return whether a valid join token or agent credential was issued for this agent name."""
+    return bool(await snapshot.value(_IS_NAME_RESERVED, (now, name)))
 
 
-#: A registered agent's credential is selected if it is valid and was last marked by the first time. Any other is
-#: selected if it was last marked by the second time, and its join token is gone or has expired by the third.
+#: The parameters are `seen_before`, `obsolete_before`, `now` and the limit. `at` is when a credential was last marked
+#: as in use. The two branches of the CASE are:
+#:
+#: - The agent is registered. Its credential must be marked again if it is valid and `at` <= `seen_before`.
+#: - The agent is not registered. Its credential must be deleted if `at` <= `obsolete_before`, and its join token is
+#:   gone or has expired by `now`.
 _TO_REFRESH = """
 SELECT digest, agent_id IN (SELECT id FROM agent) AS is_known FROM agent_credential
 WHERE CASE WHEN agent_id IN (SELECT id FROM agent) THEN revoked_at IS NULL AND at <= ?
@@ -189,8 +199,9 @@ SELECT granted_name, once,
 FROM agent_credential AS credential LEFT JOIN agent ON agent.id = credential.agent_id
 WHERE digest = ? AND revoked_at IS NULL
 """
-#: A granted name is reserved for its agent even before that agent has joined or connected.
-_IS_PROMISED: Final = f"""
+#: A granted name (?2) is reserved for its agent even before that agent has joined or connected. ?1 is the current time,
+#: which `IS_OPEN` reads.
+_IS_NAME_RESERVED: Final = f"""
 SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE name = ?2 AND {IS_OPEN})
 OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_name = ?2 AND revoked_at IS NULL)
 """

@@ -25,8 +25,8 @@ from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
 
 # Allowance for clock skew: an id has the timestamp of the master that created it.
-_CLOCKS_MS: Final = limits.ID_AHEAD_MAX_MS
-_NAMES_EACH: Final = 20  # up to this many names, runs are looked up through the name index
+_CLOCK_SKEW_MS: Final = limits.ID_AHEAD_MAX_MS
+_NAME_KEYS_MAX: Final = 20  # up to this many names, runs are looked up through the name index
 _NAMES_MAX: Final = 2_000  # above this many names, each run's name is tested instead
 # The kind of trigger that started a run. SQLite uses the index `run_by_starter` only for exactly this expression.
 _STARTER: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '')"
@@ -73,7 +73,7 @@ class RunFilter(Frozen):
     until: int = FOREVER
     git: GitFilter | None = None
     awaits_person: bool = False
-    hides_remote: bool = False
+    hides_remote: bool = False  # leave out the runs that match `IS_REMOTE`
 
 
 async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor: str | None) -> Sequence[Row]:
@@ -85,7 +85,7 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     uses the index on actor, owner, queue or trigger, or else that on project.
     """
     conditions = _conditions_of(wanted, cursor)
-    actors = []
+    actors = []  # the values of `_ACTOR` that can stand for the wanted user
     if wanted.actor is not None:
         logins = await logins_of(snapshot, wanted.project, wanted.actor)
         pushers = {repository: f"@{login.lower()}" for repository, login in logins.items()}
@@ -93,35 +93,41 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
         actors = [wanted.actor, *set(pushers.values())]
     if wanted.git is not None:
         return await _newest_of_commits(snapshot, wanted, wanted.git, conditions, count)
+
     names = await _names_of(snapshot, wanted)
-    if names is None and wanted.name_part is not None:
-        conditions.add(_HAS_PART, wanted.name_part)
-    is_by_name = names is not None and len(names) <= _NAMES_EACH
-    # Avoid the state index if the filter has `succeeded` and other conditions. Most runs succeed, so checking all of
-    # them would be the slowest option.
-    is_by_state = (
-        bool(wanted.states)
-        and not is_by_name
-        and (State.SUCCEEDED not in wanted.states or wanted == _by_states(wanted))
-    )
-    if names is not None and not is_by_name:
+    if names is not None:
+        if len(names) <= _NAME_KEYS_MAX:
+            return await _newest_of_pipelines(snapshot, names, wanted.states, conditions, count)
         conditions.add_one_of("name", names)
-    if is_by_name:
-        keys = [{"name": name} for name in names or ()]
-        if not wanted.states:
-            return await _newest_of(snapshot, keys, conditions, count)
-        keys = [key | {"state": state} for key in keys for state in wanted.states]
-        return await _newest_of(snapshot, keys, conditions, count, source="run INDEXED BY run_by_name_and_state")
-    if is_by_state:
-        return await _newest_of(snapshot, [{"state": state} for state in wanted.states], conditions, count)
+    elif wanted.name_part is not None:  # too many names match to list them
+        conditions.add(_HAS_PART, wanted.name_part)
+
     if wanted.states:
+        # Avoid the state index if the filter has `succeeded` and other conditions. Most runs succeed, so checking all
+        # of them would be the slowest option.
+        if State.SUCCEEDED not in wanted.states or _has_only_states(wanted):
+            return await _newest_of(snapshot, [{"state": state} for state in wanted.states], conditions, count)
         conditions.add_one_of("state", wanted.states)
+
     keys, source = _keys_of_origin(wanted, actors)
     return await _newest_of(snapshot, keys, conditions, count, source=source)
 
 
+async def _newest_of_pipelines(
+    snapshot: Snapshot, names: Sequence[str], states: Sequence[str], conditions: _Conditions, count: int
+) -> Sequence[Row]:
+    """Return the newest `count` runs of a few pipelines, through an index on the name. Without `states`, all match."""
+    if not states:
+        return await _newest_of(snapshot, [{"name": name} for name in names], conditions, count)
+    keys = [{"name": name, "state": state} for name in names for state in states]
+    return await _newest_of(snapshot, keys, conditions, count, source="run INDEXED BY run_by_name_and_state")
+
+
 def _keys_of_origin(wanted: RunFilter, actors: Sequence[str]) -> tuple[list[dict[str, str]], str]:
-    """Return the keys and the source for `_newest_of` that use the index on actor, owner, queue or trigger, if any."""
+    """Choose the index on actor, owner, queue or trigger, and return the `keys` and the `source` for `_newest_of`.
+
+    If none applies, the result is a single empty key, which matches every run.
+    """
     if not wanted.awaits_person:  # the few waiting runs are found by their ids
         if actors:
             return [{_ACTOR: actor} for actor in actors], "run INDEXED BY run_by_actor"
@@ -149,7 +155,8 @@ async def _newest_of_commits(
         if value is not None:
             conditions.add(f"{column} = ?", value)
     if git.commit is not None:
-        conditions.add("git_commit >= ? AND git_commit < ?", git.commit, git.commit + "~")  # matches the prefix
+        # "~" sorts after every hexadecimal digit, so this range has the commits that start with the prefix.
+        conditions.add("git_commit >= ? AND git_commit < ?", git.commit, git.commit + "~")
     if wanted.name_part is not None:
         conditions.add(_HAS_PART, wanted.name_part)
     events = git.events or list(GitEvent)
@@ -174,12 +181,9 @@ def _index_for(git: GitFilter) -> str:
     return "run_by_event" if git.repository is None else "run_by_repository"
 
 
-def _by_states(wanted: RunFilter) -> RunFilter:
-    """Return a copy of the run filter `wanted` with only its project and run states.
-
-    If the copy equals `wanted`, the filter has no other conditions.
-    """
-    return RunFilter(project=wanted.project, states=wanted.states, hides_remote=wanted.hides_remote)
+def _has_only_states(wanted: RunFilter) -> bool:
+    """Return whether a filter has no conditions besides the project, the run states and `hides_remote`."""
+    return wanted == RunFilter(project=wanted.project, states=wanted.states, hides_remote=wanted.hides_remote)
 
 
 async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | None:
@@ -244,10 +248,11 @@ def _conditions_of(wanted: RunFilter, cursor: str | None) -> _Conditions:
     if wanted.starters:
         kinds = [f'"kind":"{kind}"' for kind in wanted.starters]  # as it appears in the JSON of a `Trigger`
         found.add(f"({' OR '.join('instr(started_by, ?) > 0' for _ in kinds)})", *kinds)
+    # The bounds on `id` limit the part of the index that is read, and those on `created_at` are exact.
     if wanted.since:
-        found.add("id >= ? AND created_at >= ?", _id_at(wanted.since - _CLOCKS_MS), wanted.since)
+        found.add("id >= ? AND created_at >= ?", _id_at(wanted.since - _CLOCK_SKEW_MS), wanted.since)
     if wanted.until < FOREVER:
-        found.add("id < ? AND created_at < ?", _id_at(wanted.until + _CLOCKS_MS), wanted.until)
+        found.add("id < ? AND created_at < ?", _id_at(wanted.until + _CLOCK_SKEW_MS), wanted.until)
     return found
 
 
@@ -260,20 +265,23 @@ def _id_at(ms: int) -> str:
 
 
 async def _newest_of(
-    snapshot: Snapshot, one_of: Sequence[Mapping[str, str]], conditions: _Conditions, count: int, *, source: str = "run"
+    snapshot: Snapshot, keys: Sequence[Mapping[str, str]], conditions: _Conditions, count: int, *, source: str = "run"
 ) -> Sequence[Row]:
-    """Return the newest `count` runs that meet all `conditions` and match at least one item of `one_of`.
+    """Return the newest `count` runs that meet all `conditions` and match at least one of the `keys`.
 
-    Each item maps columns to required values, for example `[{"state": "failed"}, {"state": "cancelled"}]`.
+    Each key maps columns to required values, for example `[{"state": "failed"}, {"state": "cancelled"}]`. The empty key
+    in `[{}]` matches every run. `source` is the FROM clause, which may name an index.
     """
+    if not keys:
+        return []
     parts = []
     values = []
-    for one in one_of:
-        where = " AND ".join([*conditions.sql, *(f"{column} = ?" for column in one)])
+    for key in keys:
+        where = " AND ".join([*conditions.sql, *(f"{column} = ?" for column in key)])
         parts.append(f"FROM {source} WHERE {where} ORDER BY id DESC LIMIT ?")
-        values += [*conditions.values, *one.values(), count]
-    if len(parts) <= 1:
-        return await snapshot.rows(f"SELECT {RUN_COLUMNS} {parts[0]}", values) if parts else []
+        values += [*conditions.values, *key.values(), count]
+    if len(parts) == 1:
+        return await snapshot.rows(f"SELECT {RUN_COLUMNS} {parts[0]}", values)
     union = " UNION ALL ".join(f"SELECT id FROM (SELECT id {part})" for part in parts)
     newest = f"SELECT id FROM ({union}) ORDER BY id DESC LIMIT ?"
     return await snapshot.rows(
@@ -292,7 +300,8 @@ async def last_runs(
 ) -> dict[str, list[Any]]:
     """Map each pipeline in `names` to its latest `count` runs, newest first.
 
-    Each run is a plain list with the values of the columns in `TIMED_COLUMNS`.
+    Each run is a plain list: [id, number, state, created_at, started_at, finished_at, idle_ms, awaits_person,
+    is_undeployed].
     """
     rows = await snapshot.rows(_LAST_RUNS, (project, count, json.dumps(names), hides_remote))
     return {name: json.loads(runs) for name, runs in rows}

@@ -48,8 +48,9 @@ class EnabledSchedule(Frozen, kw_only=False):
 
 
 class DueBackfill(Frozen, kw_only=False):
-    """A backfill (a request to run a schedule for past dates) for which the leader can now start another run, together
-    with that schedule.
+    """A backfill for which the leader can now start another run. The fields after `record` describe its schedule.
+
+    A backfill is a request to run a schedule for past dates.
     """
 
     record: Backfill
@@ -62,10 +63,10 @@ class DueBackfill(Frozen, kw_only=False):
 async def enabled(snapshot: Snapshot) -> list[EnabledSchedule]:
     """Return all schedules that are not paused."""
     found: list[EnabledSchedule] = []
-    last = ""
-    while rows := await snapshot.rows(f"{_ENABLED} AND id > ? ORDER BY id LIMIT {_READ_AT_ONCE}", (last,)):
+    last_id = ""  # sorts before every id
+    while rows := await snapshot.rows(f"{_ENABLED} AND id > ? ORDER BY id LIMIT {_READ_AT_ONCE}", (last_id,)):
         found.extend(_readable(rows))
-        last = rows[-1]["id"]
+        last_id = rows[-1]["id"]
     return found
 
 
@@ -106,10 +107,10 @@ async def files_with_schedules(snapshot: Snapshot, repository_id: str) -> set[st
 async def queue_of(snapshot: Snapshot, group: str) -> tuple[int, bool]:
     """Return how many runs are waiting in a concurrency group, and whether the group is explicit.
 
-    A group is explicit if the pipeline of any unfinished run refers to the group by name.
+    A group is explicit if any of its unfinished runs has the key `concurrency` in its pipeline.
     """
-    ((waiting, named),) = await snapshot.rows(_QUEUE, (group,))
-    return waiting, named > 0
+    ((waiting_runs, explicit_runs),) = await snapshot.rows(_QUEUE, (group,))
+    return waiting_runs, explicit_runs > 0
 
 
 # COUNT skips NULL, so this counts the runs that are not running yet, and those whose plan has `concurrency`.
@@ -197,9 +198,12 @@ async def backfill_progress(snapshot: Snapshot, schedule_id: str) -> Backfill | 
     if record is None or not record.failed:
         return record
     start_ms = (date.fromisoformat(record.first_day) - FIRST_DAY) // timedelta(milliseconds=1)
-    asked = (schedule_id, start_ms - DRIFT_MS, record.cursor, record.first_day, json.dumps(record.running))
-    unfixed = await snapshot.value(_UNFIXED, asked)
-    return record if unfixed is None else replace(record, failed=min(record.failed, unfixed))
+    # The backfill has processed the times up to `cursor`. `DRIFT_MS` allows for a change of the time zone.
+    parameters = (schedule_id, start_ms - DRIFT_MS, record.cursor, record.first_day, json.dumps(record.running))
+    still_failed = await snapshot.value(_UNFIXED, parameters)
+    if still_failed is None:  # some results have expired, so the stored count cannot be corrected
+        return record
+    return replace(record, failed=min(record.failed, still_failed))
 
 
 async def due_backfills(snapshot: Snapshot) -> list[DueBackfill]:
@@ -238,10 +242,12 @@ async def load_timeline(
 
 def _timeline_in(rows: Sequence[Row], schedule: Schedule) -> Timeline:
     stored: list[Period] = []
-    with_time = [row for row in rows if row["nominal"] is not None]
-    for row in sorted(with_time, key=lambda row: row["nominal"]):
+    results = [row for row in rows if row["nominal"] is not None]
+    for row in sorted(results, key=lambda row: row["nominal"]):
         stored.append(_period_in(row, schedule, stored))
-    retimed_at, forgotten_until = rows[0][:2] if rows else (0, 0)
+    # Every row repeats these columns of the schedule. There are no rows if the schedule does not exist.
+    retimed_at = rows[0]["retimed_at"] if rows else 0
+    forgotten_until = rows[0]["forgotten_until"] if rows else 0
     return Timeline(schedule, stored, retimed_at=retimed_at, forgotten_until=forgotten_until)
 
 
@@ -276,14 +282,20 @@ SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id,
   ORDER BY nominal LIMIT ?4)
 WHERE id = ?1
 """
-# Counts the times of a backfill that still have not succeeded: those of the schedule ?1 in the range (?2, ?3] and from
-# the date ?4 on, except for the runs in the JSON list ?5, which are still running. There is no row if some results of
-# the range have expired.
+# Counts the scheduled times of a backfill that still have not succeeded. ?1 is the schedule. A time counts if:
+#
+# - It is in the range (?2, ?3].
+# - Its date is ?4 or later. Rows of earlier releases may have no `day`, and pass this test.
+# - Its run is not in the JSON list ?5, which has the runs that are still running.
+#
+# There is no row if some results of the range have expired. `forgotten_until` is 0 if none ever has, and the MAX keeps
+# that case valid if ?2 is negative.
 _UNFIXED: Final = """
 SELECT (SELECT COUNT(*) FROM time_result WHERE schedule_id = ?1 AND nominal > ?2 AND nominal <= ?3
         AND COALESCE(day, ?4) >= ?4 AND state != 'succeeded' AND run_id NOT IN (SELECT value FROM json_each(?5)))
 FROM schedule WHERE id = ?1 AND forgotten_until <= MAX(?2, 0)
 """
+# `has_room` says that a backfill may start another run. CROSS JOIN makes SQLite read `backfill` first.
 _DUE_BACKFILLS: Final = """
 SELECT backfill.spec, backfill.owner, project, name, fence, schedule.spec
 FROM backfill CROSS JOIN schedule ON schedule.id = schedule_id WHERE has_room = 1 ORDER BY schedule_id
@@ -303,6 +315,7 @@ SELECT result.nominal, result.run_id, run.name, run.number, run.state
 FROM time_result AS result LEFT JOIN run ON run.id = result.run_id
 WHERE result.schedule_id = ? AND result.nominal < ? ORDER BY result.nominal DESC LIMIT ?
 """
+# The COALESCE is NULL for a task that is neither a matrix job nor a member of a call.
 _TASK_STATES: Final = """
 SELECT name, state FROM task WHERE run_id = ? AND COALESCE(leg_of, call_of) IS NULL ORDER BY position LIMIT ?
 """

@@ -1,9 +1,10 @@
 """The leader's side of log replication: catches up with a quorum, then acknowledges frames once they are replicated.
 
 With n voters and r replicas of each record, any n - r + 1 voters include at least one that has any given acknowledged
-record. The leader therefore queries that many voters. Each first promises to reject earlier leaders. Among their
-indexes, the longest of those with the highest last term contains everything that was acknowledged. (Raft §5.4.1 elects
-the candidate with such a log. Here the leader is already chosen, so it copies what it lacks.)
+record. For example, with 3 voters and 2 replicas, any 2 voters do. The leader therefore queries that many voters. Each
+first promises to reject earlier leaders. Their copies of a log are ranked by the term of the last record, and then by
+length. The copy with the highest rank contains everything that was acknowledged. (Raft §5.4.1 elects the candidate with
+such a log. Here the leader is already chosen, so it copies what it lacks.)
 
 That query is called a "survey". After a run's survey, the leader catches up. If the run is to be written to or repaired
 (`is_written`), the leader also "opens" it: from then on, its frames are stored and sent to the followers. A frame is
@@ -65,7 +66,7 @@ _FETCHES_AT_ONCE = 4
 _UNSTORED_BYTES_MAX = 64 * limits.MIB
 _RUNS_MAX = 4096
 _SWEEP_PAUSE_S = 0.05
-_SWEPT_AT_ONCE = 64
+_SWEPT_AT_ONCE = 64  # the periodic comparison with a follower pauses while more runs than this await their repair
 #: Returns those of the given runs whose logs have been dropped, according to the state.
 FindDroppedRuns = Callable[[Sequence[str]], Awaitable[Collection[str]]]
 
@@ -195,7 +196,7 @@ class ReplicationLeader:
         return frozenset(self._group.membership.voters)
 
     @property
-    def _needed(self) -> int:
+    def _copies_needed(self) -> int:
         """Return how many masters, including this one, must store a frame before it is acknowledged."""
         return min(self._replicas, len(self._group.membership.voters))
 
@@ -233,13 +234,14 @@ class ReplicationLeader:
             run.stored_at = time.monotonic()
             run.unreplicated.append(UnreplicatedFrame(appended, answer, run.stored_at))
             self._acknowledge(run)
-            self._feed_policy.offer(run, self._needed - 1, self._voters)
+            self._feed_policy.offer(run, self._copies_needed - 1, self._voters)  # one copy is this master's
 
     def _acknowledge(self, run: ReplicatedRun) -> None:
-        if run.acknowledge(self._needed, self._voters - {self._group.node_id}):
+        if run.acknowledge(self._copies_needed, self._voters - {self._group.node_id}):
             self._store.signals.wake(run.run_id)
 
     async def _expire_frames(self) -> None:
+        """Periodically fail the frames that have waited too long. A lone master pauses this while it has no frames."""
         while True:
             if not self._others and all(run.is_idle for run in self._runs.values()):
                 self._has_frames.clear()
@@ -258,20 +260,25 @@ class ReplicationLeader:
     def _unavailable(self, what: str) -> PistageError:
         known = [f"{feed.node_id}: {feed.last_error}" for feed in self._feed_policy.feeds.values() if feed.last_error]
         reasons = "; ".join(known) or self._last_error or "they are slow"
-        return PistageError(Code.UNAVAILABLE, f"{what}: {self._needed} masters must store the log; {reasons}"[:1000])
+        return PistageError(
+            Code.UNAVAILABLE, f"{what}: {self._copies_needed} masters must store the log; {reasons}"[:1000]
+        )
 
     # --- members ------------------------------------------------------------------------------------------------
 
     async def _follow_membership(self) -> None:
+        """Keep one feed running for each other master, as masters join and leave."""
         async with asyncio.TaskGroup() as group:
             tasks: dict[str, asyncio.Task[None]] = {}
             voters = self._voters
             while True:
                 others = self._others
-                for node_id in [node_id for node_id in tasks if node_id not in others]:
+                departed = [node_id for node_id in tasks if node_id not in others]
+                for node_id in departed:
                     tasks.pop(node_id).cancel()
                     del self._feed_policy.feeds[node_id]
-                for node_id in [node_id for node_id in others if node_id not in tasks]:
+                joined = [node_id for node_id in others if node_id not in tasks]
+                for node_id in joined:
                     feed = FollowerFeed(
                         node_id,
                         self.term,
@@ -287,7 +294,7 @@ class ReplicationLeader:
                             feed.offer(run)
                 previous_voters = voters
                 voters = self._voters
-                if voters != previous_voters:
+                if voters != previous_voters:  # waiting frames may have enough copies now
                     for run in self._runs.values():
                         self._acknowledge(run)
                 await self._pause(self._timing.check_interval_s)
@@ -352,7 +359,7 @@ class ReplicationLeader:
                         known = {node_id: found[run.run_id] for node_id, found in theirs.items()}
                         group.create_task(self._catch_up(run, ours[run.run_id], known))
 
-    async def _survey(self, run_ids: Sequence[str]) -> tuple[_Found, Mapping[str, _Found]]:
+    async def _survey(self, run_ids: Sequence[str]) -> tuple[_ExtentsByRun, Mapping[str, _ExtentsByRun]]:
         """Find out how much of each run's log every master has.
 
         Return this master's results, and those of the other masters by node id.
@@ -360,17 +367,18 @@ class ReplicationLeader:
         Raises PistageError if too few other masters respond.
         """
         ours = {extent.run_id: extent for extent in await self._store.survey(self.term, run_ids)}
-        needed = len(self._voters) - self._needed + 1  # n - r + 1; see the module's docstring
+        answers_needed = len(self._voters) - self._copies_needed + 1  # n - r + 1; see the module's docstring
         if self._group.node_id in self._voters:
-            needed -= 1  # this master has already answered
-        answers = await self._ask_all(Survey(self.term, tuple(run_ids)), needed)
+            answers_needed -= 1  # this master has already answered
+        answers = await self._ask_all(Survey(self.term, tuple(run_ids)), answers_needed)
         theirs = {}
         for node_id, answer in answers.items():
             found = {extent.run_id: extent for extent in answer.extents} if isinstance(answer, Extents) else {}
             if found.keys() == ours.keys():
                 theirs[node_id] = found
-        if len(self._voters & theirs.keys()) < needed:
-            raise PistageError(Code.UNAVAILABLE, f"{needed} other masters must report how much of this log they have")
+        if len(self._voters & theirs.keys()) < answers_needed:
+            message = f"{answers_needed} other masters must report how much of this log they have"
+            raise PistageError(Code.UNAVAILABLE, message)
         return ours, theirs
 
     async def _ask_all(self, question: CopyQuestion, needed: int) -> dict[str, CopyAnswer]:
@@ -402,7 +410,7 @@ class ReplicationLeader:
             if best is not None and theirs[best].rank > ours.rank:
                 async with self._fetch_slots:
                     ours = await self._fetch_missing(run.run_id, best, theirs[best], ours.count)
-            is_opening = run.is_written
+            is_opening = run.is_written  # read once, because a write may be requested during the next await
             if is_opening and self._others:
                 ours = await self._store.begin_term(run.run_id, self.term)
         except PistageError as refusal:
@@ -436,6 +444,7 @@ class ReplicationLeader:
         """Copy a run's missing or diverging records from the master that has the most up-to-date log."""
         log.info("run=%s term=%d copying missing logs from master=%s", run_id, self.term, node_id)
         while True:
+            # Read an empty batch only for its `before`, with which the other master checks that the logs agree so far.
             before = (await self._store.read_batch(run_id, start, start, COPY_BYTES)).before
             answer = await self._transport.ask(node_id, Fetch(self.term, run_id, start, before), _FETCH_S)
             assert isinstance(answer, Fetched)
@@ -467,16 +476,20 @@ class ReplicationLeader:
                     try:
                         await scan.check_recent()
                     except PistageError:  # the follower may return with fewer logs
-                        feed.compared_at = float("-inf")
+                        feed.compared_at = float("-inf")  # as if never compared, so the next round tries again
                     else:
                         feed.compared_at = time.monotonic()
                 await asyncio.sleep(self._timing.sweep_check_s)
 
     async def _compare_with(self, feed: FollowerFeed, before: str, limit: int) -> tuple[str, bool]:
-        """Compare one page of logs with a follower, and start to repair the differences. This is a `ScanStep`."""
+        """Compare one page of logs with a follower, and start to repair the differences. This is a `ScanStep`.
+
+        The page has up to `limit` runs that are older than the run `before`, or the newest runs if that is "". Return
+        the next page's `before`, or "" after the last page, and whether the next page probably differs too.
+        """
         limit = min(limit, LISTED_AT_ONCE)
         # For each run that is open in this term, the number of records that the follower has acknowledged.
-        matching = {run.run_id: run.position_of(feed.node_id).match for run in self._runs.values() if run.is_open}
+        acknowledged = {run.run_id: run.position_of(feed.node_id).match for run in self._runs.values() if run.is_open}
         answer = await self._transport.ask(feed.node_id, Inventory(self.term, before, limit), _FETCH_S)
         assert isinstance(answer, Extents)
         ours = await (self._inventory or self._store).inventory(before, limit)
@@ -486,11 +499,11 @@ class ReplicationLeader:
         dropped = await self._dropped(list(differing)) if differing else ()
         differing = {run_id: count for run_id, count in differing.items() if run_id not in dropped}
         for run_id, count in differing.items():
-            await self._resync(run_id, feed, count, has_lost=count < matching.get(run_id, 0))
+            await self._resync(run_id, feed, count, has_lost=count < acknowledged.get(run_id, 0))
         # Decide whether the next page probably differs too. Runs that are open in this term are sent anyway, so they
         # say little about older logs. Use the page's other runs if it has any.
         with_logs = {one.run_id for one in (*ours, *answer.extents) if one.count and one.run_id >= next_before}
-        older = with_logs - matching.keys()
+        older = with_logs - acknowledged.keys()
         if older:
             return next_before, is_backlog(len(older & differing.keys()), len(older))
         if not with_logs:
@@ -515,7 +528,7 @@ class ReplicationLeader:
             feed.offer(run)
 
 
-_Found = Mapping[str, Extent]
+_ExtentsByRun = Mapping[str, Extent]
 
 
 def not_leader_error() -> PistageError:

@@ -63,6 +63,7 @@ def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarN
         if is_null(item) or re.match(NOTE, name):
             continue
         if _is_command(name, value) or is_guard(report, name, item):
+            # An alias may refer to this value, or to the whole mapping. In that case its keys are reused too.
             is_used_elsewhere = any(_is_aliased(report, outer, one) for one in (item, *value.keys.values()))
             if not is_used_elsewhere:
                 return value.keys[name]
@@ -93,7 +94,10 @@ def has_events(key: str, value: Node) -> bool:
 
 
 def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
-    """Report keys that are indented too far, and have become part of the value of a known key."""
+    """Report keys that are indented too far, and have become part of the value of a known key.
+
+    `level` describes what `node` is, such as a step or a task, and which keys it may have.
+    """
     last = next(reversed(node.entries), "")
     if level.what == "a step" and last in level.keys and _is_blank(node.entries[last]):
         hint = "remove it; if it is the name of a task, indent it less"
@@ -103,9 +107,10 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
             continue
         if key not in _TEXTS:
             _check_items(report, key, value)
-        if key in _TEXTS and (found := find_work(report, node.keys[key], value)):
+        elif found := find_work(report, node.keys[key], value):  # free text cannot contain a command or a guard
             _report_nested(report, found, key, is_error=True)
-        elif isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
+            continue
+        if isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
             _check_lines(report, key, value)
         elif isinstance(value, MapNode) and key in _FREE_NAMES:
             is_for_action = key == "with" and node.get("dep") is not None
@@ -143,7 +148,8 @@ def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Lev
         if name == "on" and _names_event(value) and level.what == "a pipeline file":
             _report_nested(report, key, parent, is_error=True, code=MISPLACED_EVENT)
         elif is_task or name in _SIGNIFICANT or parent in {"env", "environment", "secrets"}:
-            _report_nested(report, key, parent, is_error=parent != "settings" and is_guard(report, name, value))
+            loses_guard = parent != "settings" and is_guard(report, name, value)
+            _report_nested(report, key, parent, is_error=loses_guard)
 
 
 def _report_nested(
@@ -173,34 +179,44 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     lines = value.text.split("\n")
     trailing_key = _first_trailing_key(lines, report)
     shell = ShellReader(value.text)
-    offsets = [0, *accumulate(len(line) + 1 for line in lines)]
+    offsets = [0, *accumulate(len(line) + 1 for line in lines)]  # where each line starts in the text
     suspect = trailing_key
     if suspect is None and key == "run":
         suspect = _first_step(lines, offsets, shell)
     if suspect is None:
         return
-    at, name = suspect
+    line_index, name = suspect
+    line_start = offsets[line_index]
     # The script is not rendered yet, so the scanner can take a `#` in a template for a comment, and miss a quote.
-    text_before = value.text[: offsets[at]]
-    templates = (part.partition("}}")[0] for part in text_before.split("{{")[1:])
-    has_false_comment = any("#" in template for template in templates)
-    is_command = not has_false_comment and shell.starts_command(offsets[at])
+    is_scan_reliable = not _has_hash_in_template(value.text[:line_start])
+    is_command = is_scan_reliable and shell.starts_command(line_start)
     loses_guard_or_work = trailing_key is not None and name in GUARDS | WORK
     is_error = key == "run" and loses_guard_or_work and is_command
     note = partial(report.slip, effect="") if is_error else report.warn
-    place = SourcePosition(line=value.line + 1 + at, path=value.path)
+    place = SourcePosition(line=value.line + 1 + line_index, path=value.path)  # the text starts below the `|` or `>`
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
 
 
+def _has_hash_in_template(text: str) -> bool:
+    """Return whether `text` has a `#` between `{{` and `}}`."""
+    templates = (part.partition("}}")[0] for part in text.split("{{")[1:])
+    return any("#" in template for template in templates)
+
+
 def _first_trailing_key(lines: list[str], report: DocumentReport) -> tuple[int, str] | None:
-    """Return the index and the key of the first line that looks like a known key, with all later text indented more."""
+    """Return the index and the key of the first line that looks like a known key, with all later text indented more.
+
+    For the lines `make`, `when: always` and `timeout: 5m`, that is (1, "when"). If `make test` followed them at the
+    same indentation, the script would continue there, and the result would be None.
+    """
     first = None
     text_depth = inf  # the least indentation of the ordinary text below the current line
     for at, line in reversed(list(enumerate(lines))):
         depth = len(line) - len(line.lstrip(" "))
         if found := _KEY_LINE.match(line):
             name = found["key"]
-            if depth < text_depth and (name in report.lint_report.homes or name in GUARDS | WORK):
+            is_known_key = name in report.lint_report.homes or name in GUARDS | WORK
+            if depth < text_depth and is_known_key:
                 first = at, name
         elif line.strip() and not line.lstrip().startswith(("- ", "#")):
             text_depth = min(text_depth, depth)
@@ -262,6 +278,10 @@ def _is_aliased(report: DocumentReport, outer: ScalarNode, node: Node) -> bool:
     """Return whether `node` is a YAML anchor that is defined under the key `outer` and reused elsewhere through an
     alias.
     """
-    if report.source is None or (node.line, node.column) < (outer.line, outer.column):
+    if report.source is None:
         return False
+    is_defined_earlier = (node.line, node.column) < (outer.line, outer.column)  # so `outer` has only an alias of it
+    if is_defined_earlier:
+        return False
+    # If `outer` itself is repeated through an alias, so is everything under it. Only further uses count.
     return report.source.count_uses(node) > report.source.count_uses(outer)

@@ -56,6 +56,7 @@ OF_HISTORY: Final = (
 
 #: The cluster administrator role, which ranks above all project roles.
 OPERATOR: Final = "operator"
+#: The rank of each role, where a higher rank has more rights. None stands for having no role in the project.
 _RANKS: Final[dict[str | None, int]] = {name: rank for rank, name in enumerate((None, *Role, OPERATOR))}
 
 
@@ -82,14 +83,17 @@ _TAKEOVERS: Final = {
 }
 #: SQL expression: whether user ?1 has seen the credential in a row of the table {0}.
 HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.known_by)))"
-#: Selects the fields of each `Dependent` of user ?1 at time ?2. A repository's schedules count as part of the
-#: repository. A notification channel is not transferable: its URL may belong to the departing user, and only a human
-#: can replace it.
+#: Selects the fields of each `Dependent` of user ?1 at time ?2. The columns are kind, project, name, id, needs and
+#: is_transferable. The rows are sorted by project, kind, name and id. Some kinds have special rules:
 #:
-#: The columns are kind, project, name, id, needs and is_transferable, and the order is project, kind, name, id.
-#: An unfinished run is transferable only if it was started neither through the API nor as a retry. A token is one that
-#: ?1 has seen but that belongs to another user, and only that of a service account is transferable. It needs an admin
-#: if it is limited to a project and its service account is no cluster administrator, and otherwise the operator role.
+#: - schedule: those of a repository are left out, because they count as part of the repository.
+#: - receiver: a notification channel is not transferable. Its URL may belong to the departing user, and only a human
+#:   can replace it.
+#: - run: only unfinished runs count. A run is transferable unless it was started through the API or as a retry.
+#: - token: these are the unexpired tokens of other users that ?1 has seen. Only a service account's token is
+#:   transferable. A token needs the role admin if it is limited to a project, and belongs to a service account that is
+#:   no cluster administrator. Any other token needs the role operator.
+#: - join_token and invitation: these are the unexpired ones that ?1 has created. They have neither project nor id.
 DEPENDENTS: Final = f"""
 SELECT 'repository', project, name, id, 'editor', 1 FROM repository WHERE {HAS_SEEN.format("repository")}
 UNION ALL SELECT 'schedule', project, name, id, 'editor', 1 FROM schedule WHERE repository_id IS NULL
@@ -119,8 +123,8 @@ KNOWN_BY: Final = {
 _FOLLOWING: Final = """
 SELECT spec FROM forge WHERE json_valid(spec) AND INSTR(json_extract(spec, '$.followed'), ?) ORDER BY spec
 """
-#: The tables whose `rule` column has `approved_by`.
-_DEMANDING: Final = {"secret": SecretRule, "environment": EnvironmentRule}
+#: The tables whose `rule` column has `approved_by`, each with the type of that column's JSON.
+_RULE_TYPES: Final = {"secret": SecretRule, "environment": EnvironmentRule}
 
 
 class Dependent(Frozen, kw_only=False):
@@ -172,7 +176,10 @@ def stopped_dependents(
     for one in candidates:
         if one.is_allowed_to(after) or one.id in kept_after:
             continue
-        if one.id in kept_before or _rank_of(after, one.project) < _rank_of(before, one.project):
+        # The object cannot work afterwards. Report it only if this change is the cause.
+        loses_exemption = one.id in kept_before
+        loses_rank = _rank_of(after, one.project) < _rank_of(before, one.project)
+        if loses_exemption or loses_rank:
             stopped.append(one)
     return stopped
 
@@ -200,7 +207,11 @@ def stop_reason(tx: Transaction, project: str, maker: str, kind: DependentKind, 
 
 
 def first_to_stop(tx: Transaction, project: str, maker: str, kind: DependentKind, name: str) -> str:
-    """Return the first owner of a trigger or notification channel whose missing role stops it, or "" if it may act."""
+    """Return the first owner of a trigger or notification channel whose missing role stops it, or "" if it may act.
+
+    The owners are its creator, `maker`, and the users in `known_by_of`. A repository keeps working without an owner's
+    role if `organizations.is_kept` exempts it.
+    """
     for owner in (maker, *known_by_of(tx, project, kind, name)):
         if has_role(tx, owner, project, Role.EDITOR):
             continue
@@ -257,13 +268,23 @@ def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None
         # The names are replaced with their JSON quotes, so that "ann" does not match a part of "anna".
         sql = f"UPDATE {table} SET {column} = REPLACE({column}, ?1, ?2) WHERE INSTR({column}, ?1)"
         tx.db.execute(sql, (json.dumps(name), json.dumps(new)))
-    for table, kind in _DEMANDING.items():
+    _rename_approver(tx, name, new)
+    _rename_in_followed(tx, name, new)
+
+
+def _rename_approver(tx: Transaction, name: str, new: str) -> None:
+    """Replace a user's name in the `approved_by` lists of secrets and environments."""
+    for table, rule_type in _RULE_TYPES.items():
         sql = f"SELECT DISTINCT rule FROM {table} WHERE INSTR(rule, ?) ORDER BY rule"
         for (text,) in tx.db.execute(sql, (json.dumps(name),)).fetchall():
-            rule = codec.from_json_or_none(kind, text)
+            rule = codec.from_json_or_none(rule_type, text)
             if rule is not None and name in rule.approved_by:
                 rule = replace(rule, approved_by=_renamed(rule.approved_by, name, new))
-                tx.db.execute(f"UPDATE {table} SET rule = ? WHERE rule = ?", (codec.to_json(kind, rule), text))
+                tx.db.execute(f"UPDATE {table} SET rule = ? WHERE rule = ?", (codec.to_json(rule_type, rule), text))
+
+
+def _rename_in_followed(tx: Transaction, name: str, new: str) -> None:
+    """Replace a user's name among the `owners` in each Git provider's `followed` list."""
     for (text,) in tx.db.execute(_FOLLOWING, (json.dumps(name),)).fetchall():
         forge: Forge = codec.from_json(Forge, text)
         followed = tuple(replace(one, owners=_renamed(one.owners, name, new)) for one in forge.followed)

@@ -49,7 +49,7 @@ class UnpackOrder(NamedTuple):
     directory: str
     digest: str
     diff_id: str
-    opaque_attribute: str
+    opaque_attribute: str  # the extended attribute that makes a directory hide the contents of lower layers
     content_bytes_max: int
     disk_bytes_max: int
     entries_max: int
@@ -66,7 +66,7 @@ class UnpackOutcome(NamedTuple):
     disk_bytes: int = 0
     hides_all: bool = False
     refusal: str = ""
-    errno: int = 0
+    errno: int = 0  # set if the failure was an error of the operating system
 
 
 def unpack(order: UnpackOrder, pieces: Iterable[bytes]) -> UnpackOutcome:
@@ -103,6 +103,7 @@ def _prefetched(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _verified(pieces: Iterable[bytes], expected: str, what: str) -> Iterator[bytes]:
+    """Yield `pieces`, and at their end check that their digest is `expected`, such as `sha256:…`, unless that is ""."""
     if not expected:
         yield from pieces
         return
@@ -117,7 +118,7 @@ def _verified(pieces: Iterable[bytes], expected: str, what: str) -> Iterator[byt
 def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
     """Decompress a layer. Like Docker, detect the format by its first bytes, since media types are often wrong."""
     head = b""
-    while len(head) < 10 and (piece := next(pieces, b"")):
+    while len(head) < 10 and (piece := next(pieces, b"")):  # the longest signature, that of bzip2, has 10 bytes
         head += piece
     whole = chain([head], pieces)
     is_gzip = head.startswith(b"\x1f\x8b\x08")
@@ -156,7 +157,8 @@ def _decompress_xz_or_bzip2(pieces: Iterator[bytes], *, is_xz: bool) -> Iterator
 
     stream = _Stream(pieces, sys.maxsize)
     try:
-        with (lzma.LZMAFile if is_xz else bz2.BZ2File)(cast("IO[bytes]", stream)) as reader:
+        reader_class = lzma.LZMAFile if is_xz else bz2.BZ2File
+        with reader_class(cast("IO[bytes]", stream)) as reader:
             yield from iter(partial(reader.read, _PIECE_BYTES), b"")
     except (lzma.LZMAError, OSError, EOFError) as error:
         raise _RefusalError(f"is damaged: {error}") from None
@@ -180,7 +182,7 @@ class _Stream:
     """A forward-only file object over an iterator of chunks. `last` is the result of the latest `read`."""
 
     def __init__(self, pieces: Iterator[bytes], bytes_max: int) -> None:
-        self._pieces = filter(None, pieces)
+        self._pieces = filter(None, pieces)  # an empty chunk would look like the end
         self._bytes_max = bytes_max
         self._rest = memoryview(b"")
         self._position = 0
@@ -192,6 +194,7 @@ class _Stream:
         return not self._rest
 
     def take(self, count: int) -> Iterator[memoryview]:
+        """Yield the next `count` bytes in chunks, without copying them. The stream may end earlier."""
         while count > 0 and not self.is_at_end():
             piece = self._rest[:count]
             self._rest = self._rest[count:]
@@ -239,6 +242,7 @@ def _extract(stream: _Stream, tree: _Tree) -> None:
             archive.members.clear()  # type: ignore[attr-defined]  # otherwise all headers stay in memory
             if len(archive.pax_headers) > 100:
                 raise _RefusalError("has more than 100 global headers")
+            # Only `tarfile` can fill in the holes of a sparse file. Other content comes directly from the stream.
             sparse = archive.extractfile(member) if member.issparse() else None
             content = iter(partial(sparse.read, _PIECE_BYTES), b"") if sparse else stream.take(member.size)
             try:
@@ -247,7 +251,7 @@ def _extract(stream: _Stream, tree: _Tree) -> None:
                 if error.errno != errno.ENAMETOOLONG:
                     raise
                 raise _refused(member, "whose name is too long") from None
-            stream.seek(archive.offset)
+            stream.seek(archive.offset)  # skip to the next header
             if member.isreg() and not sparse and stream.tell() < member.offset_data + member.size:
                 raise _RefusalError("is damaged: it ends too early")
             if stream.is_at_end():  # like Go's tar reader, accept an archive without final padding or end blocks
@@ -303,7 +307,7 @@ class _Tree:
 
     def add(self, member: tarfile.TarInfo, content: Iterable[bytes | memoryview]) -> None:
         self._count(max(0, member.size) if member.isreg() else 0)
-        *parents, name = _parts_of(member, member.name) or [""]
+        *parents, name = _parts_of(member, member.name) or [""]  # the root has no components, and gets the name ""
         if not name or any(part.startswith(_RESERVED) for part in parents):
             return  # Skip the root, which an overlay takes from its upper directory, and AUFS metadata.
         parent = self._enter(member, parents)
@@ -322,7 +326,7 @@ class _Tree:
         else:
             try:
                 self._make(member, parent, name, content)
-            except FileExistsError:
+            except FileExistsError:  # an earlier entry has the same path, and the last one wins
                 if _is_directory(parent, name):
                     shutil.rmtree(name, dir_fd=parent)
                 else:
@@ -345,7 +349,7 @@ class _Tree:
         `parts` lists the components of the directory's path. Missing directories are created, since a tar archive need
         not have entries for them.
         """
-        shared = 0
+        shared = 0  # the number of leading components that are already open for the previous entry
         while shared < min(len(parts), len(self._path)) and self._path[shared].name == parts[shared]:
             shared += 1
         self._leave(shared)
@@ -373,7 +377,7 @@ class _Tree:
         try:
             mode = os.lstat(name, dir_fd=parent).st_mode
         except FileNotFoundError:
-            mode = 0
+            mode = 0  # nothing has this name yet
         is_taken = mode != 0
         if stat.S_ISDIR(mode):
             return os.open(name, _DIRECTORY, dir_fd=parent)
@@ -447,14 +451,14 @@ class _Tree:
 
     def _link(self, member: tarfile.TarInfo, parent: int, name: str) -> None:
         """Create a hard link. Its target must be in this layer, and be neither a directory nor a whiteout."""
-        *parents, target = _parts_of(member, member.linkname) or ["."]
+        *parents, target = _parts_of(member, member.linkname) or ["."]  # "." is the root, which is rejected below
         fd = os.dup(self._top)
         try:
             for part in parents:
                 above, fd = fd, os.open(part, _DIRECTORY, dir_fd=fd)
                 os.close(above)
             if stat.S_IFMT(os.lstat(target, dir_fd=fd).st_mode) in {stat.S_IFDIR, stat.S_IFCHR}:
-                raise FileNotFoundError
+                raise FileNotFoundError  # rejected below, like a missing target
             os.link(target, name, src_dir_fd=fd, dst_dir_fd=parent, follow_symlinks=False)
         except (FileNotFoundError, NotADirectoryError):
             raise _refused(member, "a hard link to something that is not a file of this layer") from None
@@ -487,6 +491,8 @@ def _set_metadata(fd: int, member: tarfile.TarInfo) -> None:
 def _set_owner(file: int | str, member: tarfile.TarInfo, parent: int | None = None) -> int:
     """Set an unpacked file's owner and group to those in its tar header, `member`.
 
+    `file` is a file descriptor, or the name of a symlink in the directory `parent`.
+
     If the user namespace does not map the uid or the gid, the file's owner or group remains root. Return the setuid and
     setgid mode bits that the caller must clear for that reason.
     """
@@ -494,7 +500,8 @@ def _set_owner(file: int | str, member: tarfile.TarInfo, parent: int | None = No
     # Set the owner and the group separately, because only one may be unmapped. For `chown`, -1 means "unchanged".
     for uid, gid, bit in ((member.uid, -1, stat.S_ISUID), (-1, member.gid, stat.S_ISGID)):
         try:
-            if not 0 <= max(uid, gid) < 2**32 - 1:  # an id out of range is treated like an unmapped one
+            wanted_id = max(uid, gid)  # the other one is -1
+            if not 0 <= wanted_id < 2**32 - 1:  # an id out of range is treated like an unmapped one
                 raise OSError(errno.EINVAL, "no id")
             os.chown(file, uid, gid, dir_fd=parent, follow_symlinks=parent is None)
         except OSError as error:

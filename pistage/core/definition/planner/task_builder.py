@@ -64,16 +64,17 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
         """
         texts = (*step.env.values(), *(step.entrypoint or ()), *(step.command or ()), step.script or "")
         names_bytes = sum(bytes_of(f"{name}=") for name in step.env)
-        size = self._bytes_in(step.parameters) + names_bytes + sum(map(bytes_of, texts))
-        if size <= limits.WORD_BYTES_MAX or step.skip_reason:
+        total_bytes = self._bytes_in(step.parameters) + names_bytes + sum(map(bytes_of, texts))
+        # If everything together is within the limit for one argument, no single argument or variable can exceed it.
+        if total_bytes <= limits.WORD_BYTES_MAX or step.skip_reason:
             return
         for excess in oversized_arguments(step):
             report.error(at, "argument-too-long", excess, _HINT)
-        texts = (*texts, *step.reentry, *step.failed, step.program.text if step.program else "")
+        searched = (*texts, *step.reentry, *step.failed, step.program.text if step.program else "")
         for parameter in omitted_parameters(step):
             variable = variable_of(parameter.name)
             # The step reads the variable if a text has its name, other than as the start of a longer name.
-            if any(compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) for text in texts if variable in text):
+            if any(compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) for text in searched if variable in text):
                 name = shortened(parameter.name, 40)
                 size = bytes_of(parameter.value)
                 report.error(
@@ -84,11 +85,12 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
                 )
 
     def _bytes_in(self, parameters: tuple[Parameter, ...]) -> int:
-        known = self._measured.get(id(parameters))
-        if known is None:
+        key = id(parameters)
+        if key not in self._measured:
             size = sum(bytes_of(f"{variable_of(each.name)}={each.value}") for each in parameters)
-            known = self._measured[id(parameters)] = parameters, size
-        return known[1]
+            self._measured[key] = (parameters, size)
+        _, size = self._measured[key]
+        return size
 
 
 class PlanBudget(Mutable, kw_only=False):
@@ -183,6 +185,7 @@ class TaskBuilder(Mutable, kw_only=False):
     # The file's parameters that `reuse.parameters` names. Cached, because steps share parameters only if they have the
     # same scope.
     _inherited: Scope | None = None
+    # The label constraints and the `when` conditions of each step whose conditions are evaluated during the run.
     _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
 
     @property
@@ -207,6 +210,7 @@ class TaskBuilder(Mutable, kw_only=False):
             self._inherited = replace(
                 of_file, entries={name: one for name, one in of_file.entries.items() if name in names}
             )
+        # An inherited entry is the very same object as the file's, so identity tells the step's own entries apart.
         own = {name: one for name, one in scope.entries.items() if one is not of_file.entries.get(name)}
         return self._inherited.with_entries(own)
 
@@ -233,9 +237,10 @@ class TaskBuilder(Mutable, kw_only=False):
         """Return the constructor arguments for `Task` that come from the task's settings, such as `retry` and
         `timeout_s`.
         """
-        cleanup_s = _time_limit_s(limits.CLEANUP_S, _step_timeouts_s(body, is_counted=False))
+        cleanup_s = _time_limit_s(limits.CLEANUP_S, _cleanup_timeouts_s(body))
         fields = {"cleanup_s": cleanup_s} | settings.fields_of(Task)
-        if not self.budget.may_share:  # the first release has one fixed timeout for all cleanups
+        # `may_share` is false while a master runs the first release, which also has one fixed timeout for all cleanups.
+        if not self.budget.may_share:
             fields.pop("cleanup_s", None)
         return fields | {
             "retry": settings.retry.task if settings.retry else self.retry,
@@ -393,14 +398,22 @@ class TaskBuilder(Mutable, kw_only=False):
         self.services[service.name] = replace(service, image=str(service.image), env=env)
 
 
-def _step_timeouts_s(node: Block | Step, *, is_counted: bool = True) -> float:
-    """Add up the timeouts of the steps that can run. Without `is_counted`, only cleanup counts."""
-    is_counted = is_counted or node.when is When.ALWAYS
+def _cleanup_timeouts_s(node: Block | Step) -> float:
+    """Add up the timeouts of the cleanup steps, which have `when: always` or are in a block that has it."""
+    if node.when is When.ALWAYS:
+        return _step_timeouts_s(node)
     if isinstance(node, Block):
-        return sum(_step_timeouts_s(child, is_counted=is_counted) for child in node.children)
-    if not is_counted or node.skip_reason is not None:
+        return sum(_cleanup_timeouts_s(child) for child in node.children)
+    return 0
+
+
+def _step_timeouts_s(node: Block | Step) -> float:
+    """Add up the timeouts of the steps that can run, including their retries after a timeout."""
+    if isinstance(node, Block):
+        return sum(_step_timeouts_s(child) for child in node.children)
+    if node.skip_reason is not None:
         return 0
-    tries = 1 + node.retries if FailureClass.TIMEOUT in node.retried else 1
+    tries = (1 + node.retries) if FailureClass.TIMEOUT in node.retried else 1
     return tries * (node.timeout_s or 0)
 
 

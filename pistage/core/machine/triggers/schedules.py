@@ -2,16 +2,18 @@
 
 `nominal` is an occurrence's scheduled time. Two columns of `schedule` make the processing happen exactly once:
 
-- `decided_until` is the time up to which occurrences have been processed. It never moves back, so `_CHANGE` and
-  `_ENABLE` leave it as it is when given 0. A decision applies only if it continues from exactly this time.
+- `decided_until` is the time up to which occurrences have been processed. It never moves back. A decision applies only
+  if it continues from exactly this time.
 - `fence` is the log index of the schedule's last change. A decision that was made for another fence is rejected.
+
+Each id that is appended to `tx.schedules` tells the leader to read that schedule again.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Sequence
-from typing import Final, assert_never
+from typing import Final, NamedTuple, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -43,6 +45,23 @@ _FAILED = "failed"
 
 PAUSED_BY_HAND: Final = "somebody paused it"
 _ONCE: Final = "it was to run once, and did"
+#: `_CHANGE` and `_ENABLE` only ever raise `decided_until`, so this value leaves it as it is.
+_KEEP_DECIDED_UNTIL: Final = 0
+
+
+class _Stored(NamedTuple):
+    """A row of `_OF_DEFINITION`, without the name."""
+
+    id: str
+    is_enabled: int
+    paused_reason: str
+    owner: str
+    known_by: str | None
+    spec: str
+    action: str | None
+    start_node: str | None
+    sha256: str  # of the pipeline's source
+
 
 _OF_DEFINITION = """
 SELECT name, id, is_enabled, paused_reason, owner, known_by, spec, action, start_node, sha256 FROM schedule
@@ -116,64 +135,141 @@ def put(
     Unchanged schedules continue, and a schedule that a user paused stays paused. For a repository, the command holds
     just one schedule; pass its `identity`, so that a renamed schedule retains its history.
     """
-    known = {row[0]: row[1:] for row in tx.db.execute(_OF_DEFINITION, (command.project, command.definition))}
-    _refuse_too_many(tx, command, known.keys())
-    what_runs = (command.action, command.start_node, hashlib.sha256(command.source.encode()).hexdigest())
+    rows = tx.db.execute(_OF_DEFINITION, (command.project, command.definition))
+    stored_by_name = {name: _Stored(*columns) for name, *columns in rows}
+    _refuse_too_many(tx, command, stored_by_name.keys())
+    sha256 = hashlib.sha256(command.source.encode()).hexdigest()
     names = [new.name for new in command.schedules]
-    known_by = known_by_column(command.known_by)
-    for name, (schedule_id, *_) in known.items():
+    for name, stored in stored_by_name.items():
         if name not in names:
-            drop(tx, schedule_id)
+            drop(tx, stored.id)
     for new in command.schedules:
-        spec = codec.to_json(Schedule, new.schedule)
-        is_enabled = int(new.schedule.is_enabled)
-        row = known.get(new.name)
-        if row is None:
-            own = identity or removed_schedules.identity_of(new.name, command.definition, spec, None, "")
-            former_id = removed_schedules.find(tx, command.project, own)
-            schedule_id = former_id or new.id
-            head = (schedule_id, command.project, new.name, command.definition, command.owner, tx.index, is_enabled)
-            tx.db.execute(_INSERT, (*head, command.since, tx.at, tx.at, spec, *what_runs, command.source, known_by))
-            if former_id and removed_schedules.revive(tx, former_id) == PAUSED_BY_HAND:
-                tx.db.execute(_ENABLE, (tx.index, 0, PAUSED_BY_HAND, 0, tx.at, former_id))
-            tx.schedules.append(schedule_id)
-            continue
-        schedule_id, was_enabled, reason, old_owner, was_known_by, old_spec, *what_ran = row
-        is_enabled = 0 if reason == PAUSED_BY_HAND else is_enabled
-        # Compared by value, since other versions of Pistage may write the same schedule differently.
-        is_same = codec.from_json_or_none(Schedule, old_spec) == new.schedule and tuple(what_ran) == what_runs
-        is_taken_over = owners.is_takeover(tx, old_owner, command.owner) or was_known_by != known_by
-        if _times_of(old_spec) != _times_of(spec):
-            backfill_rows.stop(tx, schedule_id, "the cron expression or the time zone of its schedule was changed")
-            if backfill_rows.has_intervals(tx.db):
-                tx.db.execute("UPDATE schedule SET retimed_at = ? WHERE id = ?", (command.since, schedule_id))
-        if not is_same or is_taken_over or was_enabled != is_enabled:
-            # Occurrences that are already due still run, unless the schedule was paused or its times have changed.
-            keeps_due_occurrences = was_enabled and _times_of(old_spec) == _times_of(spec)
-            since = 0 if keeps_due_occurrences else command.since
-            state = (tx.index, is_enabled, reason if reason == PAUSED_BY_HAND else "", since, tx.at)
-            tx.db.execute(_CHANGE, (command.owner, *state, spec, *what_runs, command.source, known_by, schedule_id))
-            tx.schedules.append(schedule_id)
+        if new.name in stored_by_name:
+            _update(tx, command, new, stored_by_name[new.name], sha256)
+        else:
+            _insert(tx, command, new, identity, sha256)
     return {"names": names}
 
 
+def _insert(
+    tx: Transaction,
+    command: c.PutSchedules,
+    new: c.NewSchedule,
+    identity: removed_schedules.ScheduleIdentity | None,
+    sha256: str,
+) -> None:
+    """Store a new schedule. If it matches a removed schedule, it takes over that one's id and history."""
+    spec = codec.to_json(Schedule, new.schedule)
+    if identity is None:
+        identity = removed_schedules.identity_of(new.name, command.definition, spec, repository_id=None, source="")
+    former_id = removed_schedules.find(tx, command.project, identity)
+    schedule_id = former_id or new.id
+    tx.db.execute(
+        _INSERT,
+        (
+            schedule_id,
+            command.project,
+            new.name,
+            command.definition,
+            command.owner,
+            tx.index,  # fence
+            int(new.schedule.is_enabled),
+            command.since,  # decided_until
+            tx.at,  # created_at
+            tx.at,
+            spec,
+            command.action,
+            command.start_node,
+            sha256,
+            command.source,
+            known_by_column(command.known_by),
+        ),
+    )
+    if former_id and removed_schedules.revive(tx, former_id) == PAUSED_BY_HAND:  # it was renamed while paused
+        _pause(tx, former_id, PAUSED_BY_HAND)
+    tx.schedules.append(schedule_id)
+
+
+def _update(tx: Transaction, command: c.PutSchedules, new: c.NewSchedule, stored: _Stored, sha256: str) -> None:
+    """Replace the `stored` schedule with `new`, which has the same name. Do nothing if nothing has changed."""
+    spec = codec.to_json(Schedule, new.schedule)
+    known_by = known_by_column(command.known_by)
+    is_paused_by_hand = stored.paused_reason == PAUSED_BY_HAND
+    is_enabled = 0 if is_paused_by_hand else int(new.schedule.is_enabled)
+    # Compared by value, since other versions of Pistage may write the same schedule differently.
+    has_same_settings = codec.from_json_or_none(Schedule, stored.spec) == new.schedule
+    has_same_pipeline = (stored.action, stored.start_node, stored.sha256) == (
+        command.action,
+        command.start_node,
+        sha256,
+    )
+    is_taken_over = owners.is_takeover(tx, stored.owner, command.owner) or stored.known_by != known_by
+    has_same_times = _times_of(stored.spec) == _times_of(spec)
+    if not has_same_times:
+        backfill_rows.stop(tx, stored.id, "the cron expression or the time zone of its schedule was changed")
+        if backfill_rows.has_intervals(tx.db):  # every master is recent enough for the extended schedule history
+            tx.db.execute("UPDATE schedule SET retimed_at = ? WHERE id = ?", (command.since, stored.id))
+    if has_same_settings and has_same_pipeline and not is_taken_over and stored.is_enabled == is_enabled:
+        return
+    # Occurrences that are already due still run, unless the schedule was paused or its times have changed.
+    keeps_due_occurrences = stored.is_enabled and has_same_times
+    decided_until = _KEEP_DECIDED_UNTIL if keeps_due_occurrences else command.since
+    paused_reason = PAUSED_BY_HAND if is_paused_by_hand else ""
+    tx.db.execute(
+        _CHANGE,
+        (
+            command.owner,
+            tx.index,  # fence
+            is_enabled,
+            paused_reason,
+            decided_until,
+            tx.at,
+            spec,
+            command.action,
+            command.start_node,
+            sha256,
+            command.source,
+            known_by,
+            stored.id,
+        ),
+    )
+    tx.schedules.append(stored.id)
+
+
+def _pause(tx: Transaction, schedule_id: str, reason: str) -> None:
+    is_enabled = 0
+    tx.db.execute(_ENABLE, (tx.index, is_enabled, reason, _KEEP_DECIDED_UNTIL, tx.at, schedule_id))
+
+
+def _resume(tx: Transaction, schedule_id: str, *, since: int) -> None:
+    """Enable a schedule. Its occurrences up to the time `since` get no run."""
+    is_enabled = 1
+    paused_reason = ""
+    tx.db.execute(_ENABLE, (tx.index, is_enabled, paused_reason, since, tx.at, schedule_id))
+
+
 def _times_of(spec: str) -> tuple[str, str] | None:
-    schedule: Schedule | None = codec.from_json_or_none(Schedule, spec)  # a corrupt schedule is replaced
+    """Return a schedule's cron expression and time zone, or None if it is corrupt and so must be replaced."""
+    schedule: Schedule | None = codec.from_json_or_none(Schedule, spec)
     return None if schedule is None else (schedule.cron, schedule.timezone)
 
 
 def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection[str]) -> None:
+    """Reject schedules that exceed the limit, repeat a name, or take the name of another pipeline's schedule."""
     names = {new.name for new in command.schedules}
     _LIMIT.refuse_unless_room(tx, command.project, most=limits.SCHEDULES_MAX, more=len(names) - len(known))
     if len(names) < len(command.schedules):
         raise PistageError(Code.INVALID, "two of these schedules have one name", hint="give each a name of its own")
     for new in command.schedules:
         row = _named(tx, command.project, new.name)
-        if row is not None and row[1] != command.definition:
+        if row is None:
+            continue
+        _, definition = row
+        if definition != command.definition:
             _refuse_if_of_repository(tx, command.project, new.name, "give this one another name")
             raise PistageError(
                 Code.CONFLICT,
-                f"there is a schedule {new.name!r} already, of {row[1]!r}",
+                f"there is a schedule {new.name!r} already, of {definition!r}",
                 hint="give this one another name, or remove that one",
             )
 
@@ -210,8 +306,9 @@ def hand_over_one(tx: Transaction, schedule_id: str, owner: str) -> None:
     """Transfer a schedule to a new owner, and resume it if it stopped because its owner lost the required role."""
     sql = "UPDATE schedule SET owner = ?, known_by = NULL WHERE id = ? RETURNING paused_reason"
     ((reason,),) = tx.db.execute(sql, (owner, schedule_id)).fetchall()
-    if reason not in {"", PAUSED_BY_HAND, _ONCE}:
-        tx.db.execute(_ENABLE, (tx.index, 1, "", tx.at, tx.at, schedule_id))
+    is_paused_because_of_owner = reason not in {"", PAUSED_BY_HAND, _ONCE}
+    if is_paused_because_of_owner:
+        _resume(tx, schedule_id, since=tx.at)
         tx.schedules.append(schedule_id)
 
 
@@ -222,7 +319,7 @@ def enable(tx: Transaction, command: c.EnableSchedule) -> dict[str, object]:
     reason = "" if command.is_enabled else PAUSED_BY_HAND
     if was != (int(command.is_enabled), reason):
         # Occurrences during the pause are skipped, and processed occurrences are never reopened.
-        until = command.since if command.is_enabled else 0
+        until = command.since if command.is_enabled else _KEEP_DECIDED_UNTIL
         tx.db.execute(_ENABLE, (tx.index, int(command.is_enabled), reason, until, tx.at, schedule_id))
         tx.schedules.append(schedule_id)
     return {}
@@ -280,20 +377,19 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     A decision with a plan creates a run, unless the overlap policy refuses it. A missed occurrence sends notifications.
     The schedule is paused if its owner has lost access, or if it was to run only once and has run.
     """
+    # `outcome`, `run_id` and `reason` start with the values for a decision without a plan.
     outcome = _SKIPPED if one.is_covered else str(one.outcome)
     run_id = None
     reason = one.reason[: limits.REASON_CHARS_MAX]
     schedule: Schedule = codec.from_json(Schedule, known.spec)
     until = one.nominal if one.until is None else one.until
-    repository = tx.db.execute(_FILE, (known.project, known.name)).fetchone()
-    dependent = (
-        (DependentKind.SCHEDULE, known.name) if repository is None else (DependentKind.REPOSITORY, repository[1])
-    )
+    dependent = _dependent_of(tx, known)
     stop_reason = "" if one.plan is None else owners.refusal_of(tx, known.project, known.owner, dependent)
     made_before = tx.db.execute(_MADE_BEFORE, (known.id, one.nominal)).fetchone()
-    if made_before is not None and (until == one.nominal or one.plan is not None):
+    is_missed_range = one.plan is None and until != one.nominal  # an earlier run covers only its first occurrence
+    if made_before is not None and not is_missed_range:
         outcome = _RAN
-        run_id = made_before[0]
+        (run_id,) = made_before
         reason = "it ran before its time, when a clock was ahead"
     elif one.plan is not None:
         draft = owners.refused(tx, drafts[one.plan], stop_reason) if stop_reason else drafts[one.plan]
@@ -323,13 +419,22 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_RECORD_FIRE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
-    # A run that fails at creation is also reported as a missed occurrence.
+    # A run that fails at creation is also reported as missed, unless an older leader left `pipeline` empty.
     has_failed_at_creation = bool(one.pipeline) and outcome == _FAILED
     if (run_id is None and not one.is_covered) or has_failed_at_creation:
         plan = None if one.plan is None else drafts[one.plan].plan
         notices.times_missed(tx, known.id, _missed_times(known.name, schedule, one, plan, reason))
     if stop_reason or (schedule.is_once and outcome == _RAN):
-        tx.db.execute(_ENABLE, (tx.index, 0, stop_reason or _ONCE, 0, tx.at, known.id))
+        _pause(tx, known.id, stop_reason or _ONCE)
+
+
+def _dependent_of(tx: Transaction, known: _Known) -> tuple[DependentKind, str]:
+    """Return what depends on the owner's access: the repository that declares the schedule, or else the schedule."""
+    row = tx.db.execute(_FILE, (known.project, known.name)).fetchone()
+    if row is None:
+        return DependentKind.SCHEDULE, known.name
+    _, repository = row
+    return DependentKind.REPOSITORY, repository
 
 
 def _missed_times(name: str, schedule: Schedule, one: c.Fire, plan: Plan | None, reason: str) -> MissedTimes:
@@ -376,7 +481,8 @@ def _required(tx: Transaction, project: str, name: str) -> str:
     row = _named(tx, project, name)
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no schedule {name!r}", hint="see pistage schedule ls")
-    return row[0]
+    schedule_id, _ = row
+    return schedule_id
 
 
 def _refuse_if_of_repository(tx: Transaction, project: str, name: str, hint: str) -> None:

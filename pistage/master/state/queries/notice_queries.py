@@ -62,6 +62,7 @@ async def waiting_among(snapshot: Snapshot, keys: Iterable[Key]) -> list[Waiting
     wanted = sorted(keys)
     found: list[WaitingNotice] = []
     for start in range(0, len(wanted), _READ_AT_ONCE):
+        # The parameter is a JSON list of keys: [["RUN_ID", 0], ["RUN_ID", 1], ...].
         sql = f"""{_WAITING} AND (run_id, position) IN (
           SELECT json_extract(value, '$[0]'), json_extract(value, '$[1]') FROM json_each(?))"""
         rows = await snapshot.rows(sql, (json.dumps(wanted[start : start + _READ_AT_ONCE]),))
@@ -70,9 +71,13 @@ async def waiting_among(snapshot: Snapshot, keys: Iterable[Key]) -> list[Waiting
 
 
 def _waiting(row: Row) -> WaitingNotice:
-    to = ["receiver", row["receiver"]] if row["receiver"] is not None else ["pipeline", row["pipeline"]]
+    # Without a channel, the notification goes to a URL in its pipeline file.
+    destination = ["receiver", row["receiver"]] if row["receiver"] is not None else ["pipeline", row["pipeline"]]
     return WaitingNotice(
-        (row["run_id"], row["position"]), row["due_at"], json.dumps([row["project"], *to]), row["project"]
+        key=(row["run_id"], row["position"]),
+        due_at=row["due_at"],
+        target=json.dumps([row["project"], *destination]),
+        project=row["project"],
     )
 
 
@@ -92,7 +97,8 @@ class Notice(Frozen):
     @property
     def delivery(self) -> str:
         """Return an id for this notification that stays the same when sending is retried."""
-        return f"{self.key[0]}-{self.key[1]}"
+        run_or_schedule_id, position = self.key
+        return f"{run_or_schedule_id}-{position}"
 
 
 async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
@@ -101,10 +107,12 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
     if row is None:
         return None
     found = Notice(key=key, tries=row["tries"], created_at=row["created_at"])
+    run_id, _ = key  # for missed times, this is a schedule's id, and is not used
     try:
-        told = await _told(snapshot, key[0], row) if row["missed"] is None else _told_of_missed(row)
+        told = await _told(snapshot, run_id, row) if row["missed"] is None else _told_of_missed(row)
+        # The notifications of an approval and of a pause are variations of the one about their run.
         if row["approval"] is not None:
-            asked = await approval_queries.approval(snapshot, key[0], row["approval"])
+            asked = await approval_queries.approval(snapshot, run_id, row["approval"])
             shortages = await approval_queries.shortages(snapshot, [] if asked is None else [asked])
             told = _with_approval(told, asked, "".join(shortages.values()))
         elif row["pause"] is not None:
@@ -118,13 +126,9 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
 def _receiver(row: Row) -> Receiver:
     """Return a notification's destination: its channel (`spec`), or else the URL in its pipeline's `notify` entry.
 
-    The column `notifies` has the pipeline's `notify` list, and the column `notify` the index of the entry, if any. The
-    entry's `body` overrides the channel's.
+    The entry's `body` overrides the channel's.
     """
-    notify = None
-    if row["notify"] is not None:
-        notifies: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
-        notify = notifies[row["notify"]] if row["notify"] < len(notifies) else None
+    notify = _notify_entry(row)
     if row["spec"] is not None:
         receiver: Receiver = codec.from_json(Receiver, row["spec"])
         return replace(receiver, body=notify.body or receiver.body) if notify is not None else receiver
@@ -133,6 +137,17 @@ def _receiver(row: Row) -> Receiver:
     return Receiver(url=notify.url, body=notify.body, format=format_at(notify.url, is_new=False))
 
 
+def _notify_entry(row: Row) -> Notify | None:
+    """Return the entry of the pipeline's `notify` list that caused a notification, or None if there is none."""
+    index: int | None = row["notify"]
+    if index is None:
+        return None
+    entries: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
+    return entries[index] if index < len(entries) else None
+
+
+# `notifies` is the pipeline's `notify` list. It comes from the run's plan or, as missed times have no run, from their
+# record. `json_valid` guards against a value that is absent or corrupt.
 _NOTICE: Final = """
 SELECT delivery.notify, delivery.approval, delivery.tries, delivery.created_at, delivery.project, delivery.is_fixed,
   delivery.missed, delivery.pause, receiver.spec,
@@ -142,6 +157,8 @@ FROM delivery LEFT JOIN run ON run.id = delivery.run_id
 LEFT JOIN receiver ON receiver.project = delivery.project AND receiver.name = delivery.receiver
 WHERE delivery.run_id = ? AND delivery.position = ? AND delivery.state = 'waiting'
 """
+# The duration excludes `idle_ms`, the time in which the run only waited for approvals. If the run is waiting now, the
+# duration ends at `idle_since`.
 _RUN: Final = f"""
 SELECT id, project, name, number, owner, started_by, state, reason, retry_of, created_at, started_at, finished_at,
   MAX(0, COALESCE(finished_at, idle_since) - started_at - idle_ms) / 1000.0 AS duration_s,
@@ -165,7 +182,8 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
     rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
     count = int(await snapshot.value(f"SELECT COUNT(*) FROM task WHERE run_id = ? AND {HAS_OWN_STATE}", (run_id,)))
     view: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
-    mark = mark_in(run["debugged"])  # also put into the reason, for body templates that do not show `debugged`
+    # If somebody debugged the run, the reason says so too, because a body template may not show `debugged`.
+    mark = mark_in(run["debugged"])
     reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", sentence_of(run["reason"]))))
     view["actor"] = await actor_queries.actor_of(snapshot, run_id)
     if run["retry_of"]:
@@ -299,6 +317,7 @@ async def first_in_clear(snapshot: Snapshot) -> Row | None:
     return await snapshot.row(_IN_CLEAR)
 
 
+# `kept_as` names the secret that holds a channel's encrypted credentials.
 _IN_CLEAR: Final = """
 SELECT project, owner, known_by, name, spec FROM receiver
 WHERE json_valid(spec) AND json_extract(spec, '$.kept_as') IS NULL ORDER BY project, name LIMIT 1

@@ -13,7 +13,7 @@ import json
 import re
 from collections import Counter
 from sqlite3 import Row
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from pistage.api_types.problems import FailedTask, Problem, RunProblems
 from pistage.core import codec, limits
@@ -36,17 +36,20 @@ _TASKS_MAX: Final = 20
 _LATEST_ATTEMPT: Final = f"""
 (SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
 """
+#: A FROM clause that joins each task with the test report of its latest attempt.
 OF_LATEST_ATTEMPTS: Final = f"""
 FROM task CROSS JOIN test_report ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
 AND test_report.attempt_id = {_LATEST_ATTEMPT}
 """
-#: Selects the tasks of the run ?1. ?2 is the name of one of them, or NULL. With ?3, they must have failed the run.
+#: Selects tasks of the run ?1: the one named ?2, or all if ?2 is NULL. If ?3 is true, it selects only those that made
+#: the run fail, which are failed or lost and have no `may_fail`. `_chosen` builds the parameters.
 _CHOSEN: Final = """
 task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 AND (NOT ?3 OR +task.state IN ('failed', 'lost') AND NOT COALESCE(task.may_fail, 0))
 """
 _ANNOTATIONS: Final = f"SELECT TOTAL(json_extract(summary, '$.annotations.count')) {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN}"
-# Identifies the failed test `item`. Without a file, only the jobs of one matrix are known to have the same tests.
+# Identifies the failed test `item` as a JSON pair, such as ["test_login", "tests/test_auth.py"]. If the report names no
+# file, the task's matrix or else the task takes its place: only the jobs of one matrix are known to share their tests.
 _TEST: Final = """json_array(json_extract(item.value, '$.name'),
   COALESCE(NULLIF(json_extract(item.value, '$.file'), ''), task.leg_of, task.position))"""
 # Counts the failed tests, so that a test that fails in several tasks counts once. It adds up two parts:
@@ -58,9 +61,13 @@ _DISTINCT_TESTS: Final = f"""
 SELECT TOTAL(count) FROM (
   SELECT MAX(count) AS count FROM (
     SELECT {_TEST} AS test, COUNT(*) AS count {OF_LATEST_ATTEMPTS}
-    CROSS JOIN json_each(summary, '$.failures') AS item WHERE {_CHOSEN} GROUP BY task.position, test) GROUP BY test
-  UNION ALL SELECT json_extract(summary, '$.tests.failed') - COALESCE(json_array_length(summary, '$.failures'), 0)
-  {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN})
+    CROSS JOIN json_each(summary, '$.failures') AS item
+    WHERE {_CHOSEN} GROUP BY task.position, test
+  ) GROUP BY test
+  UNION ALL
+  SELECT json_extract(summary, '$.tests.failed') - COALESCE(json_array_length(summary, '$.failures'), 0)
+  {OF_LATEST_ATTEMPTS} WHERE {_CHOSEN}
+)
 """
 # Selects the most important failed tests and annotations, one per row. `list` iterates over the JSON paths of the two
 # lists, and `item` over the entries of each. A failed test has no severity, and so sorts as an error.
@@ -82,6 +89,8 @@ SELECT name, position, reason, may_fail FROM task WHERE {_CHOSEN} AND +state IN 
 AND position NOT IN (SELECT leg_of FROM task WHERE run_id = ?1 AND leg_of IS NOT NULL AND +state IN ('failed', 'lost'))
 ORDER BY may_fail IS NOT NULL, position
 """
+# Selects a task's latest attempt. `has_errors` is true if its report has a failed test, or an error as its first
+# annotation.
 _FAILED_ATTEMPT: Final = f"""
 SELECT last.id, last.number, last.failure, last.exit_code, {SPEC} AS spec, (
   SELECT json_extract(summary, '$.tests.failed') OR json_extract(summary, '$.annotations.items[0].severity') = 'error'
@@ -108,18 +117,32 @@ class FailureCounts(Frozen):
     task_names: tuple[str, ...]
 
 
+class _Found(NamedTuple):
+    """A problem with the identity of its test (see `_TEST`), which matters only if the problem is a failed test."""
+
+    problem: Problem
+    test_id: str
+
+
+def _chosen(run_id: str, task: str | None = None, *, only_failing: bool = False) -> tuple[str, str | None, bool]:
+    """Return the parameters of a query that contains `_CHOSEN`."""
+    return run_id, task, only_failing
+
+
 @reads_details
 async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None) -> RunProblems:
     """Return the problems in the latest attempt of each task, or of `task`, and the number that exceed a limit.
 
     Contradictions come first, then errors, warnings and notices. Within a severity, failed tasks come first.
     """
-    chosen = (run_id, task, False)  # the parameters of `_CHOSEN`
+    chosen = _chosen(run_id, task)
     rows = await snapshot.rows(_FIRST, chosen)
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
-    found = [(one, "") for one in await contradictions(snapshot, run_id, task)]
-    found += [(_problem(row["task"], json.loads(row["item"]), commit), row["test"]) for row in rows]
-    items = _distinct(found)
+    found = [_Found(one, test_id="") for one in await contradictions(snapshot, run_id, task)]
+    found += [_Found(_problem(row["task"], json.loads(row["item"]), commit), row["test"]) for row in rows]
+    found = _without_repeating_annotations(found)
+    _mark_shared_tests(found)
+    items = [one.problem for one in found]
     tests = int(await snapshot.value(_DISTINCT_TESTS, chosen))
     listed = len(rows) - sum("same_as" in one for one in items)  # like `tests`, this counts a repeated test once
     failed = await snapshot.rows(_FAILED_TASKS, chosen)
@@ -135,7 +158,7 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
 @reads_details
 async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
     """Count the problems of the tasks without `may_fail` that have failed."""
-    chosen = (run_id, None, True)
+    chosen = _chosen(run_id, only_failing=True)
     tasks = await snapshot.rows(_FAILED_TASKS, chosen)
     tests = int(await snapshot.value(_DISTINCT_TESTS, chosen)) if tasks else 0
     rows = await snapshot.rows(_FIRST, chosen) if tests else []
@@ -153,7 +176,7 @@ async def failure_counts(snapshot: Snapshot, run_id: str) -> FailureCounts:
 async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = None) -> list[Problem]:
     """Return a warning for each report that contradicts the success of its task."""
     problems: list[Problem] = []
-    for name, code, text in await snapshot.rows(_CONTRADICTIONS, (run_id, task, False)):
+    for name, code, text in await snapshot.rows(_CONTRADICTIONS, _chosen(run_id, task)):
         found = codec.from_json_or_none(Contradiction, text)
         if found:
             problem = _problem(name, {"severity": "warning", "message": contradiction_text(code, found)}, None)
@@ -161,28 +184,31 @@ async def contradictions(snapshot: Snapshot, run_id: str, task: str | None = Non
     return problems
 
 
-def _distinct(items: list[tuple[Problem, str]]) -> list[Problem]:
-    """Drop the annotations that repeat a failed test, as Vitest's do, and mark the tests that several tasks have.
+def _without_repeating_annotations(found: list[_Found]) -> list[_Found]:
+    """Drop each error annotation that has the same task, file and line as a failed test. Vitest reports both."""
+    test_places = {(one["task"], one["file"], one["line"]) for one, _ in found if one["test"] and one["line"]}
 
-    Each item is a problem with the identity of its test (see `_TEST`). An annotation repeats a test if it is an error
-    at the same task, file and line. A test that an earlier task has too gets that problem's index as `same_as`. If a
-    task has several tests with one identity, its second matches the other task's second, and so on.
+    def repeats_a_test(problem: Problem) -> bool:
+        is_error_annotation = not problem["test"] and problem["severity"] == "error"
+        return is_error_annotation and (problem["task"], problem["file"], problem["line"]) in test_places
+
+    return [one for one in found if not repeats_a_test(one.problem)]
+
+
+def _mark_shared_tests(found: list[_Found]) -> None:
+    """Set `same_as` on each failed test that an earlier task has too, to the index of that earlier problem.
+
+    If a task has several tests with one identity, its second matches the other task's second, and so on.
     """
-    places = {(one["task"], one["file"], one["line"], "error") for one, _ in items if one["test"] and one["line"]}
-    items = [
-        (one, test)
-        for one, test in items
-        if one["test"] or (one["task"], one["file"], one["line"], one["severity"]) not in places
-    ]
     occurrences = Counter[object]()  # by task and test
     first = dict[object, int]()  # the index of the first problem, by test and occurrence
-    for at, (one, test) in enumerate(items):
-        occurrences[one["task"], test] += 1
-        if one["test"]:
-            first_at = first.setdefault((test, occurrences[one["task"], test]), at)
+    for at, (problem, test_id) in enumerate(found):
+        occurrences[problem["task"], test_id] += 1
+        if problem["test"]:
+            occurrence = occurrences[problem["task"], test_id]
+            first_at = first.setdefault((test_id, occurrence), at)
             if first_at != at:
-                one["same_as"] = first_at
-    return [one for one, _ in items]
+                problem["same_as"] = first_at
 
 
 @reads_details

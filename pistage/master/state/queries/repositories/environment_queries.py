@@ -23,6 +23,8 @@ from pistage.master.state.queries.repositories.deployment_queries import key_in
 from pistage.master.state.queries.repositories.rollback_queries import EnvironmentPart, load_parts
 from pistage.master.state.timestamps import rfc3339
 
+# Selects deployments. All waiting states are shown as 'waiting'. `has_run` is false once the run has been deleted. An
+# unfinished deployment shows the reason of its task.
 _SELECT: Final = f"""
 SELECT environment, scope, deployment.run_id, pipeline, number, task, release, is_rollback, is_protected, repository_id,
   repository, ref, commit_id, started_by, approved_by, created_at, begun_at, deployment.finished_at, is_retirement,
@@ -31,10 +33,12 @@ SELECT environment, scope, deployment.run_id, pipeline, number, task, release, i
   IIF(deployment.finished_at IS NULL, task.reason, deployment.reason) AS reason
 FROM deployment LEFT JOIN task USING (run_id, position)
 """
-# Selects the most recently started deployment. Format it with a further condition, such as `_SUCCEEDED`, or with "".
+# Selects the most recently started deployment: `begun` numbers the deployments in the order of their start. Format it
+# with a further condition, such as `_SUCCEEDED`, or with "".
 _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL {{}} ORDER BY begun DESC LIMIT 1"
 _SUCCEEDED: Final = "AND deployment.state = 'succeeded'"
 _COLUMNS: Final = "project, name, scope, rule, home_id, freeze_reason, frozen_by, is_known, rollback_run, lost_run"
+# The state 'kept' marks a deployment whose task was carried over from an earlier run.
 _HISTORY: Final = f"""
 {_SELECT} WHERE {HERE} AND +deployment.state NOT IN ('planned', 'skipped', 'kept')
 ORDER BY id DESC LIMIT {limits.DEPLOYMENTS_KEPT}
@@ -42,8 +46,10 @@ ORDER BY id DESC LIMIT {limits.DEPLOYMENTS_KEPT}
 _WAITING: Final = f"SELECT COUNT(*) FROM deployment WHERE {HERE} AND state IN {WAITING}"
 # Selects ?4 environments of the project ?1 after the name ?2 and scope ?3. ?5, unless NULL, filters them by pipeline.
 _PAGE: Final = f"""
-SELECT {_COLUMNS} FROM environment WHERE project = ?1 AND (name, scope) > (?2, ?3) AND (?5 IS NULL OR EXISTS (
-  SELECT 1 FROM deployment WHERE {OF_DEPLOYMENT} AND pipeline = ?5))
+SELECT {_COLUMNS} FROM environment
+WHERE project = ?1
+  AND (name, scope) > (?2, ?3)
+  AND (?5 IS NULL OR EXISTS (SELECT 1 FROM deployment WHERE {OF_DEPLOYMENT} AND pipeline = ?5))
 ORDER BY name, scope LIMIT ?4
 """
 
@@ -51,7 +57,7 @@ ORDER BY name, scope LIMIT ?4
 async def page(snapshot: Snapshot, project: str, after: str, count: int, *, pipeline: str | None) -> list[Row]:
     """Return a page of a project's deployment environments, ordered by name.
 
-    If `pipeline` is given, return only the environments that this pipeline deploys to.
+    `after` is a cursor from `cursor_of`. If `pipeline` is given, return only the environments that it deploys to.
     """
     name, _, scope = after.partition(" ")
     return await snapshot.rows(_PAGE, (project, name, scope, count, pipeline))
@@ -63,8 +69,12 @@ def cursor_of(row: Row) -> str:
 
 
 async def named(snapshot: Snapshot, project: str, name: str, repository: str = "") -> Row:
-    """Return the named environment. Raise PistageError if there is none, or several and `repository` selects none."""
-    scope = select_scope(name[:200], [one for (one,) in await snapshot.rows(SCOPES, (project, name))], repository)
+    """Return the environment `name`. If several environments have that name, `repository` selects one by its scope.
+
+    Raise PistageError if the environment does not exist, or if the name remains ambiguous.
+    """
+    scopes = [one for (one,) in await snapshot.rows(SCOPES, (project, name))]
+    scope = select_scope(name[:200], scopes, repository)
     return (await snapshot.rows(f"SELECT {_COLUMNS} FROM environment WHERE {NAMED}", (project, name, scope)))[0]
 
 
@@ -116,7 +126,7 @@ def pauses_of(row: Row) -> dict[PauseKind, str]:
     reasons: dict[PauseKind, str] = {}
     if row["freeze_reason"]:
         reasons[PauseKind.FREEZE] = f"frozen by {row['frozen_by']}: {row['freeze_reason']}"
-    if not row["is_known"]:
+    if not row["is_known"]:  # no deployment has started since a backup was restored
         reasons[PauseKind.RESTORE] = "paused by a restore"
     if row["rollback_run"]:
         reasons[PauseKind.ROLLBACK] = f"paused by the rollback {row['rollback_run']}"
@@ -131,13 +141,16 @@ async def is_service(snapshot: Snapshot, user: str) -> bool:
 
 
 async def held_deployment(snapshot: Snapshot, name: str, run_id: str) -> tuple[str, list[PauseKind]]:
-    """Return the scope of a run's environment `name`, and the pauses that hold it back. Raises PistageError."""
+    """Return the scope of the environment `name` that a run deploys to, and the pauses that block this deployment.
+
+    Raise PistageError `conflict` if the run does not deploy there.
+    """
     sql = f"SELECT scope, {PAUSES} FROM deployment WHERE run_id = ? AND +environment = ?"
     row = await snapshot.row(sql, (run_id, name))
     if row is None:
         hint = "pistage environment show lists what waits"
         raise PistageError(Code.CONFLICT, f"that run does not deploy to {name[:200]!r}", hint=hint)
-    scope, pauses = row
+    scope, pauses = row  # `pauses` is a string such as "restore freeze "
     return scope, [PauseKind(one) for one in pauses.split()]
 
 
@@ -145,6 +158,7 @@ async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "
     """Return an environment with its deployment history in JSON form. Raises the same errors as `named`."""
     row = await named(snapshot, project, name, repository)
     parts = await load_parts(snapshot, EnvironmentKey(project, name, row["scope"]), repository)
+    # Each part of an environment is rolled back separately. With several parts, the user must choose one's target.
     targets = []
     for part in parts:
         found = await target_of(snapshot, name, part)

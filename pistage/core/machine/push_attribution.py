@@ -72,19 +72,21 @@ def of_commit(
     The ref either points to the commit already, or is about to move to it. `between` lists the other commits that
     this move adds.
     """
-    former, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
-    before: Causes | None = text and codec.from_json(Causes, text)  # those of the ref's current commit, if recorded
+    former, causes_json = _load_head(db, repository_id, ref)
+    former_causes = codec.from_json(Causes, causes_json) if causes_json else None
     if former == commit:
         return of_past_commit(db, repository_id, ref, commit)
     # Git providers report a tag's previous value as the tag object, not the commit.
     since = UNTOLD if ref.startswith(TAGS) else former
     # The push that first moved the ref to this commit does not reveal who moved it back there.
     span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
-    own = _of_span(db, repository_id, replace(span, commits=between) if between else span, at)
-    if before is None or _has_run(db, repository_id, ref, former):
+    if between:  # otherwise the field stays unset
+        span = replace(span, commits=between)
+    own = _of_span(db, repository_id, span, at)
+    if former_causes is None or _has_run(db, repository_id, ref, former):
         return own
     # The former commit has had no run, so those who pushed it are also behind this one.
-    return merge_causes(own, trace_causes(db, before))
+    return merge_causes(own, trace_causes(db, former_causes))
 
 
 def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> Causes:
@@ -92,10 +94,12 @@ def of_past_commit(db: sqlite3.Connection, repository_id: str, ref: str, commit:
 
     The result's `at` is the time at which the commit first arrived, or 0 if that is unknown.
     """
-    head, text = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
-    if head != commit:
-        (text,) = db.execute(_LAST_CAUSES, (repository_id, ref, commit)).fetchone() or (None,)
-    return trace_causes(db, codec.from_json(Causes, text)) if text else of_last_push(db, repository_id, ref, commit, 0)
+    head, causes_json = _load_head(db, repository_id, ref)
+    if head != commit:  # the ref has moved on, so use the record of the commit's latest run
+        (causes_json,) = db.execute(_LAST_CAUSES, (repository_id, ref, commit)).fetchone() or (None,)
+    if not causes_json:
+        return of_last_push(db, repository_id, ref, commit, at=0)
+    return trace_causes(db, codec.from_json(Causes, causes_json))
 
 
 def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullRequest, commit: str, at: int) -> Causes:
@@ -112,11 +116,11 @@ def of_pull_request(db: sqlite3.Connection, repository_id: str, about: PullReque
 def of_close(db: sqlite3.Connection, repository_id: str, git: GitFacts, at: int) -> Causes:
     """Return the accounts behind the run for a closed pull request, before its ref is deleted.
 
-    They are those of the pull request's own runs, whoever merged it, and the pushers of the default branch's commit,
-    whose code runs.
+    These are the accounts behind the pull request's own runs, the account that merged it (`git.sender`), and the
+    pushers of the default branch's commit, whose code runs.
     """
-    _, text = db.execute(_HEAD, (repository_id, git.ref)).fetchone() or ("", None)
-    of_pull = trace_causes(db, codec.from_json(Causes, text)) if text else Causes(has_gap=True)
+    _, causes_json = _load_head(db, repository_id, git.ref)
+    of_pull = trace_causes(db, codec.from_json(Causes, causes_json)) if causes_json else Causes(has_gap=True)
     causes = merge_causes(of_commit(db, repository_id, BRANCHES + git.default_branch, git.commit, at), of_pull)
     if git.sender and all(one.login != git.sender for one in causes.accounts):
         return replace(causes, accounts=(*causes.accounts, ForgeAccount(login=git.sender)))
@@ -155,7 +159,7 @@ def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
     authors = set(causes.authors)
     spans = []
     for span in causes.spans:
-        pushers = set[ForgeAccount]()
+        pushers = set[ForgeAccount]()  # `_trace` fills this set, and adds to `authors`
         is_traced = _trace(db, causes.repository_id, span, pushers, authors) or span.is_traced
         spans.append(_check_authors(db, causes, replace(span, is_traced=is_traced), pushers))
         accounts |= pushers
@@ -164,16 +168,24 @@ def trace_causes(db: sqlite3.Connection, causes: Causes) -> Causes:
 
 def has_service_account(db: sqlite3.Connection, forge_url: str, accounts: Collection[ForgeAccount]) -> bool:
     """Return whether one of the Git provider accounts is a bot, or may belong to a Pistage service account."""
-    if command_version(db) >= versions.POSITIVE_ANSWERS_SINCE and any(
-        _BOT_LOGIN.fullmatch(one.login) for one in accounts
-    ):
+    do_masters_know_bots = command_version(db) >= versions.POSITIVE_ANSWERS_SINCE
+    if do_masters_know_bots and any(_BOT_LOGIN.fullmatch(one.login) for one in accounts):
         return True
     users = (user for one in accounts for user in users_of(db, forge_url=forge_url, account_id=one.id, login=one.login))
     return any(db.execute(_IS_SERVICE, (user,)).fetchone() for user in users)
 
 
+def _load_head(db: sqlite3.Connection, repository_id: str, ref: str) -> tuple[str, str | None]:
+    """Return the commit that `ref` points to, and its recorded `Causes` as JSON. An unknown ref gives ("", None)."""
+    commit, causes_json = db.execute(_HEAD, (repository_id, ref)).fetchone() or ("", None)
+    return commit, causes_json
+
+
 def _after_moves(db: sqlite3.Connection, causes: Causes) -> Causes:
-    """Return `causes` with the URL to which its Git provider has moved, because the users' links have moved there."""
+    """Return `causes` with the present URL of its Git provider, if the provider has moved.
+
+    The links between Pistage users and provider accounts are then stored under the new URL.
+    """
     if not causes.forge_url:
         return causes
     (url,) = db.execute(_FORGE_URL, (causes.repository_id,)).fetchone() or ("",)
@@ -196,7 +208,8 @@ def _check_authors(db: sqlite3.Connection, causes: Causes, span: RefSpan, pusher
         return span
     commits = [span.after, *(span.commits or ())]
     rows = db.execute(_MERGES, (causes.repository_id, span.ref, json.dumps(commits))).fetchall()
-    return replace(span, are_authors_known={commit for _, is_author, commit in rows if is_author} == set(commits))
+    commits_with_author = {commit for _, is_author, commit in rows if is_author}
+    return replace(span, are_authors_known=commits_with_author == set(commits))
 
 
 def _of_span(db: sqlite3.Connection, repository_id: str, span: RefSpan, at: int) -> Causes:
@@ -212,6 +225,9 @@ def _trace(
 
     Return whether all of those pushes are known. The recorded pushes are followed backwards from `span.after`. The
     accounts that pushed are added to `accounts`, and the authors of merged pull requests to `authors`.
+
+    On a pull request's own ref, no chain is followed, and the span is traced once the pull request's author is known.
+    A span with `is_repeat` is never traced, because the recorded pushes may be those of the commit's first arrival.
     """
     is_pull_request = span.ref.startswith(PULL_REQUESTS)
     is_traced = False

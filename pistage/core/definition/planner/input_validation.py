@@ -50,13 +50,7 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
 
     needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
-    missing = (one for one in needed if one.name not in given.entries)
-    dates = [one.name for one in missing if one.domain.type is InputType.DATE]
-    if dates:
-        # Makes lint repeat its check with a sample date, which is then used for these inputs too.
-        renderer.is_dated = True
-        if renderer.time is not None:
-            given = given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
+    given = _with_sample_dates(needed, given, renderer)
     given = _with_times(inputs, given, renderer)
     admitted = _admitted(inputs, given, renderer.fuel, on_fault, origin="default of the input", later=needed)
     if renderer.keeps_parameters:
@@ -67,6 +61,21 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     options = {name: _text_options(one) for name, one in declared.items()}
     open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
     return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
+
+
+def _with_sample_dates(needed: list[Input], given: Scope, renderer: Renderer) -> Scope:
+    """In lint, give a sample value to each of the required inputs in `needed` that is a date and has no value.
+
+    Lint's first pass has no `renderer.time`. Setting `is_dated` makes it repeat the check with a sample date.
+    """
+    missing = (one for one in needed if one.name not in given.entries)
+    dates = [one.name for one in missing if one.domain.type is InputType.DATE]
+    if not dates:
+        return given
+    renderer.is_dated = True
+    if renderer.time is None:
+        return given
+    return given.with_entries(dict.fromkeys(dates, schedule_parameter(renderer.time, "date")))
 
 
 def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool) -> Scope:
@@ -85,7 +94,7 @@ def with_text_inputs(inputs: Inputs | None, admitted: Scope, *, is_manual: bool)
 def with_assumed_texts(inputs: Inputs | None, admitted: Scope, renderer: Renderer, *, is_of_repository: bool) -> Scope:
     """Note whether the file has free-text inputs. With `renderer.assumes_text`, give each an unknown, untrusted value.
 
-    Lint can then find the errors that only a start with such a value would report.
+    Lint can then find the errors that would otherwise appear only when somebody starts a run with such a value.
     """
     declared = {} if inputs is None else inputs.entries
     names = [name for name, one in declared.items() if one.domain.is_free_text]
@@ -94,6 +103,7 @@ def with_assumed_texts(inputs: Inputs | None, admitted: Scope, renderer: Rendere
         return admitted
     entries = dict(admitted.entries)
     for name in names:
+        # "x" stands for any non-empty text.
         entry = ScopedParameter("x", GIVEN_TO_RUN, is_unknown=True, input_text=name if is_of_repository else "")
         entries[name] = mark_tainted(name, entry, ValueSupplier.STRANGER) if name in admitted.open_names else entry
     return replace(admitted, entries=entries, has_given_text=is_of_repository)
@@ -226,7 +236,7 @@ def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentRe
         if not isinstance(with_, MapNode):
             continue
 
-        def on_fault(fault: InputFault, with_: MapNode = with_) -> None:
+        def on_fault(fault: InputFault, with_: MapNode = with_) -> None:  # the default binds this iteration's `with_`
             _report_fault(report, _place_in(with_, fault), fault)
 
         written = {name: value for name, value in with_.entries.items() if not is_null(value)}
@@ -234,7 +244,8 @@ def check_scheduled(inputs: Inputs | None, node: Node | None, report: DocumentRe
         given = Scope({name: ScopedParameter(value, "with of the schedule") for name, value in values.items()})
         _refuse_plain_secrets(inputs, given, on_fault, ", but anyone who can see the pipeline could read this value")
         known = {name: value for name, value in values.items() if not isinstance(value, SecretText)}
-        _valid_values(inputs, known, {*inputs.entries, *values}, renderer.fuel, on_fault)
+        coming = {*inputs.entries, *values}  # all names, so that none counts as missing
+        _valid_values(inputs, known, coming, renderer.fuel, on_fault)
 
 
 def _admitted(
@@ -261,27 +272,33 @@ def _admitted(
     entries: dict[str, ScopedParameter] = {}
     for name, one in inputs.entries.items():
         was_given = given.entries.get(name)
-        if name in values:
-            entries[name] = (
-                replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
-            )
-            # `foreign` holds the untrusted parts of a value. A default or one of the `options` has none, because the
-            # author chose it.
-            if values[name] == one.default or (one.domain.items or one.domain).options:
-                entries[name] = replace(entries[name], foreign=())
-            elif not _takes_any_text(one):
-                foreign = tuple(replace(text, is_restricted=True) for text in entries[name].foreign)
-                entries[name] = replace(entries[name], foreign=foreign)
-        elif was_given is not None and isinstance(was_given.value, RuntimeString):
+        if name in values:  # a valid value, or the default
+            entry = replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
+            entry = _with_narrowed_taint(entry, one)
+        elif was_given is None:
+            if not one.is_required and inputs.is_sound:
+                continue  # an optional input without a default has no entry
+            entry = ScopedParameter("", origin, is_unknown=True)
+        elif isinstance(was_given.value, RuntimeString):
             label = f"the input '{shortened(name)}'{whose}"
-            entries[name] = replace(was_given, value=as_input(was_given.value, label, one.declared))
-        elif was_given is not None:
-            entries[name] = was_given if name in late else replace(was_given, is_unknown=True)
-        elif one.is_required or not inputs.is_sound:
-            entries[name] = ScopedParameter("", origin, is_unknown=True)
-        if name in entries and not one.domain.is_free_text:
-            entries[name] = replace(entries[name], input_text="")
+            entry = replace(was_given, value=as_input(was_given.value, label, one.declared))
+        elif name in late:  # the name of a stored secret
+            entry = was_given
+        else:  # invalid, or not validated
+            entry = replace(was_given, is_unknown=True)
+        entries[name] = entry if one.domain.is_free_text else replace(entry, input_text="")
     return replace(given, entries=entries, declared=frozenset(inputs.entries))
+
+
+def _with_narrowed_taint(entry: ScopedParameter, declared: Input) -> ScopedParameter:
+    """Update `foreign`, the untrusted parts of a valid value, with what the input's declaration guarantees."""
+    domain = declared.domain.items or declared.domain  # for a list, that of its items
+    is_chosen_by_author = entry.value == declared.default or domain.options
+    if is_chosen_by_author:
+        return replace(entry, foreign=())
+    if _takes_any_text(declared):
+        return entry
+    return replace(entry, foreign=tuple(replace(text, is_restricted=True) for text in entry.foreign))
 
 
 def _valid_values(

@@ -1,8 +1,9 @@
 """API routes for environments: deployment rules, history, rollbacks, and the commits that a deployment adds.
 
 Several environments can have one name, and differ in their scope. A scope is the name of the repository that owns the
-environment, or `SHARED` or `SUBMITTED`. A request selects one with `?repository=`. Without that parameter, `repository`
-is "", which is also the value of `SHARED`.
+environment, `SHARED` if all repositories of the project share it, or `SUBMITTED` if no repository has used it yet.
+A request selects one with `?repository=`. Without that parameter, `repository` is "", which is also the value of
+`SHARED`.
 """
 
 from __future__ import annotations
@@ -144,7 +145,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             hint = "keep the environment's own repository in the rule; in the API, you can leave out ?repository="
             raise PistageError(Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint=hint)
         named_repositories = {*rule.repositories, repository} - {""}
-        if sent.shared is False and len(named_repositories) != 1:
+        if sent.shared is False and len(named_repositories) != 1:  # `shared` is None if the body omits it
             message = "an environment that is not shared belongs to exactly one repository"
             raise PistageError(Code.INVALID, message, hint="name it with --repo")
         command = PutEnvironment(
@@ -155,9 +156,12 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             is_shared=sent.shared,
             create_key=create_key_of(request),
         )
-        replaced = (await self.replica.propose(command)).value.get("replaced", "{}")
-        weakenings = codec.from_json(EnvironmentRule, str(replaced)).weakenings(rule)
-        return await self._answer(request, repository or next(iter(rule.repositories), ""), rule, weakenings)
+        result = (await self.replica.propose(command)).value
+        # The result omits the old rule while some masters run an older release.
+        old_rule = codec.from_json(EnvironmentRule, str(result.get("replaced", "{}")))
+        weakenings = old_rule.weakenings(rule)
+        shown_repository = repository or next(iter(rule.repositories), "")
+        return await self._answer(request, shown_repository, rule, weakenings)
 
     @Route("DELETE", _ONE, Permission.ADMIN, By.LEADER, query="repository", answers={204: None})
     @summary("Delete an environment with its rule and history. 409 while a deployment to it is waiting or running.")
@@ -224,15 +228,16 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         sent = bodies.parse(await http.read_body(request), ResumeEnvironmentBody, expected='{"only": run}, or nothing')
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await run_queries.resolve_run(snapshot, sent.only, project) if sent.only else ""
-            if run_id:
+            if run_id:  # let one run pass; its deployment determines the scope, instead of `?repository=`
                 repository, pauses = await environment_queries.held_deployment(snapshot, name, run_id)
-            else:
+            else:  # end the pauses for all runs
                 row = await environment_queries.named(snapshot, project, name, repository)
                 pauses = list(environment_queries.pauses_of(row))
-        asked = sent.kinds or pauses
-        wanted = [kind for kind in pauses if kind in asked]
-        if wanted:
-            kinds = await self._permitted(request, wanted, needs_all=bool(run_id or sent.kinds))
+        requested = sent.kinds or pauses
+        to_end = [kind for kind in pauses if kind in requested]
+        if to_end:
+            is_specific_request = bool(run_id or sent.kinds)
+            kinds = await self._permitted(request, to_end, needs_all=is_specific_request)
             await self.replica.propose(
                 ResumeEnvironment(project=project, name=name, repository=repository, kinds=kinds, run_id=run_id)
             )
@@ -279,27 +284,31 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         key = idempotency_key(request)
         body = await http.read_body(request)
         sent = bodies.parse(body, RollbackBody, expected='{"to": run}, or nothing for the previous success')
+        # A repeated request has the same idempotency key and digest, and gets the run that the first one created.
         if key:
             key = f"{project}/{owner}/{key}"
         digest = hashlib.sha256(f"rollback\0{name}\0".encode() + body)
         digest.update(_repository_in(request).encode())
         async with self.replica.reader.snapshot() as snapshot:
-            earlier = key and await run_queries.earlier_request(snapshot, key, [digest.hexdigest()], wire.now_ms())
+            earlier = None
+            if key:
+                earlier = await run_queries.earlier_request(snapshot, key, [digest.hexdigest()], wire.now_ms())
         if earlier:
             earlier_run_id, _number = earlier[0]
             return await run_response(self.replica, earlier_run_id, self.why_waiting)
         async with self.replica.reader.snapshot() as snapshot:
             target = await _target_of(snapshot, project, name, _repository_in(request), sent.to)
-            ended = await run_queries.run_to_retry(snapshot, target["run_id"])
-        if not State(ended.state).is_terminal and self.replica.command_version < versions.PAUSES_SINCE:
-            hint = f"wait for it, or end it with pistage cancel {shlex.quote(ended.title)}; then roll back"
-            raise PistageError(Code.CONFLICT, f"the rollback repeats {ended.title}, which has not finished", hint=hint)
+            source = await run_queries.run_to_retry(snapshot, target["run_id"])  # a rollback is a retry of that run
+        # Masters of older releases can roll back only to a run that has finished.
+        if not State(source.state).is_terminal and self.replica.command_version < versions.PAUSES_SINCE:
+            hint = f"wait for it, or end it with pistage cancel {shlex.quote(source.title)}; then roll back"
+            raise PistageError(Code.CONFLICT, f"the rollback repeats {source.title}, which has not finished", hint=hint)
         keeps_failures = self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE
         command = RetryRun(
             run_id=wire.new_id(),
             retry_of=target["run_id"],
             owner=owner,
-            kept=kept_when_rolling_back(ended.tasks, target["task"], ended.title, keeps_failures=keeps_failures),
+            kept=kept_when_rolling_back(source.tasks, target["task"], source.title, keeps_failures=keeps_failures),
             known_by=self.callers.known_by_of(request, self.replica.command_version),
             rolls_back=name,
             request_key=key,
@@ -328,25 +337,26 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             key = EnvironmentKey(self.callers.project_of(request), deployment["environment"], deployment["scope"])
             current = await environment_queries.current(snapshot, *key)
             history = await deployment_queries.load_history(snapshot, key)
-            # `since` is the commit that this repository last deployed to the environment.
+            # `since` is the commit that this repository last deployed to the environment, or None.
             since = next((one.commit for one in history if one.repository == deployment["repository"]), None)
             repository = await deployment_queries.repository_of(snapshot, deployment["repository_id"])
         found = []
         dropped = []
-        problem = "the run does not belong to a repository"
+        problem = ""
         if deployment["is_retirement"]:
-            problem = ""
-        elif repository is not None:
+            pass  # it removes the environment, and so deploys no commits
+        elif repository is None:
+            problem = "the run does not belong to a repository"
+        else:
             commit: str = deployment["commit_id"]
             # A rollback goes back in history, so its range is reversed and lists the commits that it reverts.
-            span = (commit, since) if deployment["is_rollback"] and since else (since, commit)
+            older, newer = (commit, since) if deployment["is_rollback"] and since else (since, commit)
             try:
                 async with asyncio.timeout(_COMMITS_TIMEOUT_S):
                     commits = self.watcher.history_of(repository)
-                    found = await commits.log(*span, _COMMITS_MAX + 1)
-                    problem = ""
-                    if since and not deployment["is_rollback"]:
-                        dropped = await commits.log(deployment["commit_id"], since, _COMMITS_MAX)
+                    found = await commits.log(older, newer, _COMMITS_MAX + 1)  # one extra, for `has_more`
+                    if since and not deployment["is_rollback"]:  # also list deployed commits that `commit` lacks
+                        dropped = await commits.log(commit, since, _COMMITS_MAX)
             except (PistageError, TimeoutError) as error:
                 problem = f"the repository cannot be read: {str(error) or 'timed out'}"
         changes = DeploymentChanges(
@@ -398,12 +408,13 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         run_id = await run_queries.resolve_run(snapshot, run, project)
         target = await environment_queries.success_of(snapshot, name, run_id)
     if target is None or target["scope"] != environment["scope"]:
-        of_repository = "" if repository in {SHARED, environment["scope"]} else f" of {repository[:200]}"
-        message = (
-            f"{name!r} has no earlier successful deployment of another release{of_repository} whose tests have passed"
-            if run is None
-            else f"{run[:200]} has no successful deployment to {name!r}"
-        )
+        if run is None:
+            of_repo = "" if repository in {SHARED, environment["scope"]} else f" of {repository[:200]}"
+            message = (
+                f"{name!r} has no earlier successful deployment of another release{of_repo} whose tests have passed"
+            )
+        else:
+            message = f"{run[:200]} has no successful deployment to {name!r}"
         raise PistageError(Code.CONFLICT, message, hint=hint)
     title = f"{target['pipeline']}#{target['number']}"
     if repository not in {SHARED, SUBMITTED, target["repository"]}:
@@ -435,16 +446,20 @@ async def _default_target(snapshot: Snapshot, key: EnvironmentKey, repository: s
     raises a PistageError whose hint gives the command that rolls back each.
     """
     parts = await rollback_queries.load_parts(snapshot, key, repository)
-    if len(parts) < 2:
-        return await environment_queries.target_of(snapshot, key.name, parts[0]) if parts else None
+    if not parts:
+        return None
+    if len(parts) == 1:
+        return await environment_queries.target_of(snapshot, key.name, parts[0])
     counts = Counter(part.latest.repository for part in parts)
     choices = []
     for part in parts:
-        owner = part.latest.repository
-        words = ["pistage", "environment", "rollback", key.name, *(["--repo", owner] if owner else [])]
-        task = f"task {part.latest.task!r} of {owner or ''}{part.latest.file}"
-        if owner and counts[owner] == 1:
-            choices.append(f"for {owner}: `{shlex.join(words)}`")
+        its_repository = part.latest.repository
+        words = ["pistage", "environment", "rollback", key.name]
+        if its_repository:
+            words += ["--repo", its_repository]
+        task = f"task {part.latest.task!r} of {its_repository or ''}{part.latest.file}"
+        if its_repository and counts[its_repository] == 1:  # `--repo` is enough to select this part
+            choices.append(f"for {its_repository}: `{shlex.join(words)}`")
         elif target := await environment_queries.target_of(snapshot, key.name, part):
             words += ["--to", f"{target['pipeline']}#{target['number']}"]
             choices.append(f"for {task}: `{shlex.join(words)}`")

@@ -16,7 +16,8 @@ from pistage.core.machine.history import details
 from pistage.master.state.directories import read_only_uri
 from pistage.value import Frozen
 
-#: SQL suffix that adds the project to a name, since names are unique only within a project.
+#: SQL expression: a suffix such as " (project web)" for a name, since names are unique only within a project. It is
+#: empty for the default project. `{0}` is the table that has the column `project`.
 _IN_PROJECT: Final = "CASE {0}.project WHEN 'default' THEN '' ELSE ' (project ' || {0}.project || ')' END"
 _RUN_PROJECT: Final = _IN_PROJECT.format("run")
 _RUN: Final = f"SELECT name || '#' || number, {_RUN_PROJECT}, finished_at FROM run WHERE id = ?"
@@ -52,22 +53,24 @@ def run_with_output(db: sqlite3.Connection, run_id: str) -> RunWithOutput | None
     attempts, steps = details.load_rows(db, run_id, "attempt", "step")
     if not attempts:
         return None
-    name, project, finished_at = db.execute(_RUN, (run_id,)).fetchone()
+    name, project_suffix, finished_at = db.execute(_RUN, (run_id,)).fetchone()
     streams = {}
     for step in steps:
         for number, stream in enumerate(("stdout", "stderr"), 1):
             written = step[f"{stream}_bytes"]
-            missing = step[f"{stream}_missing"] or 0
+            missing = step[f"{stream}_missing"] or 0  # how many of the written bytes were not stored
             if written and written != missing:
                 streams[step["attempt_id"], step["id"], number] = (written - missing, step[f"{stream}_sha256"])
     is_over = finished_at is not None
-    return RunWithOutput(id=run_id, title=name + project, is_over=is_over, streams=streams, finished_at=finished_at)
+    title = name + project_suffix
+    return RunWithOutput(id=run_id, title=title, is_over=is_over, streams=streams, finished_at=finished_at)
 
 
 def artifacts(db: sqlite3.Connection, bundles: Collection[str] | None = None) -> list[tuple[str, str]]:
     """Return each artifact's display name and the digest that identifies its stored files.
 
-    If `bundles` is given, return only the artifacts with these digests.
+    An example of a name is "ci#12 build/dist (project web)". If `bundles` is given, return only the artifacts with
+    these digests.
     """
     found = []
     rows = (
@@ -76,10 +79,11 @@ def artifacts(db: sqlite3.Connection, bundles: Collection[str] | None = None) ->
         if bundles is None or bundle in bundles
     )
     for run_id, of_run in groupby(rows, itemgetter(0)):
-        run, project, _ = db.execute(_RUN, (run_id,)).fetchone()
-        task_rows = details.load_rows(db, run_id, "task")[0]
-        tasks = {task["position"]: task["name"] for task in task_rows}
-        found += [(f"{run} {tasks[position]}/{name}{project}", bundle) for _, position, name, bundle in of_run]
+        run_name, project_suffix, _ = db.execute(_RUN, (run_id,)).fetchone()
+        [task_rows] = details.load_rows(db, run_id, "task")
+        task_names = {task["position"]: task["name"] for task in task_rows}
+        for _, position, name, bundle in of_run:
+            found.append((f"{run_name} {task_names[position]}/{name}{project_suffix}", bundle))
     return found
 
 
@@ -111,7 +115,8 @@ def master_urls(db: sqlite3.Connection) -> dict[str, str]:
 
 def archived(db: sqlite3.Connection, among: Sequence[str] | None = None) -> dict[str, tuple[str, str]]:
     """Return the archive URL and location of each archived run, keyed by run id. `among` limits the runs."""
-    return {row[0]: (row[1], row[2]) for row in _rows_among(db, "SELECT run_id AS id, url, place FROM archived", among)}
+    rows = _rows_among(db, "SELECT run_id AS id, url, place FROM archived", among)
+    return {run_id: (url, place) for run_id, url, place in rows}
 
 
 def known_runs(db: sqlite3.Connection, among: Sequence[str] | None = None) -> set[str]:
@@ -120,6 +125,7 @@ def known_runs(db: sqlite3.Connection, among: Sequence[str] | None = None) -> se
 
 
 def _rows_among(db: sqlite3.Connection, select: str, among: Sequence[str] | None) -> sqlite3.Cursor:
+    """Run `select`, which must have a column `id`, for the ids in `among`. None selects all rows."""
     if among is None:
         return db.execute(select)
     return db.execute(f"{select} WHERE id IN (SELECT value FROM json_each(?))", (json.dumps(among),))
@@ -149,8 +155,8 @@ class RestoreEffects(Frozen):
     users: list[str]
     public_projects: list[str]
     due_count: int  # pending notifications and downstream runs
-    skipping_schedule_count: int
-    open_invitation_count: int
+    skipping_schedule_count: int  # schedules that skip their occurrences since the backup, which may have run already
+    open_invitation_count: int  # join tokens that can still be used
     unseen_repositories: list[str]  # repositories whose refs must be read again
 
 
@@ -179,6 +185,7 @@ def _column(db: sqlite3.Connection, sql: str, *parameters: object) -> list[str]:
 
 
 def _count(db: sqlite3.Connection, rows: str, *parameters: object) -> int:
+    """Count `rows`, which is the name of a table, optionally followed by a WHERE clause."""
     return int(db.execute(f"SELECT COUNT(*) FROM {rows}", parameters).fetchone()[0])
 
 
@@ -188,7 +195,8 @@ SELECT name || {_IN_PROJECT.format("repository")} FROM repository WHERE is_resto
 _UNFINISHED: Final = f"""
 SELECT name || '#' || number || {_RUN_PROJECT} FROM run WHERE finished_at IS NULL AND cancel_reason IS NULL ORDER BY id
 """
-#: The runs that the restore at the time :at has cancelled.
+#: The runs that the restore at the time :at has cancelled. They have a `run_cancelling` event at exactly that time, and
+#: cannot have finished before it.
 _CANCELLED: Final = f"""
 SELECT run.name || '#' || run.number || {_RUN_PROJECT} FROM run CROSS JOIN event ON event.run_id = run.id
 WHERE (run.finished_at IS NULL OR run.finished_at >= :at) AND event.kind = 'run_cancelling' AND event.at = :at

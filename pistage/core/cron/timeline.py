@@ -17,7 +17,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, timedelta
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import limits
 from pistage.core.bounded_cache import memoized
@@ -40,6 +40,7 @@ DRIFT_MS: Final = 3 * 86_400_000
 _SECOND_MS = 1_000
 _HOUR_MS = 3_600_000
 _DAY: Final = timedelta(days=1)
+#: The states of periods that `Timeline.gaps` does not report.
 _SETTLED: Final = frozenset({TimeState.SUCCEEDED, TimeState.RUNNING, TimeState.REMOVED, TimeState.UNKNOWN})
 
 
@@ -87,7 +88,7 @@ class Recurrence(Frozen, kw_only=False):
         # of a local time that the clock change has skipped, and belongs to the date of that one.
         zone = zone_named(self.timezone)
         time_s = time // 1000
-        local_s = latest_local_time(zone, time_s)
+        local_s = latest_local_time(zone, time_s)  # a local time is in wall-clock seconds since `days.FIRST_DAY`
         if at_or_after(cron, local_s) == local_s:
             return local_day
         skipped_s = at_or_after(cron, latest_local_time(zone, time_s - 1) + 1)
@@ -136,8 +137,16 @@ class Period(Frozen, kw_only=False):
             nominal=self.nominal,
             is_backfill=is_backfill,
         )
+        # `day` is stored only if it differs from the date of the scheduled time.
         day = "" if time.date == self.day.isoformat() else self.day.isoformat()
         return replace(time, cron=self.recurrence.cron, day=day) if is_stored else time
+
+
+class _PeriodEnd(NamedTuple):
+    """The end and the date of a period whose start is not known yet."""
+
+    nominal: int
+    day: date
 
 
 class Timeline:
@@ -150,7 +159,7 @@ class Timeline:
     correct only if no further periods were saved there.
 
     `retimed_at` is when the cron expression or the time zone last changed. Run results up to `forgotten_until` have
-    been deleted.
+    been deleted. Each is 0 if that has never happened.
     """
 
     def __init__(
@@ -175,7 +184,8 @@ class Timeline:
             left, right = self._neighbors(index)
             if left is not None and left.nominal > min(until, end + DRIFT_MS):
                 return
-            found = chain(self._divide(left, right, max(after, before), min(until, end)), filter(None, [right]))
+            in_gap = self._divide(left, right, max(after, before), min(until, end))
+            found = chain(in_gap, [right] if right else [])
             yield from (one for one in found if first <= one.day <= last and after < one.nominal <= until)
 
     def regular_period(self, time: int) -> Period | None:
@@ -221,8 +231,10 @@ class Timeline:
         found: list[Period] = []  # the latest first, because the search goes backwards
         for index in range(len(self.stored), -1, -1):
             left, right = self._neighbors(index)
+            # Look at the stored period `right`, and then at the time without runs before it. Either may be None.
             for one in filter(None, (right, self._uncovered(left, right, after, until))):
                 if found and found[-1].since == one.nominal and found[-1].state == one.state:
+                    # `one` ends where the interval found last starts, so merge the two.
                     found[-1] = replace(one, nominal=found[-1].nominal)
                 elif one.state not in _SETTLED and one.nominal <= until:
                     if len(found) == count:
@@ -253,20 +265,20 @@ class Timeline:
         Only periods that end in (`after`, `until`] are computed. As an exception, the periods next to `left` and
         `right` are always yielded if they had to be adjusted to avoid an overlap or a hole.
         """
-        low = left.nominal if left else BEGINNING
-        high = right.since if right else END
-        if low >= high:
+        gap_start = left.nominal if left else BEGINNING
+        gap_end = right.since if right else END
+        if gap_start >= gap_end:
             return
         # A gap has three parts: an adjusted `head`, the regular periods in (start, stop], and an adjusted `tail`.
         head, start = self._start_of_gap(left, right) if left else ([], BEGINNING)
         tail, stop = self._end_of_gap(left, right, start, head) if right else ([], END)
-        yield from self._chained(low, head)
-        low = head[-1][0] if head else low
+        yield from self._chained(gap_start, head)
+        head_end = head[-1].nominal if head else gap_start
 
         def boundary(at: int) -> int:
             """Return the end of the last regular period up to `at`, or else where the first one starts."""
             time = self.recurrence.last_time(start, min(at, stop))
-            return time if time > start else low
+            return time if time > start else head_end
 
         times = self.recurrence.times(max(start, after), min(stop, until))
         yield from self._chained(boundary(after), ((time, self.recurrence.date_of(time)) for time in times))
@@ -277,13 +289,14 @@ class Timeline:
         """Yield a period for each end and date in `ends`. They follow each other without holes from `since` on."""
         for nominal, day in ends:
             if nominal > since:
+                # The period may have had a run whose result was deleted. `max` handles a `since` of `BEGINNING`.
                 is_unknown = self._forgotten_until > max(since, 0)
                 yield Period(
                     since, nominal, day, self.recurrence, TimeState.UNKNOWN if is_unknown else TimeState.MISSING
                 )
                 since = nominal
 
-    def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[tuple[int, date]], int]:
+    def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[_PeriodEnd], int]:
         """Compute the first periods after the stored period `left`, so that no date is repeated or lost.
 
         A period is the time interval and the date that one run of a schedule covers. `right` is the next stored period,
@@ -293,7 +306,7 @@ class Timeline:
         Return the end and the date of each new period, and the instant after which the cron expression applies
         normally.
         """
-        head: list[tuple[int, date]] = []
+        head: list[_PeriodEnd] = []
         start = left.nominal
         local_day = self.recurrence.local_date(left.nominal)
         for day in _dates(min(local_day, left.day + _DAY), max(local_day, left.day)):
@@ -301,27 +314,30 @@ class Timeline:
             if time is None:
                 continue
             if day <= left.day and _is_daily(left):
-                start = max(start, time)
+                start = max(start, time)  # `left` covers this date, so drop its time
             elif day > left.day and time <= left.nominal and (right is None or day < right.day):
+                # No stored period has this date, but its time lies within `left`. Give it the next free second.
                 end = left.nominal + (len(head) + 1) * _SECOND_MS
-                head.append((min(end, right.since if right else END), day))
+                head.append(_PeriodEnd(min(end, right.since if right else END), day))
         return head, start
 
     def _end_of_gap(
-        self, left: Period | None, right: Period, start: int, head: list[tuple[int, date]]
-    ) -> tuple[list[tuple[int, date]], int]:
+        self, left: Period | None, right: Period, start: int, head: list[_PeriodEnd]
+    ) -> tuple[list[_PeriodEnd], int]:
         """Compute the last periods before the stored period `right`, so that no date is repeated or lost.
 
         A period is the time interval and the date that one run of a schedule covers. The new periods can deviate from
         the cron expression in two ways. A daily time is dropped if `right` already covers its date. An earlier date
         whose scheduled time falls within `right` gets a period that ends where `right` starts.
 
+        `start` and `head` come from `_start_of_gap`. The last entry of `head` may be moved into the result.
+
         Return the end and the date of each new period, and the instant up to which the cron expression applies
         normally.
         """
         stop = right.since
         local_day = self.recurrence.local_date(right.since)
-        tail: list[tuple[int, date]] = []
+        tail: list[_PeriodEnd] = []
         # Examine the dates around the start of `right`, and at most two days into it.
         first_day = min(local_day, right.day)
         last_day = max(local_day, min(right.day - _DAY, local_day + 2 * _DAY))
@@ -330,20 +346,21 @@ class Timeline:
             if time is None:
                 continue
             if day >= right.day and _is_daily(right):
-                stop = min(stop, time - 1)
+                stop = min(stop, time - 1)  # `right` covers this date, so drop its time
             elif time > right.since and day < _first_date(right) and (left is None or day > left.day):
-                tail.append((time, day))
+                # No stored period has this date, but its time lies within `right`. `_ending_at` moves the time back.
+                tail.append(_PeriodEnd(time, day))
         # Move the preceding period into the tail too, because it may have to be stretched up to `right`.
         last = self.recurrence.last_time(start, stop)
         if last > start:
-            tail.insert(0, (last, self.recurrence.date_of(last)))
+            tail.insert(0, _PeriodEnd(last, self.recurrence.date_of(last)))
             stop = last - 1
         elif head:
             tail.insert(0, head.pop())
         # The time that is left before `right` gets a period of its own if it belongs to a later date, `rest_day`.
         rest_day = min(local_day, right.day - _DAY) if _is_daily(right) else local_day
-        if not tail or (tail[-1][0] < right.since and tail[-1][1] < rest_day):
-            tail.append((right.since, max(rest_day, left.day) if left else rest_day))
+        if not tail or (tail[-1].nominal < right.since and tail[-1].day < rest_day):
+            tail.append(_PeriodEnd(right.since, max(rest_day, left.day) if left else rest_day))
         return _ending_at(tail, right.since), stop
 
     def _daily_time(self, day: date) -> int | None:
@@ -356,26 +373,27 @@ def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Peri
     This is for history entries that store no interval. The interval ends at `nominal`. The start is estimated from the
     cron expression in `recurrence` and from `earlier`, the intervals of the preceding runs.
     """
-    low = earlier[-1].nominal if earlier else BEGINNING
-    if earlier and recurrence.next_time(low) == nominal:
-        return Period(low, nominal, recurrence.date_of(nominal), recurrence)
+    previous_end = earlier[-1].nominal if earlier else BEGINNING
+    if earlier and recurrence.next_time(previous_end) == nominal:
+        return Period(previous_end, nominal, recurrence.date_of(nominal), recurrence)
+    # (`since`, `time`] is the latest period that the current expression gives up to `nominal`.
     time = recurrence.last_time(BEGINNING, nominal)
     since = recurrence.last_time(BEGINNING, time - 1)
     if time != nominal and since != BEGINNING:  # created under another expression: assume the same length
         since += nominal - time
         # Close a small hole after the previous period. A clock change, for example, can leave one of an hour.
-        if earlier and since - low <= min(_HOUR_MS, (nominal - since) // 2):
-            since = low
-    return Period(max(since, low), nominal, recurrence.date_of(nominal), recurrence)
+        if earlier and since - previous_end <= min(_HOUR_MS, (nominal - since) // 2):
+            since = previous_end
+    return Period(max(since, previous_end), nominal, recurrence.date_of(nominal), recurrence)
 
 
-def _ending_at(tail: Sequence[tuple[int, date]], limit: int) -> list[tuple[int, date]]:
+def _ending_at(tail: Sequence[_PeriodEnd], limit: int) -> list[_PeriodEnd]:
     """Adjust the ends in `tail` so that the last is `limit`, and the others leave a second for each later one."""
     adjusted = []
     for index, (time, day) in enumerate(tail):
         later_count = len(tail) - 1 - index
         end = min(time, limit - later_count * _SECOND_MS) if later_count else limit
-        adjusted.append((end, day))
+        adjusted.append(_PeriodEnd(end, day))
     return adjusted
 
 

@@ -41,16 +41,18 @@ def inlined_job(job: MapNode, inline: Callable[[MapNode, str], InlinedStep | Non
         step = substituted(written, outputs.get, at=None) if outputs else written
         try:
             name = as_text(as_mapping(step).get("id")).lower() or f"step{number}"
-            own, values = inline(as_mapping(step), name) or ([step], {})
+            replacements, values = inline(as_mapping(step), name) or ([step], {})  # None keeps the step as it is
         except NotConvertedError as error:
-            own = [node_of({PROBLEM: str(error), "step": step}, step)]
+            replacements = [node_of({PROBLEM: str(error), "step": step}, step)]
             values = {}
-        steps += own
+        steps += replacements
         outputs |= {f"steps.{name}.outputs.{key.lower()}": value for key, value in values.items()}
-    changed = {"steps": ListNode(items=tuple(steps))} | {
-        key: substituted(node, outputs.get, at=None) for key, node in job.entries.items() if key == "outputs"
-    }
-    return replace(job, entries=job.entries | {key: node for key, node in changed.items() if key in job.entries})
+    changed: dict[str, Node] = {}
+    if "steps" in job.entries:
+        changed["steps"] = ListNode(items=tuple(steps))
+    if "outputs" in job.entries:
+        changed["outputs"] = substituted(job.entries["outputs"], outputs.get, at=None)
+    return replace(job, entries=job.entries | changed)
 
 
 def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode, name: str) -> InlinedStep | None:
@@ -66,15 +68,11 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
     # Reject any other key.
     as_mapping(step, "name", "id", "if", "env", "uses", "with", "timeout-minutes", "continue-on-error")
     body = node_of({"steps": runs.get("steps") or [], "outputs": as_mapping(action.get("outputs"))}, step)
-    body = inlined_job(body, lambda one, own: composite_steps(conversion, [*chain, path], one, own))
-    inputs = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
-    given = {key.lower(): as_text(one) for key, one in (inputs | as_mapping(step.get("with")).entries).items()}
-    # GitHub evaluates the step's `env.NAME` once, before the action. After inlining, it would see the action's changes.
-    source = repr(text_values(body))
-    passed = repr(text_values(step.without("env")))
-    for variable in re.findall(r"\benv\.(\w+)", passed):
-        if re.search(rf"\b{variable}(?:=|<<)", source) and "GITHUB_ENV" in source:
-            raise NotConvertedError(f"the action changes {variable}, which this step reads: write its steps here")
+    body = inlined_job(body, lambda one, its_name: composite_steps(conversion, [*chain, path], one, its_name))
+    defaults = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
+    given = {key.lower(): as_text(one) for key, one in (defaults | as_mapping(step.get("with")).entries).items()}
+    action_text = _searchable_text(body)
+    _refuse_changed_variables(step, action_text)
     location = posixpath.normpath(f"${{{{ github.workspace }}}}/{directory}")
 
     def resolve(reference: str) -> str | None:
@@ -90,10 +88,25 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
     body = as_mapping(substituted(body, resolve, at=step))
     inner = [as_mapping(one) for one in as_items(body.get("steps"))]
     _check_calling_step(step, inner, conversion)
-    env = {"GITHUB_ACTION_PATH": location} if "GITHUB_ACTION_PATH" in source else {}
+    env = {"GITHUB_ACTION_PATH": location} if "GITHUB_ACTION_PATH" in action_text else {}
     declared = as_mapping(body.get("outputs")).entries
     outputs = {key: output_of(step, as_text(as_mapping(one).get("value"))) for key, one in declared.items()}
     return [_with_caller_keys(step, name, one, env) for one in inner], outputs
+
+
+def _searchable_text(node: MapNode) -> str:
+    """Return all the content of `node` as one string, which is only good for searching."""
+    return repr(text_values(node))
+
+
+def _refuse_changed_variables(step: MapNode, action_text: str) -> None:
+    """Raise `NotConvertedError` if the calling `step` reads an `env.NAME` that the action writes to $GITHUB_ENV.
+
+    GitHub evaluates the step's `env.NAME` once, before the action. After inlining, it would see the action's changes.
+    """
+    for variable in re.findall(r"\benv\.(\w+)", _searchable_text(step.without("env"))):
+        if re.search(rf"\b{variable}(?:=|<<)", action_text) and "GITHUB_ENV" in action_text:  # NAME=… or NAME<<EOF
+            raise NotConvertedError(f"the action changes {variable}, which this step reads: write its steps here")
 
 
 def _check_calling_step(step: MapNode, inner: Sequence[MapNode], conversion: Conversion) -> None:
@@ -139,14 +152,15 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
     The step's script is wrapped: it writes "failure" to the output `step_outcome` first, and "success" once it has
     passed. A step that wrote nothing counts as "skipped". `shell` is the job's default shell.
     """
-    source = repr(text_values(job)).lower()
+    source = _searchable_text(job).lower()
     steps = list(as_items(job.get("steps")))
     values = dict[str, str]()
     for at, step in enumerate(steps):
         keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
         name = keys.get("id", "").lower()
-        names = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
-        references = [f"steps.{name}.{one}" for one in names] if name else []
+        # With `continue-on-error`, a step's conclusion can differ from its outcome, so only the outcome is converted.
+        properties = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
+        references = [f"steps.{name}.{one}" for one in properties] if name else []
         read = [one for one in references if one in source]
         is_shell_script = keys.get("run") and keys.get("shell", shell) != "python"
         # A step that times out may not pass on its variables.
@@ -187,14 +201,16 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
     node = replace(node, line=at.line) if at else node
     if isinstance(node, MapNode):
         entries = {name: substituted(one, resolve, at=at, key=name) for name, one in node.entries.items()}
-        return replace(node, entries=entries, keys={n: replace(k, line=(at or k).line) for n, k in node.keys.items()})
+        keys = {name: replace(key_node, line=(at or key_node).line) for name, key_node in node.keys.items()}
+        return replace(node, entries=entries, keys=keys)
     if isinstance(node, ListNode):
         return replace(node, items=tuple(substituted(one, resolve, at=at) for one in node.items))
 
     def value_of(found: re.Match[str]) -> str | None:
+        """Return the text for a match of `_REFERENCE`, or None if the match is to stay as it is."""
         if not found[1]:  # a string literal
             return None
-        dotted = re.sub(r"\['([\w-]+)'\]", r".\1", found[1])
+        dotted = re.sub(r"\['([\w-]+)'\]", r".\1", found[1])  # inputs['name'] becomes inputs.name
         return resolve(dotted.lower())
 
     def replacement(found: re.Match[str]) -> str:
@@ -202,9 +218,11 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
         return found[0] if text is None else expression_for(text)
 
     def rewritten(source: str) -> str:
+        """Replace each reference in the source of an expression, which has no `${{ }}` around it."""
         return _REFERENCE.sub(replacement, source)
 
     def pasted(found: re.Match[str]) -> str:
+        """Return the replacement for one `${{ }}`: the resolved text if it is a lone reference, else an expression."""
         whole = _REFERENCE.fullmatch(found[1].strip()) if key != "if" else None
         text = value_of(whole) if whole else None
         return f"${{{{{rewritten(found[1])}}}}}" if text is None else text
@@ -221,7 +239,7 @@ def expression_for(text: str) -> str:
     For example, `v${{ x }}` gives `format('v{0}', x )`.
     """
     parts = EXPRESSIONS.split(text)  # plain text at even positions, and expressions at odd ones
-    if len(parts) == 3 and not parts[0] + parts[2]:  # the text is exactly one expression
+    if len(parts) == 3 and parts[0] == parts[2] == "":  # the text is exactly one expression
         source = parts[1].strip()
         return source if re.fullmatch(r"[\w.*-]+", source) else f"({source})"
     arguments = parts[1::2]
@@ -254,4 +272,6 @@ def _condition_of(step: MapNode) -> str:
 def _as_string(text: str) -> str:
     """Convert a value to a string, as GitHub does for the inputs and outputs of actions."""
     found = EXPRESSIONS.fullmatch(text)
-    return text if not found or _IS_STRING.fullmatch(found[1].strip()) else f"${{{{ format('{{0}}',{found[1]}) }}}}"
+    if not found or _IS_STRING.fullmatch(found[1].strip()):
+        return text
+    return f"${{{{ format('{{0}}',{found[1]}) }}}}"  # gives ${{ format('{0}', EXPRESSION) }}

@@ -68,6 +68,7 @@ _HOST_CONFIG = frozenset(
     }
 )
 _MOUNT = frozenset({"Type", "Source", "Target", "ReadOnly"})
+#: The device file of an AMD GPU. All such GPUs also need the shared compute device `KFD`.
 _RENDER_NODE = re.compile(r"/dev/dri/renderD\d{1,4}")
 #: A GPU's index (`0`) or UUID (`GPU-…`), optionally after the prefix of a Container Device Interface (CDI) name.
 _GPU_ID = re.compile(rf"(?:{re.escape(CDI_GPU_PREFIX)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-F-]{{8,64}})")
@@ -156,7 +157,8 @@ class ContainerSpec(Frozen):
         elif self.has_supervisor_volume:  # the supervisor must be PID 1, whatever the engine's default is
             config["Init"] = False
         if self.networks:
-            config["NetworkMode"] = self.networks[0][0]
+            first_network, _aliases = self.networks[0]
+            config["NetworkMode"] = first_network
         elif not self.has_network:
             config["NetworkMode"] = _NO_NETWORK
         if self.mounts:
@@ -167,17 +169,18 @@ class ContainerSpec(Frozen):
             # Equal limits prevent the container from using swap beyond its memory limit.
             config["Memory"] = config["MemorySwap"] = self.resources.memory_bytes
         if self.has_secret_files:
-            # Podman's own /dev/shm is also mounted in its storage directory, where a backup would copy the files.
+            # Secret files are kept in /dev/shm (`SECRETS`). Mount a separate tmpfs there, because Podman's default
+            # /dev/shm is also mounted in its storage directory, where a backup would copy the files.
             config["Tmpfs"] = {SECRETS: f"{_SHM_OPTIONS}{self.shm_bytes or 64 * limits.MIB}"}
         elif self.shm_bytes:
             config["ShmSize"] = self.shm_bytes
-        cards = [gpu for gpu in self.gpus if gpu.vendor == "nvidia"]
-        if cards:
-            config["DeviceRequests"] = [device_request(cards)]
-        nodes = [gpu.id for gpu in self.gpus if gpu.vendor == "amd"]
-        if nodes:
+        nvidia_gpus = [gpu for gpu in self.gpus if gpu.vendor == "nvidia"]
+        if nvidia_gpus:
+            config["DeviceRequests"] = [device_request(nvidia_gpus)]
+        amd_paths = [gpu.id for gpu in self.gpus if gpu.vendor == "amd"]
+        if amd_paths:
             config["Devices"] = [
-                {"PathOnHost": path, "PathInContainer": path, "CgroupPermissions": "rw"} for path in (KFD, *nodes)
+                {"PathOnHost": path, "PathInContainer": path, "CgroupPermissions": "rw"} for path in (KFD, *amd_paths)
             ]
         return config
 
@@ -194,7 +197,8 @@ def _log_config(driver: str) -> dict[str, Any]:
 def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str] = ()) -> None:
     """Check a container creation request against the allowlist.
 
-    Raise `ExecutionError` (`refused`) if it contains anything else.
+    Raise `ExecutionError` (`refused`) if it contains anything else. `vetted_binds` lists the host directories that the
+    bind policy has approved for mounting.
     """
     host = body.get("HostConfig", {})
     forbidden = [key for key in body if key not in _TOP_LEVEL]

@@ -39,6 +39,7 @@ _repository_option = click.option(
 @stdio.format_option()
 @connected()
 async def list_environments(client: Client, *, fmt: str) -> None:
+    # Turns a column of a deployment into a column of an environment, which shows its current deployment.
     def of_current(cell: stdio.Cell) -> stdio.Cell:
         return lambda one: cell(one["current"]) if one["current"] else "-"
 
@@ -116,6 +117,7 @@ def _run_of(deployment: Any) -> str:
 
 
 def _state_of(one: Any) -> str:
+    # `is_good` means that the deployment has succeeded and that its tests have passed.
     is_untested = one["state"] == "succeeded" and not one.get("is_good", True) and not one["is_retirement"]
     return f"{one['state']} (tests not passed)" if is_untested else str(one["state"])
 
@@ -131,6 +133,7 @@ def _commit_of(deployment: Any) -> str:
 def _rule_line(shown: Any) -> str:
     text = "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
     if shown["rule"] is not None:
+        # A rule's text may start with "any", and then "only" is dropped.
         text = f"only {EnvironmentRule(**shown['rule']).text} may deploy".replace("only any", "any")
     if approvers := " or ".join(shown.get("approved_by", ())):
         text += f", if approved by {approvers}"
@@ -168,6 +171,7 @@ def _rule_line(shown: Any) -> str:
 async def set_environment(
     client: Client, *, name: str, is_cleared: bool, fmt: str, is_shared: bool | None = None, **rule: Any
 ) -> None:
+    # `rule` holds the repeatable options: `repositories`, `branches`, `tags` and `approved_by`.
     if is_cleared and len(rule["repositories"]) == 1:  # --repo selects the environment, and is no part of a rule
         [repository] = rule["repositories"]
         rule["repositories"] = ()
@@ -282,6 +286,7 @@ async def _roll_back(
         if target is None and not cancel_running:
             _confirm_replacing(await client.fetch_environment(name, repository=repository))
         run = await client.roll_back(name, to=None if target is None else target["id"], repository=repository)
+        # Without --to, the master has chosen the target, and the new run is a retry of it.
         target = target or await client.fetch_run(str(run["retry_of"]))
         stdio.print_message(
             terminal.one_line(f"{references.title_of(run)} rolls {name} back to {references.title_of(target)}")
@@ -312,8 +317,13 @@ def _confirm_replacing(shown: Any) -> None:
 
 
 async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running: bool) -> None:
-    """Say what a new rollback waits for and holds back, and cancel its repository's running deployment if asked to."""
+    """Tell the user what the new rollback `run` waits for, and that other deployments now wait.
+
+    `shown` is the environment as the API returns it. With `cancel_running`, also cancel a running deployment of the
+    same repository.
+    """
     run_id = run["id"]
+    # The scope is a repository's name, unless the environment is shared or no repository has used it yet (`SUBMITTED`).
     belongs_to_repository = shown.get("scope") not in {None, SHARED, SUBMITTED}
     scope = ["--repo", shown["scope"]] if belongs_to_repository else []
     resume = shlex.join(["pistage", "environment", "resume", shown["name"], *scope])

@@ -45,8 +45,10 @@ VALUES (:id, :project, :name, :forge, :owner, :fence, :at, :at, '', 0, '', :spec
 ON CONFLICT (project, name) DO UPDATE SET forge = :forge, owner = :owner, fence = :fence, at = :at, spec = :spec,
   known_by = :known_by
 """
+# `fence` is the Raft log index of the repository's last change, so there is no row if it has changed since it was read.
 _AT_FENCE: Final = "SELECT id, owner, spec FROM repository WHERE project = ? AND name = ? AND fence = ?"
 _CHANGE_REPOSITORY: Final = "UPDATE repository SET spec = ?, fence = ?, at = ? WHERE id = ?"
+# Records the provider's id for the repository. The standing 'same' means that the repository's URL still has this id.
 _IDENTIFY: Final = "UPDATE repository SET forge_id = ?, standing = 'same' WHERE id = ?"
 _ROWS_OF_REPOSITORY: Final = (
     "DELETE FROM push WHERE repository_id = ?",
@@ -98,12 +100,13 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     key = (command.project, command.name)
     known = tx.db.execute("SELECT spec FROM forge WHERE project = ? AND name = ?", key).fetchone()
     is_new = known is None
-    moved = None
+    moved = None  # the former settings, if the same server now has another URL
     if known is not None:
-        before = codec.from_json(Forge, known[0])
+        (spec,) = known
+        before = codec.from_json(Forge, spec)
         is_same_server = before.url == command.forge.url or command.is_move
         if before.kind != command.forge.kind or not is_same_server:
-            # Git would send the new credentials to the old URL.
+            # Allow this only without repositories, because Git would send the new credentials to their old URLs.
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
         else:
             # Keep the stored `removed_ids`: a repository may have been removed since the leader read the settings.
@@ -136,9 +139,12 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
 def _note_expiry(tx: Transaction, command: c.NoteTokenExpiry) -> dict[str, object]:
     key = (command.project, command.name)
     known = tx.db.execute("SELECT spec, at FROM forge WHERE project = ? AND name = ?", key).fetchone()
-    if known is not None and known[1] == command.changed_at:
+    if known is None:
+        return {}
+    spec, changed_at = known
+    if changed_at == command.changed_at:  # after a later change, the tokens may be different ones
         forge = replace(
-            codec.from_json(Forge, known[0]),
+            codec.from_json(Forge, spec),
             token_expires_at=command.token_expires_at,
             clone_token_expires_at=command.clone_token_expires_at,
         )
@@ -187,7 +193,11 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     if repository.forge and not _has_forge(tx, project, repository.forge):
         raise _no_forge(repository.forge)
     known = tx.db.execute("SELECT id, spec FROM repository WHERE project = ? AND name = ?", (project, name)).fetchone()
-    before: Repository | None = None if known is None else codec.from_json(Repository, known[1])
+    repository_id = command.id  # an existing repository keeps its id
+    before: Repository | None = None
+    if known is not None:
+        repository_id, spec = known
+        before = codec.from_json(Repository, spec)
     if before is None:
         _LIMIT.refuse_unless_room(tx, project, most=limits.REPOSITORIES_MAX)
     elif not command.is_move:
@@ -197,7 +207,6 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     about = {"id": command.id, "project": project, "name": name, "forge": repository.forge, "owner": command.owner}
     content = {"spec": codec.to_json(Repository, repository), "known_by": known_by_column(command.known_by)}
     tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at} | content)
-    repository_id = command.id if known is None else known[0]
     if command.forge_id or command.is_move:
         tx.db.execute(_IDENTIFY, (command.forge_id, repository_id))
     if command.is_move:
@@ -246,11 +255,12 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
     known = tx.db.execute("SELECT id FROM repository WHERE project = ? AND name = ?", key).fetchone()
     if known is None:
         raise PistageError(Code.NOT_FOUND, f"no repository {command.name!r}", hint="see pistage repo ls")
-    _exclude_from_patterns(tx, known[0])
-    file_schedules.delete_all(tx, known[0])
+    (repository_id,) = known
+    _exclude_from_patterns(tx, repository_id)
+    file_schedules.delete_all(tx, repository_id)
     for sql in _ROWS_OF_REPOSITORY:
-        tx.db.execute(sql, tuple(known))
-    artifacts_and_caches.remove_caches_of(tx, command.project, known[0])
+        tx.db.execute(sql, (repository_id,))
+    artifacts_and_caches.remove_caches_of(tx, command.project, repository_id)
     secrets.delete(tx, command.project, SECRET_OF_REPOSITORY + command.name)
     tx.subjects.append(Subject("repository", *key, is_gone=True))
     return {}
@@ -258,14 +268,15 @@ def delete_repository(tx: Transaction, command: c.DeleteRepository) -> dict[str,
 
 def _exclude_from_patterns(tx: Transaction, repository_id: str) -> None:
     """Keep the provider's `followed` patterns, which add repositories automatically, from adding this one again."""
-    for forge_id, spec, *key in tx.db.execute(_FORGE_OF, (repository_id,)).fetchall():
+    for id_at_provider, spec, project, forge_name in tx.db.execute(_FORGE_OF, (repository_id,)).fetchall():
         forge = codec.from_json(Forge, spec)
-        if forge.followed and forge_id not in forge.removed_ids:
-            forge = replace(forge, removed_ids=(*forge.removed_ids, forge_id)[-limits.REPOSITORIES_MAX :])
-            tx.db.execute(_UPDATE_FORGE, (codec.to_json(Forge, forge), *key))
+        if forge.followed and id_at_provider not in forge.removed_ids:
+            forge = replace(forge, removed_ids=(*forge.removed_ids, id_at_provider)[-limits.REPOSITORIES_MAX :])
+            tx.db.execute(_UPDATE_FORGE, (codec.to_json(Forge, forge), project, forge_name))
 
 
 def _refuse_with_repositories(tx: Transaction, project: str, forge: str, refused: str = "") -> None:
+    """Raise PistageError `conflict` if the provider has repositories. `refused` is a prefix for the message."""
     if names := [name for _, name in tx.db.execute(_OF_FORGE, (project, forge))]:
         listed = ", ".join(names[:5]) + (", …" if len(names) > 5 else "")
         message = f"{refused}the forge {forge!r} has repositories: {listed}"

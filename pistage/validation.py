@@ -33,6 +33,7 @@ _Reader = Callable[[Any], Any]
 
 _TRUTH: Final = dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True)
 _TRUTH.update(dict.fromkeys(("0", "off", "f", "false", "n", "no"), False))
+#: Each key is both an attribute of `msgspec.Meta` and the function of `operator` that checks it.
 _BOUNDS: Final = {"ge": "at least", "gt": "more than", "le": "at most", "lt": "less than"}
 _SURROGATE: Final = re.compile(r"[\ud800-\udfff]")
 _TYPE_WORDS: Final = {
@@ -106,6 +107,7 @@ class _Validating(KeywordOnly, type):
     """Metaclass of `Model`. It validates the constructor's arguments, after translating field names to input keys."""
 
     def __call__(cls: Any, **named: Any) -> Any:
+        # msgspec lists the fields' names and their input keys in the same order.
         keys = dict(zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True))
         return cls.model_validate({keys.get(name, name): value for name, value in named.items()})
 
@@ -202,18 +204,23 @@ def _reader(hint: Any, is_lax: bool) -> _Reader:
     if hint in (Any, object):
         return lambda raw: raw
     if origin is Annotated:
+        # `parts` is the type followed by its metadata. The steps are: convert, check the type, check limits, convert.
         steps = [one.convert for one in parts if isinstance(one, BeforeValidator)]
         steps.append(_reader(parts[0], is_lax))
         steps += [partial(_constrained, one) for one in parts if isinstance(one, Meta)]
         steps += [one.convert for one in parts if isinstance(one, AfterValidator)]
         return partial(_read_in_steps, steps)
-    if origin in (Union, UnionType) and len(parts) == 2 and parts[1] is NoneType:
+    if origin in (Union, UnionType) and len(parts) == 2 and parts[1] is NoneType:  # `X | None`
         read = _reader(parts[0], is_lax)
         return lambda raw: None if raw is None else read(raw)
     if origin in (list, tuple, Sequence):
-        return partial(_read_list, tuple if origin is tuple else list, _reader(parts[0], is_lax))
+        read_item = _reader(parts[0], is_lax)
+        return partial(_read_list, tuple if origin is tuple else list, read_item)
     if origin in (dict, Mapping):
-        return partial(_read_mapping, _reader(parts[0], is_lax), _reader(parts[1], is_lax))
+        read_key = _reader(parts[0], is_lax)
+        read_value = _reader(parts[1], is_lax)
+        return partial(_read_mapping, read_key, read_value)
+    # The instances of the metaclass `_Validating` are the subclasses of `Model`.
     return partial(_read_model, hint) if isinstance(hint, _Validating) else partial(_read_plain, hint, is_lax)
 
 
@@ -261,15 +268,15 @@ def _read_model(kind: Any, raw: object) -> Any:
         if key is not None:
             values[name] = _read_at(key, read, raw[key])
         elif is_required:
-            raise InvalidValueError("this key is required", keys[:1])
+            raise InvalidValueError("this key is required", path=keys[:1])  # named by the first of its keys
     made = KeywordOnly.__call__(kind, **values)  # bypasses `_Validating.__call__`, which would validate again
-    vars(made)["model_fields_set"] = set(values)
+    vars(made)["model_fields_set"] = set(values)  # fills the cache of the `cached_property`, as `model_copy` does
     return made
 
 
 def _read_plain(hint: Any, is_lax: bool, raw: Any) -> Any:
     if hint is Path:
-        return raw if isinstance(raw, Path) else Path(_read_plain(str, False, raw))
+        return raw if isinstance(raw, Path) else Path(_read_plain(str, is_lax=False, raw=raw))
     if is_lax and hint in (bool, int, float):
         raw = _from_text(hint, raw)
     # Convert subclasses of `int` and `float` to plain numbers, because msgspec rejects them.
@@ -299,7 +306,8 @@ def _from_text(hint: type, raw: Any) -> Any:
     if isinstance(raw, str | int) and str(raw).isascii():
         with suppress(ValueError, OverflowError):
             # Remove a fraction of zeros, so that "3.0" is a valid integer.
-            return hint(re.sub(r"(?<=\d)\.0+\s*$", "", raw) if isinstance(raw, str) else raw)
+            number = re.sub(r"(?<=\d)\.0+\s*$", "", raw) if isinstance(raw, str) else raw
+            return hint(number)  # `hint` is `int` or `float`
     is_whole_float = isinstance(raw, float) and raw.is_integer()
     return int(raw) if hint is int and is_whole_float else raw
 
@@ -309,7 +317,8 @@ def _expectation(hint: Any, message: str) -> str:
     if choices := _choices_of(hint):
         return f"expected one of {', '.join(map(str, choices))}"
     if found := re.fullmatch(r"Expected `([\w |]+)`, got `\w+`", message):
-        return f"expected {' or '.join(_TYPE_WORDS.get(one, one) for one in found[1].split(' | '))}"
+        type_names = found[1].split(" | ")  # such as `int | str`
+        return f"expected {' or '.join(_TYPE_WORDS.get(name, name) for name in type_names)}"
     return message[0].lower() + message[1:]
 
 
@@ -353,9 +362,8 @@ def _readers_of(kind: Any) -> list[tuple[str, tuple[str, ...], _Reader, bool]]:
     """
     readers = []
     for one in fields(kind):
-        keys = next(
-            (note.keys for note in _notes_of(one.type) if isinstance(note, AlternativeKeys)), (one.encode_name,)
-        )
+        alternatives = [note for note in _notes_of(one.type) if isinstance(note, AlternativeKeys)]
+        keys = alternatives[0].keys if alternatives else (one.encode_name,)
         readers.append((one.name, keys, _reader(one.type, kind.is_lax), one.required))
     return readers
 

@@ -50,21 +50,23 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     # A rule that tells pushes from manual pipelines: `web` (but not a path such as web/), `pushes`, or `!= "push"`.
     if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts):
         draft["on"]["manual"] = True
-    variables = JobVariables(conversion=conversion, written={})
+    variables = JobVariables(conversion=conversion, written={})  # used if the file's variables cannot be converted
     with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
         variables = _global_variables(root, draft, conversion)
     workflow = as_mapping(root.get("workflow"))
     with conversion.attempt(draft, workflow.keys.get("rules", root), "rules"):
         variables = _set_workflow(draft, variables, workflow.get("rules"))
-    rules: dict[str, KeyRule] = {"rules": None, "name": "it only names pipelines", "auto_cancel": CANCELS}
-    conversion.apply(workflow, rules, draft, {})
+    # `rules` was converted above. The other keys of `workflow` are dropped, each with its reason.
+    key_rules: dict[str, KeyRule] = {"rules": None, "name": "it only names pipelines", "auto_cancel": CANCELS}
+    conversion.apply(workflow, key_rules, draft, hints={})
     if "$[[" in texts and "spec" in root.entries:
         conversion.todo(draft, root.keys["spec"], "'spec': write its 'inputs', and {{ .name }} for $[[ inputs.name ]]")
+    # Without rules in `workflow`, a merge request runs only the jobs that opt in.
     has_merges = "pull_request" in draft["on"] and not workflow.get("rules")
     visible = (name for name in root.entries if not name.startswith("."))  # a hidden job is only a template
     names = (name for name in visible if name not in GITLAB_SETTINGS)
     jobs = [job for name in names for job in jobs_of(name, root, variables, has_merges=has_merges)]
-    sources: dict[str, list[GitLabJob]] = {}
+    sources: dict[str, list[GitLabJob]] = {}  # for each task name, the jobs whose artifacts the task gets
     for job in jobs:
         with conversion.attempt(job.task, job.node, "needs"):
             sources[job.name] = _connect(job, jobs)
@@ -100,8 +102,8 @@ def _note_settings(root: MapNode, draft: Draft, conversion: Conversion) -> None:
 def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> JobVariables:
     """Read the global variables. Those that GitLab shows in the form "Run pipeline" become inputs."""
     written = variables_in(root.get("variables"))
-    given = {}
-    free = set()
+    given = {}  # the Pistage expression of each variable whose value the run decides
+    free = set()  # the inputs that accept any text
     for name, node in as_mapping(root.get("variables")).entries.items():
         if not isinstance(node, MapNode):
             continue
@@ -110,30 +112,36 @@ def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> Jo
             continue
         options = as_texts(node.get("options"))
         is_plain = "$" not in written[name] and name.isidentifier()
+        # An input that selects code must not accept free text.
         if not is_plain or (not options and chooses_code(name)):
             hint = "to choose it in a manual run, declare an input with 'options'"
             conversion.change(node, f"the form's variable {shortened(name)} always has its default: {hint}")
             continue
-        details = {"options": options, "description": as_text(node.get("description"))}
-        draft.setdefault("inputs", {})[name] = {"default": written[name]} | {
-            key: one for key, one in details.items() if one
-        }
+        declaration: Draft = {"default": written[name]}
+        if options:
+            declaration["options"] = options
+        if description := as_text(node.get("description")):
+            declaration["description"] = description
+        draft.setdefault("inputs", {})[name] = declaration
         draft["on"]["manual"] = True
         given[name] = f".{name}"
         if not options:
             free.add(name)
+    # GitLab's predefined registry variables that the file reads but does not set are derived from a parameter.
     names = [name for name in OF_REGISTRY if name not in written and re.search(rf"{name}\b", texts_in(root))]
     if names:
         draft["with"] = {"registry": _REGISTRY}
         given |= {name: OF_REGISTRY[name] for name in names}
         conversion.change(root, "$CI_REGISTRY is known only for gitlab.com: elsewhere, set 'registry' in 'with'")
-        conversion.variables["CI_REGISTRY"] = None
+        conversion.variables["CI_REGISTRY"] = None  # adds it to the set of variables that the user may have to set
     return JobVariables(conversion=conversion, written=written, given=given, free=frozenset(free))
 
 
 def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> JobVariables:
     """Convert the `rules` of `workflow`, and return the global variables with those that the rules set."""
     rules = rules_of(node, variables, usual="always") if node else [JobRule()]
+    # `on.changed` filters every run, so it can replace `changes` only if that applies in every case: there must be a
+    # single rule, without a condition (`unless`) under which its paths are ignored.
     with_changes = [rule for rule in rules if rule.paths]
     if with_changes and (len(rules) > 1 or with_changes[0].unless != "false"):
         raise NotConvertedError("only some of them have 'changes': write 'changed' in 'on' or in the tasks")
@@ -150,7 +158,8 @@ def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> J
             default = variables.written.get(name, "")
             if "$" in text + default or name in variables.given:
                 raise NotConvertedError(f"{shortened(name)} depends on other variables: write it in 'env'")
-            given[name] = f"{literal(text)} if {atom(rule.condition)} else {given.get(name, literal(default))}"
+            otherwise = given.get(name, literal(default))
+            given[name] = f"{literal(text)} if {atom(rule.condition)} else {otherwise}"
     return replace(variables, given=given)
 
 
@@ -159,24 +168,11 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
 
     Return the jobs whose artifacts it gets.
     """
-    job.variables.conversion.spend(len(jobs))
+    job.variables.conversion.spend(len(jobs))  # counts the search through all jobs towards the limit on work
     if job.node.get("needs") is None:
         needed, sources = _by_stage(job, jobs)
     else:
-        items = [
-            as_mapping(one, "job", "artifacts", "optional") if isinstance(one, MapNode) else one
-            for one in as_items(job.node.get("needs"))
-        ]
-        named = {as_text(one.get("job") if isinstance(one, MapNode) else one): one for one in items}
-        for name in sorted(named.keys() - {one.origin for one in jobs}):
-            if not _has_option(named[name], "optional", "true"):
-                job.variables.conversion.todo(job.task, job.node, f"'needs': there is no task '{shortened(name)}'")
-        needed = [one for one in jobs if one.origin in named]
-        sources = [one for one in needed if not _has_option(named[one.origin], "artifacts", "false")]
-        for one in needed:
-            _check_need(job, one, is_optional=_has_option(named[one.origin], "optional", "true"))
-            if one.is_optional:
-                one.task["may_fail"] = None  # otherwise this job would run after a rejection
+        needed, sources = _by_needs(job, jobs)
     if job.task.get("when") == "failure" and not needed:
         job.variables.conversion.change(job.node, f"'{shortened(job.name)}' can never run: no job before it can fail")
     chosen = job.node.get("dependencies")
@@ -188,12 +184,36 @@ def _connect(job: GitLabJob, jobs: Sequence[GitLabJob]) -> list[GitLabJob]:
     return sources
 
 
+def _by_needs(job: GitLabJob, jobs: Sequence[GitLabJob]) -> tuple[list[GitLabJob], list[GitLabJob]]:
+    """Return the jobs that a job with `needs` waits for, and the jobs whose artifacts it gets.
+
+    An item of `needs` is a job's name, or a mapping such as `{job: build, artifacts: false, optional: true}`.
+    """
+    items = [
+        as_mapping(one, "job", "artifacts", "optional") if isinstance(one, MapNode) else one
+        for one in as_items(job.node.get("needs"))
+    ]
+    item_by_name = {as_text(one.get("job") if isinstance(one, MapNode) else one): one for one in items}
+    for name in sorted(item_by_name.keys() - {one.origin for one in jobs}):
+        if not _has_option(item_by_name[name], "optional", "true"):
+            job.variables.conversion.todo(job.task, job.node, f"'needs': there is no task '{shortened(name)}'")
+    needed = [one for one in jobs if one.origin in item_by_name]
+    sources = [one for one in needed if not _has_option(item_by_name[one.origin], "artifacts", "false")]
+    for one in needed:
+        _check_need(job, one, is_optional=_has_option(item_by_name[one.origin], "optional", "true"))
+        if one.is_optional:
+            # `one` is an optional manual job. Remove its `may_fail`, or `job` would run after `one` is rejected.
+            one.task["may_fail"] = None
+    return needed, sources
+
+
 def _by_stage(job: GitLabJob, jobs: Sequence[GitLabJob]) -> tuple[list[GitLabJob], list[GitLabJob]]:
     """Return the jobs that a job without `needs` waits for, and the jobs whose artifacts it gets."""
     earlier = [one for one in jobs if one.stage < job.stage]
     earlier.sort(key=lambda one: one.stage)
     required = [one for one in earlier if not one.is_optional]
-    # A job that waits for all stages before its own stands in for them.
+    # With the stages build, test and deploy, a deploy job need not list the build jobs if a test job waits for them.
+    # So only the jobs from the last stage that has such a job are listed.
     last = max((one.stage for one in required if _waits_for_stages(one)), default=0)
     needed = [one for one in required if one.stage >= last]
     # People start manual jobs in order, so a manual job gets the artifacts of an optional one.
@@ -211,8 +231,11 @@ def _take_outputs(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
             default = job.variables.written.get(name, "")
             if "$" in default:
                 raise NotConvertedError(f"a dotenv report overrides {shortened(name)}, which has variables: rename one")
-            other = given.get(name, literal(default) if default else "")
-            given[name] = f"{output} if {output} != '' else {atom(other)}" if other else output
+            earlier = given.get(name, literal(default) if default else "")  # an expression, or "" if there is no value
+            if earlier:
+                given[name] = f"{output} if {output} != '' else {atom(earlier)}"
+            else:
+                given[name] = output
     job.variables = replace(job.variables, given=given)
 
 
@@ -227,7 +250,8 @@ def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None
     elif own and other and not is_optional:
         # Stay silent if `needed` runs whenever `job` does. The last condition is that of a job without any rules.
         is_implied = other.condition in {"true", own.condition, ".git.event != 'pull_request'"}
-        if not is_implied or other.paths not in {(), own.paths}:
+        has_other_paths = bool(other.paths) and other.paths != own.paths
+        if not is_implied or has_other_paths:
             conversion.change(job.node, f"tasks that need '{name}' run even if it is skipped, which GitLab refuses")
 
 

@@ -3,6 +3,9 @@
 In the SQL, `:source` is the original run and `:run_id` is the retry. A task that is "kept" does not run again: it gets
 its result from the original run. A "leg" is a matrix job. A rollback is a retry of an older run that deploys to only
 one environment. The columns are described in schema.sql.
+
+`environment_scopes.has_pauses` and `is_scoped` are false while the cluster has masters of older versions. The rules
+that they guard are newer, and must not apply until every master follows them.
 """
 
 from __future__ import annotations
@@ -48,27 +51,44 @@ from pistage.value import replace
 
 _SOURCE = "SELECT name, number, state, plan, started_by, repository_id FROM run WHERE id = ?"
 # The retry of an external contributor's run (`:stranger`) gets priority 0 and the contributor's concurrency group.
+# `:queue` and `:plan` are NULL to keep the original values. Each line of the SELECT fills the same line of the INSERT.
 _COPY_RUN = """
-INSERT INTO run (id, project, name, number, owner, started_by, nominal, state, reason, priority, queue, concurrency,
-                 concurrency_limit, retry_of, notes, is_pinned, output_dropped_reason, created_at, is_untrusted,
-                 stranger, repository, git_event, git_file, git_ref, git_commit, pull_request, plan, source,
+INSERT INTO run (id, project, name, number, owner, started_by, nominal,
+                 state, reason, priority,
+                 queue, concurrency, concurrency_limit,
+                 retry_of, notes, is_pinned, output_dropped_reason, created_at,
+                 is_untrusted, stranger,
+                 repository, git_event, git_file, git_ref, git_commit, pull_request,
+                 plan, source,
                  needs_approval, repository_id, timezone, caption, is_backfill, identity)
-SELECT :run_id, project, name, :number, :owner, :trigger, nominal, 'queued', '', IIF(:stranger IS NULL, priority, 0),
-       COALESCE(:queue, queue), IIF(:stranger IS NULL, concurrency, :group), concurrency_limit, id, :notes, 0, '', :at,
-       NULLIF(:is_untrusted, 0), :stranger, repository, git_event, git_file, git_ref, git_commit, pull_request,
+SELECT :run_id, project, name, :number, :owner, :trigger, nominal,
+       'queued', '', IIF(:stranger IS NULL, priority, 0),
+       COALESCE(:queue, queue), IIF(:stranger IS NULL, concurrency, :group), concurrency_limit,
+       id, :notes, 0, '', :at,
+       NULLIF(:is_untrusted, 0), :stranger,
+       repository, git_event, git_file, git_ref, git_commit, pull_request,
        COALESCE(:plan, plan), source,
        needs_approval, repository_id, timezone, caption, is_backfill, identity
 FROM run WHERE id = :source
 """
 # Every task starts as pending, unless the plan skips it (`is_skip_planned = 1`). `:split` is a JSON list of matrices
 # whose jobs are copied too, so their runtime expressions are already 'known'. All others are evaluated again.
+# The original run may have set `is_skip_planned` or `fails_fast` to 2 while it ran. The comparisons restore the planned
+# values: 0 for the former, and 1 for the latter.
 _COPY_TASKS = """
-INSERT INTO task (run_id, position, name, state, reason, needs, run_when, is_skip_planned, gang, has_volumes,
-                  demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, ready_at, attempts, failures, finished_at,
-                  leg_of, call_of, call_kind, legs_max, fails_fast, may_fail, late_state, reuse_state, slot, spec)
+INSERT INTO task (run_id, position, name, state,
+                  reason,
+                  needs, run_when, is_skip_planned, gang, has_volumes,
+                  demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus,
+                  ready_at, attempts, failures, finished_at,
+                  leg_of, call_of, call_kind, legs_max, fails_fast, may_fail,
+                  late_state,
+                  reuse_state, slot, spec)
 SELECT :run_id, position, name, CASE WHEN is_skip_planned = 1 THEN 'skipped' ELSE 'pending' END,
-       CASE WHEN is_skip_planned = 1 THEN reason ELSE '' END, needs, run_when, is_skip_planned = 1, gang, has_volumes,
-       demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus, 0, 0, '{}', CASE WHEN is_skip_planned = 1 THEN :at END,
+       CASE WHEN is_skip_planned = 1 THEN reason ELSE '' END,
+       needs, run_when, is_skip_planned = 1, gang, has_volumes,
+       demand, queue_timeout_ms, cpus_milli, memory_bytes, gpus,
+       0, 0, '{}', CASE WHEN is_skip_planned = 1 THEN :at END,
        leg_of, call_of, call_kind, legs_max, fails_fast > 0, may_fail,
        CASE WHEN position IN (SELECT value FROM json_each(:split)) THEN 'known'
             WHEN late_state IS NOT NULL THEN 'waiting' END,
@@ -76,6 +96,7 @@ SELECT :run_id, position, name, CASE WHEN is_skip_planned = 1 THEN 'skipped' ELS
 FROM task
 WHERE run_id = :source AND (leg_of IS NULL OR leg_of IN (SELECT value FROM json_each(:split))) ORDER BY position
 """
+# Copies the matrix values and evaluated expressions of the jobs that `_COPY_TASKS` has copied, but not their outputs.
 _COPY_LEGS = """
 INSERT INTO task_values (run_id, position, late, matrix, outputs)
 SELECT :run_id, position, late, matrix, '' FROM task_values WHERE run_id = :source AND position IN (
@@ -99,7 +120,8 @@ _UNENDED = "SELECT position, name, leg_of FROM task WHERE run_id = ? AND finishe
 _NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
 _IS_ROLLBACK = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
-# The priority outranks any sum of a run's and a queue's, in any queue.
+# Lets a rollback go first: it leaves its concurrency group, and its priority exceeds that of any other run, even with
+# the priorities of their queues added.
 _GO_FIRST = (
     f"UPDATE run SET priority = {4 * limits.PRIORITY_MAX}, concurrency = NULL, concurrency_limit = 0 WHERE id = ?"
 )
@@ -110,7 +132,8 @@ SELECT position, name FROM task WHERE run_id = ? AND leg_of IS NULL AND +state !
 # Selects the tasks whose results a retry may keep. The second parameter says whether that includes failures.
 _KEEPABLE = """
 SELECT name, position, state, legs_max FROM task
-WHERE run_id = ? AND (state = 'succeeded' OR ? AND state IN ('failed', 'lost', 'cancelled'))
+WHERE run_id = ? AND (state = 'succeeded'
+                      OR ? AND state IN ('failed', 'lost', 'cancelled'))
 """
 # Gives a task its earlier result. `kept_from` names the run that really executed it, even across several retries.
 _KEEP = """
@@ -119,8 +142,7 @@ UPDATE task SET state = :state, reason = :reason, finished_at = :at, (kept_from,
   WHERE other.run_id = :source AND other.position = :position)
 WHERE run_id = :run_id AND position = :position
 """
-
-
+# Copies a kept task's values and outputs. A matrix job already has a row from `_COPY_LEGS`, which is completed.
 _KEEP_VALUES = """
 INSERT INTO task_values (run_id, position, late, matrix, outputs, awaited)
 SELECT :run_id, position, late, matrix, outputs, awaited FROM task_values
@@ -139,9 +161,10 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     if source is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.retry_of}", hint="see pistage ps")
     name, old_number, state, head, started_by, repository_id = source
-    # Once all masters support it, a rollback is exempt from the concurrency group and from two checks below.
+    # A rollback, or the retry of one, ignores its concurrency group and later edits of its pull request.
     is_exempt = environment_scopes.has_pauses(tx.db) and _is_rollback(tx, command)
-    if not State(state).is_terminal and not (is_exempt and command.rolls_back):
+    may_be_unfinished = is_exempt and bool(command.rolls_back)  # only a new rollback may repeat an active run
+    if not State(state).is_terminal and not may_be_unfinished:
         raise PistageError(
             Code.CONFLICT,
             f"{name}#{old_number} is {state}: only a run that has ended is retried",
@@ -219,29 +242,44 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
     """
     rollback, others = deployments.note_retry(tx, command)
     stale = deployments.tie_tests_to_kept(tx, command.run_id, plan)
-    if environment_scopes.has_pauses(tx.db):  # a kept matrix or call is pending until the run is settled
+    if environment_scopes.has_pauses(tx.db):
+        # A kept matrix or call still looks unfinished, until the run is settled. It must not be cancelled or skipped.
         stale = [one for one in stale if one.name not in command.kept]
     if rollback is None:
         cancellation.cancel_unstarted(tx, stale, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
         return
+    _prepare_rollback(tx, command, rollback, others, stale)
+
+
+def _prepare_rollback(
+    tx: Transaction, command: c.RetryRun, rollback: TaskKey, other_deployments: list[TaskKey], stale: list[TaskKey]
+) -> None:
+    """Skip the tasks of a rollback run that have no part in the rollback, and let the run go first.
+
+    Take a run in which `smoke-test` follows `deploy`, which needs `build`. If `deploy` is the task `rollback`, then
+    `smoke-test` is its follower, and all three tasks are involved.
+    """
     needs = {name: json.loads(text) for name, text in tx.db.execute(_NEEDS, (command.run_id,))}
     callers = calls.callers_in(tx, command.run_id)
-    # `own` is the rollback task with the tasks that follow it, and `involved` adds everything that those need.
-    own = dependents_of([rollback.name], needs).difference(calls_around(rollback.name, callers)) | {rollback.name}
-    involved = all_needs_of(own, needs)
-    others += (one for one in stale if one.name not in involved)
+    # A call that contains the rollback task depends on it, but does not count as a follower.
+    followers = dependents_of([rollback.name], needs).difference(calls_around(rollback.name, callers))
+    with_followers = followers | {rollback.name}
+    involved = all_needs_of(with_followers, needs)
+    to_skip = other_deployments + [one for one in stale if one.name not in involved]
     if environment_scopes.has_pauses(tx.db):
         tx.db.execute(_GO_FIRST, (command.run_id,))
         if rollback.name not in command.kept:
             pauses.note_rollback(tx, rollback)
-        # Also skip the tasks that did not succeed in the original run, unless the rollback needs them. Its followers
-        # that are skipped anyway (`later`), and their dependents, need nothing.
-        later = own & {one.name for one in others}
-        involved = all_needs_of(own - later - dependents_of(later, needs), needs)
-        involved |= {call for name in involved for call in calls_around(name, callers)}
-        left = tx.db.execute(_LEFT_BEHIND, (command.retry_of,)).fetchall()
-        others += (TaskKey(command.run_id, position, name) for position, name in left if name not in involved)
-    _skip_beside_rollback(tx, rollback, list(dict.fromkeys(others)))
+        # Also skip the tasks that did not succeed in the original run, unless a task that will run needs them. A
+        # follower will not run if it is skipped itself, or depends on a follower that is.
+        skipped_followers = with_followers & {one.name for one in to_skip}
+        will_run = with_followers - skipped_followers - dependents_of(skipped_followers, needs)
+        required = all_needs_of(will_run, needs)
+        required |= {call for name in required for call in calls_around(name, callers)}
+        for position, name in tx.db.execute(_LEFT_BEHIND, (command.retry_of,)).fetchall():
+            if name not in required:
+                to_skip.append(TaskKey(command.run_id, position, name))
+    _skip_beside_rollback(tx, rollback, list(dict.fromkeys(to_skip)))
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskKey]) -> None:
@@ -258,7 +296,7 @@ def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskK
         if other.name in before:  # 2 marks a skip at run time that does not block dependent tasks
             tx.db.execute("UPDATE task SET is_skip_planned = 2 WHERE run_id = ? AND position = ?", other.id)
         for position, name, leg_of in rows:
-            if other.position in {position, leg_of}:
+            if other.position in {position, leg_of}:  # the task itself, or one of its matrix jobs
                 reason = ReasonCode.ROLLBACK_ONLY.of(task=rollback.name)
                 states.end_task(tx, TaskKey(other.run_id, position, name), State.PENDING, State.SKIPPED, reason)
 
@@ -271,7 +309,7 @@ def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
     """
     asked = {"run_id": command.run_id, "hold_s": command.hold_s}
     for position, spec, demand in tx.db.execute(_HELD_OR_ALL, asked).fetchall():
-        task: Task | None = codec.from_json(Task, spec) if spec else None
+        task: Task | None = codec.from_json(Task, spec) if spec else None  # "" for a job that uses its matrix's `spec`
         planned = "" if task is None else codec.to_json(Task, replace(task, hold_s=command.hold_s))
         wanted = demands.to_json(demands.with_hold(demands.from_json(demand), is_held=bool(command.hold_s)))
         tx.db.execute(_SET_HOLD, (planned, wanted, command.run_id, position))
@@ -294,7 +332,8 @@ def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
     The jobs can be copied only if no dependency of the matrix runs again. Each dependency must either retain its
     earlier result or be skipped by the plan. Other matrices must be expanded into jobs again.
     """
-    settled = {*command.kept, *(name for (name,) in tx.db.execute(_PLANNED_SKIPS, (command.retry_of,)).fetchall())}
+    planned_skips = [name for (name,) in tx.db.execute(_PLANNED_SKIPS, (command.retry_of,)).fetchall()]
+    settled = {*command.kept, *planned_skips}
     rows = tx.db.execute(_MATRICES, (command.retry_of,)).fetchall()
     return [position for position, needs in rows if settled.issuperset(json.loads(needs))]
 

@@ -41,8 +41,10 @@ _IS_CHECK: Final = "git_event NOT IN ('manual', 'pull_request_closed') AND NOT i
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
 # The newest check of each file, ref and event on the commit ?2. ?1 is the project, ?3 the repository's id, ?4 the ref,
 # ?5 a pull request's source branch (otherwise the ref again), and ?6 its base branch (otherwise NULL).
-# Match the repository by id, because runs outlive their repository and its name may be reused. Exclude pull request
-# runs for a different base branch, and backfill runs, which are only about a past date.
+# - The repository is matched by id, because runs outlive their repository and its name may be reused.
+# - `_IS_CHECK` excludes backfill runs, among others, which are only about a past date.
+# - The condition on ?6 excludes pull request runs for a different base branch.
+# - The last term of GROUP BY keeps runs of pushes apart if they belong to pull requests with different base branches.
 _OF_COMMIT: Final = f"""{CHECKED_RUN} WHERE id IN (
   SELECT MAX(id) FROM run INDEXED BY run_by_commit
   WHERE project = ?1 AND git_commit = ?2 AND repository_id = ?3 AND git_ref IN (?4, ?5) AND {_IS_CHECK}
@@ -54,9 +56,9 @@ _REMOVED: Final = """
 SELECT context FROM commit_status WHERE repository_id = ? AND commit_id = ? AND ref IN (?, ?)
 AND NOT EXISTS (SELECT 1 FROM run WHERE run.id = run_id)
 """
-# The newest check of each file on the ref ?3. ?1 is the project, ?2 the repository's name, and ?4 its id. The recursion
-# skips through the index from one file to the next, so that older runs are not read. The unary `+` keeps SQLite from
-# using an index on `repository_id`.
+# The newest check of each file on the ref ?3. ?1 is the project, ?2 the repository's name, and ?4 its id.
+# `file` lists the ref's pipeline files. It starts at '', finds each next path in the index, and ends with NULL, so that
+# older runs are not read. The unary `+` keeps SQLite from using an index on `repository_id`.
 _OF_REF: Final = f"""
 WITH RECURSIVE file (path) AS (
   SELECT ''
@@ -69,6 +71,7 @@ WITH RECURSIVE file (path) AS (
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND {_IS_CHECK})
   FROM file WHERE path IS NOT NULL)
 """
+# With `MAX(id)`, SQLite takes the other columns from the same row: the newest run of each file.
 _IN_PULL_REQUESTS: Final = """
 SELECT MAX(id), pull_request, state FROM run INDEXED BY run_by_commit
 WHERE project = ? AND git_commit = ? AND repository_id = ? AND git_event = 'pull_request' AND is_untrusted IS NULL
@@ -116,8 +119,9 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
     """
     sql = f"{_HEADS} AND ref > ? AND ref < ? AND (at < ? OR (at = ? AND ref > ?)) ORDER BY at DESC, ref LIMIT ?"
     at, ref = after
-    # "0" sorts right after "/".
-    return await snapshot.rows(sql, (repository_id, prefix, prefix[:-1] + "0", at, at, ref, count))
+    # "0" sorts right after "/", so all names that start with `refs/heads/` lie between that and `refs/heads0`.
+    prefix_end = prefix[:-1] + "0"
+    return await snapshot.rows(sql, (repository_id, prefix, prefix_end, at, at, ref, count))
 
 
 async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
@@ -130,8 +134,8 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     scheduled run counts only if it is a later failure. Deleted files and manual runs are ignored. The file name ""
     represents a whole commit that could not be read.
 
-    Deleting a failed run does not make a commit pass: a successful run for the same commit status is then not marked
-    `is_current`.
+    Deleting a failed run must not make a commit pass. If the run behind a failed commit status was deleted, a
+    successful run for that status is returned with `is_current` set to false.
     """
     project = repository["project"]
     ref = head["ref"]
@@ -140,30 +144,36 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     base = pull.base if pull else None
     commit = head["commit_id"]
     repository_id = repository["id"]
-    own = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, base))
-    relied_ids = list(json.loads(head["skips"] or "{}").values())
-    relied = await snapshot.rows(_WITH_IDS, (json.dumps(relied_ids),))
-    older: dict[str, Row] = {}
-    for one in {ref, branch}:
-        rows = await snapshot.rows(_OF_REF, (project, repository["name"], one, repository_id))
-        older |= {row["git_file"]: row for row in rows if _is_newer(row, older.get(row["git_file"]))}
+    on_commit = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, base))
+    ids_behind_skips = list(json.loads(head["skips"] or "{}").values())
+    behind_skips = await snapshot.rows(_WITH_IDS, (json.dumps(ids_behind_skips),))
+    newest_by_file = await _newest_by_file(snapshot, repository, {ref, branch})
     removed = await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))
     contexts_of_removed_runs = {row["context"] for row in removed}
     found = []
-    for row in (*own, *relied):
+    for row in (*on_commit, *behind_skips):
         state = await state_of_check(snapshot, row)
         would_hide_failure = state == State.SUCCEEDED and _context_of(row) in contexts_of_removed_runs
         found.append(_run_of(row, state, is_current=not would_hide_failure))
     found = _without_redundant_schedules(found)
-    for file in older.keys() - {run.file for run in found}:
-        found.append(_run_of(older[file], await state_of_check(snapshot, older[file]), is_current=False))
-    files = {run.file for run in found if run.file}
-    if head["files"] is not None:  # the commit's pipeline files are known
-        files = set(json.loads(head["files"]))
+    for file in newest_by_file.keys() - {run.file for run in found}:
+        older = newest_by_file[file]
+        found.append(_run_of(older, await state_of_check(snapshot, older), is_current=False))
+    are_files_known = head["files"] is not None  # the pipeline files of the latest commit
+    files = set(json.loads(head["files"])) if are_files_known else {run.file for run in found if run.file}
     shown = [run for run in found if run.file in files]
     if pull:
         shown = [run for run in shown if not run.is_scheduled]
     return sorted(shown, key=lambda run: (run.file, run.id))
+
+
+async def _newest_by_file(snapshot: Snapshot, repository: Row, refs: set[str]) -> dict[str, Row]:
+    """Return the newest check of each pipeline file on any of `refs`, whatever its commit."""
+    newest: dict[str, Row] = {}
+    for ref in refs:
+        rows = await snapshot.rows(_OF_REF, (repository["project"], repository["name"], ref, repository["id"]))
+        newest |= {row["git_file"]: row for row in rows if _is_newer(row, newest.get(row["git_file"]))}
+    return newest
 
 
 async def pull_request_runs(snapshot: Snapshot, repository: Row, commit: str) -> list[Row]:
@@ -183,6 +193,8 @@ def due_files(head: Row) -> dict[str, bool]:
     if head["skips"] is None:
         return {}
     skips = json.loads(head["skips"])
+    # A file that was not skipped required a run, and so did one for which an earlier run stands in. Only "" means that
+    # the file was skipped without such a run.
     return {file: skips.get(file) != "" for file in json.loads(head["files"])}
 
 
@@ -191,13 +203,18 @@ def _has_failed_since(run: HeadRun, other_id: str) -> bool:
 
 
 def _context_of(run: Row) -> str:
+    """Return the name of a run's commit status, which depends only on its event and file."""
     return context_of(GitFacts(repository="", commit="", event=GitEvent(run["git_event"]), file=run["git_file"]))
 
 
 async def state_of_check(snapshot: Snapshot, run: Row) -> State:
     """Return the state of a `CHECKED_RUN` row, without the deployments that its commit status ignores."""
-    found = check_without_gates(*await checked_tasks(snapshot, run, run["id"]))
-    return State(run["state"]) if found is None else found[0]
+    tasks, failed_before = await checked_tasks(snapshot, run, run["id"])
+    found = check_without_gates(tasks, failed_before)
+    if found is None:
+        return State(run["state"])
+    state, _reason = found
+    return state
 
 
 def _run_of(row: Row, state: State, *, is_current: bool) -> HeadRun:

@@ -61,13 +61,13 @@ class _Shape(Frozen, kw_only=False):
         return f"{self.least} to {self.most}{names}"
 
 
-# second, minute, hour, day of the month, month, day of the week, year
+# The fields of each dialect, in the order in which they are written. An expression with five fields has no second.
 _CRON = (
     _Shape("second", 0, 59),
     _Shape("minute", 0, 59),
     _Shape("hour", 0, 23),
     _Shape("day of the month", 1, 31),
-    _Shape("month", 1, 12, _MONTHS, 1),
+    _Shape("month", 1, 12, _MONTHS, first_name=1),
     _Shape("day of the week", 0, 7, _DAYS),
 )
 _QUARTZ = (
@@ -75,11 +75,12 @@ _QUARTZ = (
     _Shape("minute", 0, 59, step_max=59, wraps=True, is_quartz=True),
     _Shape("hour", 0, 23, step_max=23, wraps=True, is_quartz=True),
     _Shape("day of the month", 1, 31, step_max=31, wraps=True, is_quartz=True),
-    _Shape("month", 1, 12, _MONTHS, 1, step_max=12, wraps=True, is_quartz=True),
-    _Shape("day of the week", 1, 7, _DAYS, 1, step_max=7, wraps=True, is_quartz=True),
+    _Shape("month", 1, 12, _MONTHS, first_name=1, step_max=12, wraps=True, is_quartz=True),
+    _Shape("day of the week", 1, 7, _DAYS, first_name=1, step_max=7, wraps=True, is_quartz=True),
     _Shape("year", YEAR_FIRST, YEAR_LAST, is_quartz=True),
 )
-_EVERY_YEAR = Field(bits=0, is_star=True)
+_SECOND, _MINUTE, _HOUR, _DAY, _MONTH, _WEEKDAY, _YEAR = range(7)  # indexes into fields that start with the second
+_EVERY_YEAR = Field(bits=0, is_star=True)  # lists no values: for years, that means no restriction
 _EVERY_DAY = Field(bits=(1 << 32) - 2, is_star=True)  # bits 1 to 31
 _EVERY_WEEKDAY = Field(bits=127, is_star=True)  # bits 0 to 6
 
@@ -120,12 +121,7 @@ def parse_cron(text: str) -> Cron:
             f"'{_shown(written)}' uses Quartz characters (L W #), and Quartz needs 6 or 7 fields, seconds first",
             _hint_to_write(_with_seconds(parts)),
         )
-    # AWS has no seconds, so its day fields, which may be `?`, have the indexes 2 and 4 instead of 3 and 5.
-    if len(parts) == 6 and "?" in (parts[2], parts[4]) and parts[5] != "?":
-        raise CronError(
-            f"'{_shown(written)}' has minutes first and years last, as in AWS; in Pistage, 6 fields start with seconds",
-            _hint_to_write(["0", *(parts[:5] if parts[5] == "*" else parts)]),
-        )
+    _check_that_it_is_not_aws(written, parts)
     try:
         cron = _quartz(text, parts) if is_quartz else _classic(text, parts)
     except _LongStepError as error:
@@ -143,13 +139,27 @@ def _check_that_it_is_only_a_time(written: str, parts: list[str]) -> None:
         raise CronError(f"'{_shown(written)}' has a command after its five fields", "remove the command")
 
 
+def _check_that_it_is_not_aws(written: str, parts: list[str]) -> None:
+    """Raise CronError for the six fields of AWS, such as `0 12 * * ? *`, which have no second and end with the year."""
+    if len(parts) != 6:
+        return
+    _minute, _hour, day, _month, weekday, year = parts  # as AWS would read them
+    if "?" in (day, weekday) and year != "?":
+        fields = parts[:-1] if year == "*" else parts  # the hint omits a year that restricts nothing
+        raise CronError(
+            f"'{_shown(written)}' has minutes first and years last, as in AWS; in Pistage, 6 fields start with seconds",
+            _hint_to_write(["0", *fields]),
+        )
+
+
 def _shown(text: str) -> str:
     return text if len(text) <= _SHOWN_CHARS_MAX else f"{text[:_SHOWN_CHARS_MAX]}…"
 
 
 def _is_quartz(parts: list[str]) -> bool:
     """Return whether a day field has a Quartz-only character, ignoring names such as WED and JUL."""
-    day_fields = (parts[2], parts[4]) if len(parts) == 5 else (parts[3], parts[5])
+    fields = ["0", *parts] if len(parts) == 5 else parts
+    day_fields = (fields[_DAY], fields[_WEEKDAY])
     bare = re.sub(r"[A-Z]{3}", "", " ".join(day_fields))
     return any(char in bare for char in "?LW#")
 
@@ -160,8 +170,9 @@ def _with_seconds(parts: list[str]) -> list[str]:
     Weekday numbers become names, because Quartz counts from 1 where classic cron counts from 0.
     """
     # Replace each single digit, unless it follows `#` or `/` and so is a count: `5#3` becomes `FRI#3`.
-    days = re.sub(r"(?<![#/0-9])[0-7](?![0-9])", lambda day: _DAYS[int(day[0]) % 7], parts[4])
-    return ["0", *parts[:4], "?" if days == "*" else days]
+    *other_fields, weekdays = parts
+    named = re.sub(r"(?<![#/0-9])[0-7](?![0-9])", lambda digit: _DAYS[int(digit[0]) % 7], weekdays)
+    return ["0", *other_fields, "?" if named == "*" else named]
 
 
 def _hint_to_write(parts: list[str]) -> str | None:
@@ -197,8 +208,8 @@ def _classic(text: str, parts: list[str]) -> Cron:
 
 
 def _quartz(text: str, parts: list[str]) -> Cron:
-    days = parts[3]
-    weekdays = parts[5]
+    days = parts[_DAY]
+    weekdays = parts[_WEEKDAY]
     if days == weekdays == "?":
         raise CronError(
             "only one of day of the month and day of the week can be '?'", "put a value or '*' in one of them"
@@ -207,17 +218,17 @@ def _quartz(text: str, parts: list[str]) -> Cron:
         raise CronError("Quartz takes either a day of the month or a day of the week, not both", "make one of them '?'")
     plain_days, day_rules = _days(days)
     plain_weekdays, weekday_rules = _weekdays(weekdays)
-    years = parts[6] if len(parts) == 7 else "*"
+    years = parts[_YEAR] if len(parts) == 7 else "*"
     return Cron(
         text=text,
         dialect=Dialect.QUARTZ,
-        seconds=_field(parts[0], _QUARTZ[0]),
-        minutes=_field(parts[1], _QUARTZ[1]),
-        hours=_field(parts[2], _QUARTZ[2]),
+        seconds=_field(parts[_SECOND], _QUARTZ[_SECOND]),
+        minutes=_field(parts[_MINUTE], _QUARTZ[_MINUTE]),
+        hours=_field(parts[_HOUR], _QUARTZ[_HOUR]),
         days=plain_days,
-        months=_field(parts[4], _QUARTZ[4]),
+        months=_field(parts[_MONTH], _QUARTZ[_MONTH]),
         weekdays=plain_weekdays,
-        years=_EVERY_YEAR if years == "*" else _field(years, _QUARTZ[6]),
+        years=_EVERY_YEAR if years == "*" else _field(years, _QUARTZ[_YEAR]),
         day_rules=day_rules,
         weekday_rules=weekday_rules,
     )
@@ -231,7 +242,8 @@ def _field(part: str, shape: _Shape) -> Field:
     for term in part.split(","):
         for number in _term(term, part, shape):
             bits |= 1 << number
-    return Field(bits=bits, is_star=part.startswith(("*", "/", "0/") if shape.is_quartz else "*"))
+    star_prefixes = ("*", "/", "0/") if shape.is_quartz else ("*",)  # in Quartz, `/5` and `0/5` mean `*/5`
+    return Field(bits=bits, is_star=part.startswith(star_prefixes))
 
 
 def _term(term: str, part: str, shape: _Shape) -> list[int]:
@@ -254,7 +266,8 @@ def _term(term: str, part: str, shape: _Shape) -> list[int]:
             high += size
     else:
         low = _number(base, part, shape)
-        high = shape.most if slash else low
+        high = shape.most if slash else low  # `5/10` counts from 5 to the field's last value
+    # Fold the values of a wrapped range back into the field: the hours `22-1` count 22, 23, 24, 25, and 24 becomes 0.
     return [(number - shape.least) % size + shape.least for number in range(low, high + 1, step)]
 
 
@@ -295,7 +308,7 @@ def _days(part: str) -> tuple[Field, tuple[DayRule, ...]]:
         if found is None:
             plain.append(term)
             continue
-        from_end, offset, weekday_from_end, day, weekday = found.groups()
+        from_end, offset, w_after_l, day, w_after_day = found.groups()
         number = int(offset or day or 0)
         is_last_day = from_end and offset is None
         number_max = 30 if from_end else 31
@@ -303,22 +316,24 @@ def _days(part: str) -> tuple[Field, tuple[DayRule, ...]]:
             raise CronError(
                 f"the day of the month field '{_shown(part)}': there is no day '{term}'", "write L, L-3, LW or 15W"
             )
-        is_nearest = bool(weekday_from_end or weekday)
+        is_nearest = bool(w_after_l or w_after_day)
         rules.append(DayRule(day=number, is_from_end=bool(from_end), is_nearest_weekday=is_nearest))
-    return _field(",".join(plain), _QUARTZ[3]) if plain else Field(bits=0), tuple(rules)
+    field = _field(",".join(plain), _QUARTZ[_DAY]) if plain else Field(bits=0)
+    return field, tuple(rules)
 
 
 def _weekdays(part: str) -> tuple[Field, tuple[WeekdayRule, ...]]:
     """Parse Quartz's days of the week, 1 being Sunday, with `?`, `L`, `6L`, `FRIL` and `6#3`."""
     if part == "?":
         return _EVERY_WEEKDAY, ()
-    shape = _QUARTZ[5]
+    shape = _QUARTZ[_WEEKDAY]
     plain = []
     rules = []
     for term in part.split(","):
+        # A weekday followed by L for its last occurrence in the month, or by #N for its Nth.
         found = re.fullmatch(r"([0-9]|[A-Z]{3})(?:(L)|#([0-9]+))", term)
         if found is None:
-            plain.append("SAT" if term == "L" else term)
+            plain.append("SAT" if term == "L" else term)  # a bare L is the last day of the week
             continue
         day, _, nth = found.groups()
         if nth is not None and not re.fullmatch("[1-5]", nth):
@@ -345,7 +360,8 @@ def _check_that_it_fires(cron: Cron, parts: list[str]) -> None:
         kinds.add(kind)
         if any(days_in(cron, year, month) for month in cron.months.values):
             return
-    days, month, weekdays, *year_part = parts[-3:] if len(parts) == 5 else parts[3:]
+    fields = ["0", *parts] if len(parts) == 5 else parts
+    days, month, weekdays, *year_part = fields[_DAY:]
     if cron.weekdays.is_star and not cron.day_rules and cron.years is _EVERY_YEAR:
         raise CronError(
             f"day {min(cron.days.values)} does not occur in the selected months, so the schedule would never fire",

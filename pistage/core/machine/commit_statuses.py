@@ -38,25 +38,34 @@ from pistage.core.wording import UNCHANGED_IN_TEXT
 #: SQL expression: whether the ref of a `commit_status` row still points to that row's commit.
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
-#: SQL expression: a new value for `posted` that causes every status to be posted again. It drops the first line, which
-#: is the run's own status. The other lines describe deployments. They are kept so that pending ones can still be ended,
-#: but get a question mark, so that they differ from any real status.
+#: SQL expression: a new value for `posted` that causes every status to be posted again. With older masters, it is ''.
+#: Otherwise:
+#: - `substr` drops the text before the first newline (`char(10)`), which is the run's own status.
+#: - The other lines describe deployments. They are kept, so that pending deployments can still be ended.
+#: - `replace` puts a question mark into each of them, so that it differs from any real status.
 UNPOSTED: Final = f"""IIF({COMMAND_VERSION} < {versions.HELD_DEPLOYMENTS_SINCE}, '',
   replace(substr(posted, instr(posted || char(10), char(10))), ': Pistage', ': ?Pistage'))"""
 #: SQL expression: whether `paths` has skipped `task`. A reason is stored as a marker character followed by JSON, or by
 #: earlier releases as plain text.
 IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.code') IS '{ReasonCode.UNCHANGED}', {UNCHANGED_IN_TEXT})"""
-#: Selects the `CheckedTask` fields of a run's tasks. A matrix task represents all of its jobs. The failure of a
-#: called task counts once, and not again for its call.
+#: Selects the `CheckedTask` fields of a run's tasks. A matrix task, which has `legs_max`, represents all of its jobs
+#: ("legs"). `CheckedTask` describes the columns, and these need more detail:
+#: - `may_fail` is also true for a call with a failed member, so that the failure counts only once, for the member.
+#: - `has_passed_before` needs `is_skip_planned = 1`, which means skipped by the plan, and not at run time.
+#: - `has_run` is true if the task had an attempt, or if it is a matrix and one of its jobs had one.
+#: - `has_bad_leg` is true for a matrix with a job that was cancelled, or that failed and was not allowed to.
 CHECKED_TASKS: Final = f"""
 SELECT task.name, task.state, task.reason, task.needs,
-  task.may_fail OR task.call_kind IS NOT NULL AND EXISTS (
-    SELECT 1 FROM task AS member WHERE member.run_id = task.run_id AND member.call_of = task.position
-    AND member.state IN ('failed', 'lost')) AS may_fail,
+  task.may_fail
+    OR task.call_kind IS NOT NULL AND EXISTS (
+      SELECT 1 FROM task AS member
+      WHERE member.run_id = task.run_id AND member.call_of = task.position AND member.state IN ('failed', 'lost'))
+    AS may_fail,
   task.is_skip_planned = 1 AND {IS_UNCHANGED} AS has_passed_before,
-  task.attempts > 0 OR task.legs_max IS NOT NULL AND EXISTS (
-    SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0)
+  task.attempts > 0
+    OR task.legs_max IS NOT NULL AND EXISTS (
+      SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position AND leg.attempts > 0)
     AS has_run,
   deployment.environment,
   deployment.begun_at IS NOT NULL AS has_begun,
@@ -66,7 +75,9 @@ SELECT task.name, task.state, task.reason, task.needs,
   deployment.state IS 'superseded' AS is_superseded,
   task.legs_max IS NOT NULL AND EXISTS (
     SELECT 1 FROM task AS leg WHERE leg.run_id = task.run_id AND leg.leg_of = task.position
-    AND (leg.state = 'cancelled' OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL)) AS has_bad_leg,
+    AND (leg.state = 'cancelled'
+      OR leg.state IN ('failed', 'lost') AND leg.may_fail IS NULL))
+    AS has_bad_leg,
   IIF(deployment.state IN {WAITING}, {PAUSES}, '') AS pauses,
   deployment.state IS 'superseded' AND {COMMAND_VERSION} >= {versions.HELD_DEPLOYMENTS_SINCE} AS is_replaced,
   task.is_skip_planned OR task.run_when = 'failure' AS is_optional,
@@ -108,15 +119,17 @@ SELECT IIF(run.id IS NULL, (SELECT head.pull_request FROM head WHERE head.reposi
 FROM commit_status LEFT JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ?1 AND commit_id = ?2 AND context = ?3 AND ref = ?4 AND event = ?5
 """
+#: Selects the repository of a run's status, but only if the stored `problem` differs from the given one.
 _WITH_OTHER_PROBLEM: Final = """
 SELECT project, name FROM commit_status JOIN repository ON repository.id = repository_id
 WHERE run_id = ? AND commit_status.problem != ?
 """
 _RECORD: Final = "UPDATE commit_status SET posted = COALESCE(?, posted), problem = ?, is_final = ? WHERE run_id = ?"
+#: SQL expression: whether the run of a `commit_status` row still exists.
 _HAS_RUN: Final = "EXISTS (SELECT 1 FROM run WHERE run.id = run_id)"
-#: Matches the rows of a ref for the commit that the ref has moved away from.
+#: Matches the rows that a ref has left behind at its previous commit.
 _LEFT: Final = "repository_id = ? AND commit_id = ? AND ref = ?"
-#: Has such a row's status posted again if its run did not succeed and another run contributes to the same status.
+#: Marks these rows for posting again, if the row's run did not succeed and another run contributes to the same status.
 _POST_AGAIN: Final = f"""
 UPDATE commit_status SET is_final = 0, posted = {UNPOSTED} WHERE {_LEFT}
 AND EXISTS (SELECT 1 FROM run WHERE run.id = run_id AND state != 'succeeded')
@@ -124,6 +137,8 @@ AND EXISTS (SELECT 1 FROM commit_status AS other WHERE other.run_id != commit_st
   (other.repository_id, other.commit_id, other.context)
   = (commit_status.repository_id, commit_status.commit_id, commit_status.context))
 """
+#: Deletes a run's rows in any of three cases: older masters keep no failures (`:forgets_failures`), the ref has moved
+#: to another commit, or the run passed without a debug shell.
 _FORGET_RUN: Final = f"""
 DELETE FROM commit_status WHERE run_id = :run_id AND (:forgets_failures OR NOT {IS_AT_HEAD}
   OR (SELECT (state = 'succeeded' OR is_undeployed) AND debugged IS NULL FROM run WHERE id = :run_id))
@@ -136,12 +151,14 @@ SELECT run.id FROM run AS new JOIN run INDEXED BY run_by_commit
 USING (project, git_commit, git_file, repository_id, git_ref, git_event)
 WHERE new.id = ?1 AND run.id != ?1 AND EXISTS (SELECT 1 FROM deployment WHERE deployment.project = new.project)
 """
-#: Records that any task may have failed before the run ?1, unless one of those runs passed without a debug shell.
+# `run.failed_before` lists the tasks that failed in earlier runs of the same commit. The next two statements set it to
+# `ANY_TASK`, which means that any task may have failed.
+#: Sets it for the run ?1, unless one of `_RUNS_BEFORE` passed without a debug shell.
 _NEVER_PASSED: Final = f"""
 UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = ?1
 AND NOT EXISTS ({_RUNS_BEFORE} AND (run.state = 'succeeded' OR run.is_undeployed) AND run.debugged IS NULL)
 """
-#: Records the same if the run takes over the row of a deleted run, because only a run that did not pass leaves its row.
+#: Sets it for a run that takes over the row of a deleted run. That run did not pass, or its row would be gone too.
 _FOLLOWS_REMOVED: Final = f"""
 UPDATE run SET failed_before = '["{approval_gates.ANY_TASK}"]' WHERE id = :run_id AND EXISTS (
   SELECT 1 FROM commit_status WHERE {_OF_STATUS} AND ref = :ref AND event = :event AND NOT {_HAS_RUN})
@@ -160,8 +177,8 @@ def claim(
 ) -> None:
     """Make a new run count towards the commit status that is posted to the Git provider.
 
-    The new run replaces any older run with the same commit, ref and pipeline file. For a retry, `retry` is its
-    command.
+    The new run replaces any older run with the same commit, ref and pipeline file. For a retry, set `is_retry` and
+    pass its command as `retry`.
     """
     if git is None:
         return
@@ -178,9 +195,18 @@ def claim(
         pull_comments.mark_outdated(tx, repository_id, git.commit)
     if _is_withheld(tx, repository_id, git, retry):
         return
-    row: dict[str, object] = {"repository_id": repository_id, "commit": git.commit, "context": context_of(git)}
-    row |= {"ref": git.ref, "event": git.event, "base": git.pull_request.base if git.pull_request else ""}
-    row |= {"source_ref": source_ref_of(git), "run_id": run_id, "rank": rank_of(git), "is_retry": is_retry}
+    row: dict[str, object] = {
+        "repository_id": repository_id,
+        "commit": git.commit,
+        "context": context_of(git),
+        "ref": git.ref,
+        "event": git.event,
+        "base": git.pull_request.base if git.pull_request else "",
+        "source_ref": source_ref_of(git),
+        "run_id": run_id,
+        "rank": rank_of(git),
+        "is_retry": is_retry,
+    }
     if not _is_by_ref(tx):
         _claim_alone(tx, row)
     elif git.event is not GitEvent.SCHEDULE:  # not for schedules: GitHub allows 1,000 statuses per commit and name
@@ -189,15 +215,17 @@ def claim(
 
 
 def precedes_edit(tx: Transaction, repository_id: str, git: GitFacts) -> bool:
-    """Return whether a run has been replaced by one for another title, draft state or labels of its pull request.
+    """Return whether a run's pull request was edited, and a newer run for the edited version now holds the status.
 
-    Its retry would replace that result again, for example with the pass of a draft.
+    An edit changes the title, draft state or labels. For example, a draft passes with few checks, is marked as ready,
+    and then fails. A retry of the draft's run would replace that failure with a pass.
     """
     own = git.pull_request
     if own is None or command_version(tx.db) < versions.PULL_REQUEST_EDITS_SINCE:
         return False
-    (text,) = tx.db.execute(CLAIMED_FOR, claim_key(repository_id, git, own)).fetchone() or (None,)
-    return is_edited_since(own, text)
+    row = tx.db.execute(CLAIMED_FOR, claim_key(repository_id, git, own)).fetchone()
+    claimed_for = None if row is None else row[0]
+    return is_edited_since(own, claimed_for)
 
 
 def claim_key(repository_id: str, git: GitFacts, own: PullRequest) -> tuple[str, ...]:
@@ -206,7 +234,10 @@ def claim_key(repository_id: str, git: GitFacts, own: PullRequest) -> tuple[str,
 
 
 def is_edited_since(own: PullRequest, claimed_for: str | None) -> bool:
-    """Return whether the pull request that `CLAIMED_FOR` selected is an edited version of a run's own."""
+    """Return whether the pull request in `claimed_for` is an edited version of `own`, the one that a run has seen.
+
+    `claimed_for` is the JSON that `CLAIMED_FOR` selected, or None if it found nothing.
+    """
     newest: PullRequest = codec.from_json(PullRequest, claimed_for) if claimed_for else own
     return newest.number == own.number and own.with_edits_of(newest) != own
 
@@ -270,14 +301,18 @@ def try_again(tx: Transaction, repository_id: str) -> bool:
     Only the statuses of current refs are retried, and the comments on pull requests. Return whether there were any.
     """
     has_comments = pull_comments.try_again(tx, repository_id)
-    return (_is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0) or has_comments
+    has_statuses = _is_by_ref(tx) and tx.db.execute(_TRY_AGAIN, (repository_id,)).rowcount > 0
+    return has_statuses or has_comments
 
 
 def _is_withheld(tx: Transaction, repository_id: str, git: GitFacts, retry: c.RetryRun | None) -> bool:
-    """Return whether a run gets no commit status, as a rollback does, whose result says nothing about its commit.
+    """Return whether a run must get no commit status.
 
-    GitLab has no optional statuses: all statuses of a commit and a ref name form the pipeline that a merge requires.
-    That also rules out manual runs, and tags that have the name of a branch.
+    A rollback gets none, because its result says nothing about its commit. Before `PAUSES_SINCE`, that rule applied
+    only on GitLab.
+
+    On GitLab, a manual run gets none either, nor does the run of a tag that has the name of a branch. GitLab has no
+    optional statuses: all statuses of a commit and a ref name form the pipeline that a merge requires.
     """
     if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
         return False
@@ -291,14 +326,16 @@ def _is_withheld(tx: Transaction, repository_id: str, git: GitFacts, retry: c.Re
 
 def _inherit_failures(tx: Transaction, run_id: str) -> None:
     """Set a new run's `failed_before` to the tasks that remained failed after the previous run of the same commit."""
-    before = tx.db.execute(f"{_RUNS_BEFORE} ORDER BY run.id DESC LIMIT 1", (run_id,)).fetchone()
-    if before is None:
+    previous = tx.db.execute(f"{_RUNS_BEFORE} ORDER BY run.id DESC LIMIT 1", (run_id,)).fetchone()
+    if previous is None:
         return
-    found = _checked_tasks(tx, before[0])
-    if found is not None:
-        tx.db.execute(
-            "UPDATE run SET failed_before = ? WHERE id = ?", (json.dumps(approval_gates.failed_after(*found)), run_id)
-        )
+    (previous_id,) = previous
+    found = _checked_tasks(tx, previous_id)
+    if found is None:
+        return
+    tasks, failed_before = found
+    still_failed = approval_gates.failed_after(tasks, failed_before)
+    tx.db.execute("UPDATE run SET failed_before = ? WHERE id = ?", (json.dumps(still_failed), run_id))
 
 
 def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.CheckedTask], set[str]] | None:

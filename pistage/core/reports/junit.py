@@ -64,7 +64,7 @@ class FailedTest(Frozen, not_compared="origin"):
     text: str = ""
     place: FailurePlace | None = None
     report: str = ""  # the path of its report
-    origin: tuple[int, int] = (0, 0)  # the index of its report, and its identity
+    origin: tuple[int, int] = (0, 0)  # the index of its report, and its `ReportedTest.identity`
 
 
 class JUnitResults(Mutable, kw_only=False):
@@ -109,12 +109,12 @@ class JUnitResults(Mutable, kw_only=False):
         # Both hold values of `FailedTest.origin`.
         repeated = set()  # failures in a rerun, which the first report has already counted
         fixed = set()  # failures in the first report of tests that passed in a rerun
-        for test, first, again, has_passed in reruns_in(self._outcomes):
+        for identity, first_report, rerun_report, has_passed in reruns_in(self._outcomes):
             if has_passed:
                 self.passed -= 1  # it is added again below, only once even if several reruns passed
-                fixed.add((first, test))
+                fixed.add((first_report, identity))
             else:
-                repeated.add((again, test))
+                repeated.add((rerun_report, identity))
         self.passed += len(fixed)
         self.failed -= len(fixed) + len(repeated)
         self.flaky = [*self.flaky, *(one.name for one in self.failures if one.origin in fixed)][:FAILURES_MAX]
@@ -124,6 +124,7 @@ class JUnitResults(Mutable, kw_only=False):
         """Add one test to the totals."""
         time_s = seconds_in(test.time)
         self.time_s += time_s
+        # Record the outcome for `merge_reruns`. The failure of a whole suite has no identity, so it cannot be matched.
         if test.identity and test.has_failed:
             self.outcomes.failed.append(test.identity)
         elif test.identity and not test.is_skipped:
@@ -134,7 +135,8 @@ class JUnitResults(Mutable, kw_only=False):
                 text = test.text.read()
                 place = place_of(text, group=test.group or test.name, file=test.file, line=test.line)
                 failure = FailedTest(name=test.name, message=test.message, text=text, place=place, report=self._path)
-                self.failures.append(replace(failure, origin=(len(self._outcomes) - 1, test.identity)))
+                report_index = len(self._outcomes) - 1
+                self.failures.append(replace(failure, origin=(report_index, test.identity)))
         elif test.is_skipped:
             self.skipped += 1
         else:
@@ -151,7 +153,8 @@ class _Text:
     """A bounded buffer that retains only the start and the end of a string that arrives in chunks."""
 
     def __init__(self) -> None:
-        self._begin = self._end = ""
+        self._begin = ""
+        self._end = ""
         self._is_cut = False
 
     def write(self, piece: str) -> None:
@@ -182,7 +185,7 @@ class ReportedTest(Mutable, kw_only=False):
     is_torn_down: bool = False  # its teardown raised an error after it had failed
     is_skipped: bool = False
     is_expected_to_fail: bool = False
-    is_repeated: bool = False
+    is_repeated: bool = False  # it was tried more than once, so it is flaky if it passed
     message: str = ""
     text: _Text = field(default_factory=_Text)
 
@@ -202,8 +205,7 @@ class _Suite(Mutable, kw_only=False):
 
     def number(self, key: str) -> int | None:
         """Return the count in the suite's attribute `key`, or None if it is missing or invalid."""
-        text = self.about.get(key, "")
-        return int(text) if text.isdecimal() and len(text) < 10 else None
+        return _number_in(self.about, key)
 
     @property
     def failures(self) -> int:
@@ -216,12 +218,13 @@ class JUnitReader:
     def __init__(self, reports: JUnitResults) -> None:
         self._reports = reports
         self._count_before = reports.count
-        self._may_be_empty: bool | None = None  # determined from the root element
+        # Whether the report is valid without any tests: its root is a suite that claims none. None before the root.
+        self._may_be_empty: bool | None = None
         self._is_of_jest = False
-        self._suites = [_Suite({})]
+        self._suites = [_Suite({})]  # the implicit root, then the suites whose elements are still open
         self._tests: list[ReportedTest] = []  # tests whose elements are still open
-        self._in_failure: ReportedTest | None = None
-        self._failures = 0
+        self._in_failure: ReportedTest | None = None  # the test that receives the text of the open failure element
+        self._failures = 0  # the failed tests so far
         self._events = XmlEvents(self._begin, self._end, self._write)
 
     def feed(self, data: bytes) -> None:
@@ -251,7 +254,7 @@ class JUnitReader:
 
     def _begin(self, name: str, about: Mapping[str, str]) -> None:
         if self._may_be_empty is None:  # this is the root element
-            self._may_be_empty = name in _SUITES and not _Suite(about).number("tests")
+            self._may_be_empty = name in _SUITES and not _number_in(about, "tests")
             self._is_of_jest = about.get("name") == "jest tests"
             self._reports.outcomes.suite = about.get("name", "")
         suite = self._suites[-1]
@@ -272,8 +275,9 @@ class JUnitReader:
         """Apply a child element of a test, such as <failure> or <skipped>."""
         if name in _FAILED and not test.has_failed:  # only the first of several failures is shown
             test.fail(about, is_error=name == "error")
-            self._failures += test.has_failed
-            # Limited because buffered tests retain their output.
+            if test.has_failed:  # false for a test that is expected to fail
+                self._failures += 1
+            # Collect the output of the first failures only, because buffered tests keep it in memory.
             self._in_failure = test if self._failures <= 10 * FAILURES_MAX else None
         elif name == "skipped" and about.get("message") in _NOT_STARTED:
             test.fail(about, is_error=False)
@@ -326,28 +330,33 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
     the suite's declared number of tests implies that they are retries. The elements alone do not reveal retries,
     because pytest writes failed tries as if they had passed.
     """
-    counted = suite.number("tests")
+    declared = suite.number("tests")  # the number of tests that the suite claims to have
     elements = len(suite.tests) - (suite.number("ignored") or 0)  # TestNG excludes ignored tests from its count
     if is_of_jest:  # Jest writes `test.todo` as passed in zero time, and excludes it from the count
-        has_tries = False
-        if counted is not None and counted < elements:
-            _skip_todos(suite.tests, elements - counted)
-    elif suite.about.get("name") == "pytest":  # pytest also counts subtests, which have no elements
-        has_tries = counted != elements
-    else:  # Maven counts only the tests of its last rerun, so its count can be below the number of distinct names
-        has_tries = counted is not None and len({one.identity for one in suite.tests}) <= counted < elements
+        has_retries = False
+        if declared is not None and declared < elements:
+            _skip_todos(suite.tests, elements - declared)
+    elif suite.about.get("name") == "pytest":
+        # Any mismatch may hide retries, because pytest also counts subtests, which have no elements.
+        has_retries = declared != elements
+    else:
+        # Retries add elements beyond the declared number. A number below that of the distinct names is no evidence of
+        # them: Maven writes such a number when it counts only the tests of its last rerun.
+        distinct = len({one.identity for one in suite.tests})
+        has_retries = declared is not None and distinct <= declared < elements
     # If the suite's total covers all failed elements, each is a final failure, and not a try that was repeated.
-    counts_failures = suite.number("failures") is None or suite.failures >= sum(one.has_failed for one in suite.tests)
+    failed_elements = sum(one.has_failed for one in suite.tests)
+    are_failures_final = suite.number("failures") is None or suite.failures >= failed_elements
     by_name: defaultdict[int, list[ReportedTest]] = defaultdict(list)
     for test in suite.tests:
         same = by_name[test.identity]
         if same and _is_teardown_error(test, same[-1]):
             same[-1].is_torn_down = True
             continue
-        is_retry = has_tries and bool(same)
-        follows_final_failure = is_retry and counts_failures and same[-1].has_failed
-        if is_retry and not follows_final_failure:
-            same.pop()
+        may_be_retry = has_retries and bool(same)
+        follows_final_failure = may_be_retry and are_failures_final and same[-1].has_failed
+        if may_be_retry and not follows_final_failure:
+            same.pop()  # the retry replaces the previous try
             test.is_repeated = True
         same.append(test)
     return (test for same in by_name.values() for test in same)
@@ -380,7 +389,7 @@ def _tests_of_go(suite: _Suite) -> Iterator[ReportedTest]:
 
 
 def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:
-    line = _Suite(about).number("line") if "line" in about else None
+    line = _number_in(about, "line")
     if line is not None and suite.about.get("name") == "pytest":  # pytest counts lines from 0
         line += 1
     statuses = {about.get(key, "").lower() for key in ("status", "result")}
@@ -394,6 +403,11 @@ def _test_of(about: Mapping[str, str], suite: _Suite) -> ReportedTest:
         is_said_to_fail=any(status in _FAILED_STATUSES for status in statuses),
         is_skipped=any(status in _SKIPPED_STATUSES for status in statuses),
     )
+
+
+def _number_in(about: Mapping[str, str], key: str) -> int | None:
+    text = about.get(key, "")
+    return int(text) if text.isdecimal() and len(text) < 10 else None
 
 
 def _title(about: Mapping[str, str]) -> str:

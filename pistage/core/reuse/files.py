@@ -19,10 +19,11 @@ from pistage.errors import Code, PistageError
 FILE: Final = "the file "
 _ATTRIBUTES: Final = ".gitattributes"
 _SUBMODULE: Final = "160000"  # the mode with which a submodule's line starts; a line is `MODE TYPE HASH<TAB>PATH`
-# Suffixes that bound the sorted range of a path itself, and of everything below it. "0" follows "/" in ASCII.
+# Pairs of suffixes that turn a path into two ranges of the sorted paths. For `src`, the range from "src" to "src\0"
+# has only `src` itself. The range from "src/" to "src0" has everything below it, because "0" follows "/" in ASCII.
 _AT_OR_BELOW: Final = (("", "\0"), ("/", "0"))
-_AT_ONCE: Final = 5_000  # lines per call, limited because the call holds the GIL
-_CHUNK_BYTES: Final = 1 << 19  # bytes per call, for the same reason
+_AT_ONCE: Final = 5_000  # lines that are joined and hashed at once, limited because joining them holds the GIL
+_CHUNK_BYTES: Final = 1 << 19  # bytes of a listing that are decoded at once, for the same reason
 _NAMED_MAX: Final = 2_000  # files of a working tree that are named individually; more are grouped by directory
 
 
@@ -37,7 +38,7 @@ class CommitFiles:
     """Computes digests of the files in a commit, from the output of `git ls-tree -r -z`.
 
     The work is proportional to the size of that listing, so use this class in a thread. Results are cached by "term":
-    an include pattern with the exclusions that follow it.
+    an include pattern with the exclusions that follow it, such as `("src/**", "!**/*.md")`.
     """
 
     def __init__(self, listed: bytes) -> None:
@@ -51,14 +52,15 @@ class CommitFiles:
 
         Raise a `too_large` error if matching exceeds the limit.
         """
+        # A list that starts with an exclusion excludes from all files.
         patterns = ("**", *patterns) if patterns[0].startswith(NOT) else tuple(patterns)
         if patterns == ("**",):
             return hashlib.sha256(self._listed).hexdigest()
-        special = self._special
-        terms = _terms_of(patterns)
         submodules = reached_submodules(patterns, self._submodules)
-        of_git = (path for path in special if shapes_checkout(patterns, path, submodules))
-        return _hashed([*map(self._digest_of_term, terms), *(special[path] for path in (*submodules, *of_git))])
+        term_digests = [self._digest_of_term(term) for term in _terms_of(patterns)]
+        settings_files = [path for path in self._special if shapes_checkout(patterns, path, submodules)]
+        special_lines = [self._special[path] for path in (*submodules, *settings_files)]
+        return _hashed([*term_digests, *special_lines])
 
     def paths(self) -> list[str]:
         """Return the paths of the files and links, without submodules."""
@@ -75,7 +77,7 @@ class CommitFiles:
         return tuple(term[0] for term in terms if self._is_empty(term))
 
     def _is_empty(self, term: tuple[str, ...]) -> bool:
-        if term in self._digests:  # a known digest tells without any matching
+        if term in self._digests:  # no matching is needed: the term is empty if its digest is that of no lines
             self._empty[term] = self._digests[term] == _hashed(())
         elif term not in self._empty:
             self._empty[term] = not self._selects_a_file(term)
@@ -132,8 +134,9 @@ class CommitFiles:
     @cached_property
     def _sorted(self) -> _Listing:
         lines = [line for some in _lines_of(self._listed) for line in some]
-        paths = [line.partition("\t")[2] for line in lines]
-        if all(one < other for one, other in pairwise(paths)):  # this is usual, but Git does not guarantee it
+        paths = [line.partition("\t")[2] for line in lines]  # the path follows the tab
+        is_sorted = all(one < other for one, other in pairwise(paths))
+        if is_sorted:  # this is usual, but Git does not guarantee it
             return _Listing(paths, lines)
         return _Listing(sorted(paths), [line for _, line in sorted(zip(paths, lines, strict=True))])
 
@@ -177,14 +180,19 @@ def shapes_checkout(patterns: Sequence[str], path: str, submodules: Sequence[str
     if name != _ATTRIBUTES:
         return path == ".gitmodules" and bool(submodules)
     for root in _roots_of(patterns):
-        is_at_top = not root or not directory
-        if is_at_top or _is_within(root, directory) or _is_within(path, root):
+        # A `.gitattributes` applies to its directory and all below. "" is the top directory of the repository.
+        is_at_or_above_root = not directory or _is_within(root, directory)
+        is_below_root = not root or _is_within(path, root)
+        if is_at_or_above_root or is_below_root:
             return True
     return False
 
 
 def differing_paths(one: bytes, other: bytes) -> tuple[str, ...]:
-    """Return the sorted paths in which two outputs of `git ls-tree -r -z` differ. A submodule's ends in a slash."""
+    """Return the sorted paths in which two outputs of `git ls-tree -r -z` differ.
+
+    The path of a submodule gets a trailing slash.
+    """
     lines = {line for some in _lines_of(one) for line in some}
     lines ^= {line for some in _lines_of(other) for line in some}
     paths = set()
@@ -214,7 +222,7 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
     """Return a short digest of each file in a working tree, to show later which file's change caused a rerun.
 
     If there are too many files, there is a digest per directory instead. The digests must be recorded now because a
-    working tree, unlike a commit, cannot be read again later.
+    working tree, unlike a commit, cannot be read again later. Return {} if even the top directory has too many entries.
     """
     groups = {path: [path] for path in digests}
     depth = max((path.count("/") for path in digests), default=0)
@@ -247,6 +255,7 @@ def _terms_of(patterns: Sequence[str]) -> Iterator[tuple[str, ...]]:
 
 
 def _hashed(lines: Sequence[str]) -> str:
+    """Return the SHA-256 of the lines, each followed by a NUL."""
     digest = hashlib.sha256()
     for at in range(0, len(lines), _AT_ONCE):
         digest.update("\0".join([*lines[at : at + _AT_ONCE], ""]).encode(errors="surrogateescape"))
@@ -254,6 +263,7 @@ def _hashed(lines: Sequence[str]) -> str:
 
 
 def _roots_of(patterns: Sequence[str]) -> Sequence[str]:
+    """Return the paths at or below which the patterns can select files. "" stands for the whole repository."""
     if patterns[0].startswith(NOT):
         return ("",)
     return Selection(one for one in patterns if one[0] != NOT).roots
@@ -267,6 +277,7 @@ def _lines_of(listed: bytes) -> Iterator[list[str]]:
     """Yield the lines of `git ls-tree -z` output in batches, so that other threads can run in between."""
     at = 0
     while at < len(listed):
+        # Every line ends with a NUL. End the batch at the first one after `_CHUNK_BYTES`, or else at the last one.
         end = listed.find(b"\0", min(at + _CHUNK_BYTES, len(listed) - 1))
         yield listed[at:end].decode(errors="surrogateescape").split("\0")
         at = end + 1

@@ -47,28 +47,31 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
     attempts = await task_queries.attempts_by_position(snapshot, head["id"])
     steps = await task_queries.steps_by_attempt(snapshot, head["id"])
     summaries = _latest(await test_reports(snapshot, head["id"]))
-    has_tests = any(summaries.get(task["name"], {}).get("failures") for task in failed)
-    baseline = await _load_baseline(snapshot, head) if has_tests else None
+    has_failed_tests = any(summaries.get(task["name"], {}).get("failures") for task in failed)
+    baseline = await _load_baseline(snapshot, head) if has_failed_tests else None
     callers = await callers_in(snapshot, head["id"])
     matrices = {one.name for one in plan.tasks if one.matrix}
     for task in failed:
         [row] = await task_queries.tasks_to_show(snapshot, head["id"], task["name"])
         spec: Task = codec.from_json(Task, row["spec"])
         attempt = attempts[row["position"]][-1]
-        step = first_failed_step_of(spec, attempt, steps.get(attempt["id"], {}))
+        step_rows = steps.get(attempt["id"], {})
+        step = first_failed_step_of(spec, attempt, step_rows)
         problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
-        # `declared` is the task's name in the plan, which for a matrix job is that of its matrix. `only` is what the
-        # command that reproduces the failure selects with `--only`.
+        # `only` is what the command that reproduces the failure selects with `--only`. `declared` is the task of the
+        # plan that this belongs to. For the matrix job `test:linux`, they are `test:linux` and `test`.
         declared = row["leg_of"] or task["name"]
         # A split task is selected as a whole: without the cluster's timings, one job would get other test files.
         only = declared if spec.split else task["name"]
-        for item in calls_around(declared, callers):
-            # The items of a call with a matrix are created during the run, so a task inside one cannot be selected.
-            if callers.get(item) in matrices:
-                declared = callers[item]
-                only = item
+        # A call with a matrix has one item per combination. The tasks inside an item are created during the run, so
+        # they cannot be selected. Select the whole item instead, and the outermost one if items are nested.
+        for enclosing in calls_around(declared, callers):
+            is_item = callers.get(enclosing) in matrices
+            if is_item:
+                declared = callers[enclosing]
+                only = enclosing
         # A local run would not repeat a failure that came before the first step, such as that of the checkout.
-        has_run = bool(step) or any(one["started_at"] is not None for one in steps.get(attempt["id"], {}).values())
+        has_run = bool(step) or any(one["started_at"] is not None for one in step_rows.values())
         task["failure"] = TaskFailure(
             attempt=attempt["number"],
             step=step.id if step else None,
@@ -98,26 +101,30 @@ class _Baseline(Frozen):
 
     def results_of(self, task: str, summary: Mapping[str, Any]) -> Iterator[DefaultBranchResult]:
         """Compare each test that failed in `task`, whose report is `summary`, with the same task on the branch."""
-        title = None
-        same = {}  # the summaries that cover the same tests, from the newest compared run that has any
-        is_complete = False
+        # Find the newest run of the branch that has summaries of the same tests.
+        compared_title = None  # stays None if there is no such run
+        branch_summaries = {}  # by task name
+        is_complete = False  # whether a test that these summaries do not list as failed is known not to have failed
         for run in self.compared:
-            same = counterparts(run.summaries, task, summary)
-            if same:
-                title = run.title
-                is_complete = is_conclusive(same, run.succeeded)
+            branch_summaries = counterparts(run.summaries, task, summary)
+            if branch_summaries:
+                compared_title = run.title
+                is_complete = is_conclusive(branch_summaries, run.succeeded)
                 break
-        failing = {failure["name"] for one in same.values() for failure in one["failures"]}
-        compared_tasks = {task, *same}
+        failing = {failure["name"] for one in branch_summaries.values() for failure in one["failures"]}
+        compared_tasks = {task, *branch_summaries}
         flaky = flaky_runs(self.runs, [row for row in self.reports if row["task"] in compared_tasks])
-        titles = {run["id"]: f"{self.pipeline}#{run['number']}" for run in self.runs}
+        titles_by_id = {run["id"]: f"{self.pipeline}#{run['number']}" for run in self.runs}
         for test in (failure["name"] for failure in summary["failures"]):
             if test in flaky:
-                yield {"branch": self.branch, "state": "flaky", "run": titles[flaky[test][-1]]}
+                newest_flaky_run = flaky[test][-1]
+                yield {"branch": self.branch, "state": "flaky", "run": titles_by_id[newest_flaky_run]}
             elif test in failing:
-                yield {"branch": self.branch, "state": "failing", "run": title}
+                yield {"branch": self.branch, "state": "failing", "run": compared_title}
+            elif is_complete:
+                yield {"branch": self.branch, "state": "not_failing", "run": compared_title}
             else:
-                yield {"branch": self.branch, "state": "not_failing" if is_complete else "unknown", "run": title}
+                yield {"branch": self.branch, "state": "unknown", "run": compared_title}
 
 
 async def _load_baseline(snapshot: Snapshot, head: Row) -> _Baseline | None:
@@ -152,7 +159,7 @@ async def _problems(
     """Return the first annotations and failed tests of a task, and the number of the others."""
     found = await run_problems(snapshot, run_id, task)
     items = cast("list[ExplainedProblem]", found["items"])
-    shown = [one for one in items if one["test"] is None][:_PROBLEMS_MAX]
+    shown_annotations = [one for one in items if one["test"] is None][:_PROBLEMS_MAX]
     summary = summaries.get(task, {})
     tests = [one for one in items if one["test"] is not None][:_PROBLEMS_MAX]
     # Each failed test among the problems is paired with the summary's failure at the same position.
@@ -161,10 +168,11 @@ async def _problems(
     if tests and baseline is not None:
         for problem, result in zip(tests, baseline.results_of(task, summary), strict=False):
             problem["default_branch"] = result
-    shown += tests
+    shown = [*shown_annotations, *tests]
     for one in shown:
         one["message"] = shortened(one["message"], _TEXT_CHARS_MAX)
-    return shown, len(items) + found["omitted"] - len(shown)
+    total = len(items) + found["omitted"]
+    return shown, total - len(shown)
 
 
 def _deploys(plan: Plan, name: str) -> bool:

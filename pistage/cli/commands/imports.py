@@ -33,7 +33,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.importers.importing import ImportedFile
 
-#: The lists of an imported file that the user must act on, with their labels.
+#: The fields of `ImportedFile` that list what the user still has to provide, each with its label in the summary.
 _LEFT: Final = {
     "actions": "actions to rewrite",
     "secrets": "secrets to set",
@@ -120,7 +120,11 @@ def _converted(
 ) -> list[dict[str, Any]]:
     """Convert the file `name`, write the results, and return their items.
 
-    An `ImportedFile` with a `source` is a workflow that this file calls. Such results follow the file's own.
+    The importer returns three kinds of `ImportedFile`:
+
+    - The pipeline of a CI file has neither a `name` nor a `source`. It comes first.
+    - A workflow that it calls has both.
+    - A crontab entry has only a `name`.
     """
     from pistage.importers.crontab import CronMachine
     from pistage.importers.importing import import_foreign_file
@@ -137,14 +141,14 @@ def _converted(
         default_directory = Path() if is_cron_entry else top / DIRECTORY
         return Path(relative_path((to or default_directory) / f"{stem}.yaml"))
 
-    def is_written(one: ImportedFile) -> bool:
+    def exists_unchanged(one: ImportedFile) -> bool:
         with suppress(OSError, ValueError):
             _schema_line, _, body = target_of(one).read_text(encoding="utf-8").partition("\n")
             return body == one.text
         return False
 
     def is_free(one: ImportedFile) -> bool:
-        return not os.path.lexists(target_of(one)) or is_written(one)
+        return not os.path.lexists(target_of(one)) or exists_unchanged(one)
 
     items: list[dict[str, Any]] = []
     read = partial(_file_in, top)
@@ -155,20 +159,27 @@ def _converted(
             items.append({"source": origin, why: True, "remarks": notes, "secrets": []})
             continue
         is_called = bool(one.source)
-        if is_called and "error" in items[0]:  # its caller could not be written
+        if is_called and "error" in items[0]:  # its caller, which is the first item, could not be written
             continue
         target = target_of(one)
         made: dict[str, Any] = {"file": str(target), "remarks": notes}
         made |= {key: list(getattr(one, key)) for key in _LEFT}
-        # A called workflow is written to a subdirectory, and uses the schema file of its caller.
-        line = schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") if is_called else schema.line
-        if is_called and is_written(one):
+        if is_called and exists_unchanged(one):
             made["is_kept"] = True
-        problem = None if "is_kept" in made else _write(target, line + one.text)
-        if not problem and not is_called:
-            schema.provide_for(target)
-        items.append({"source": one.source or origin} | ({"error": problem} if problem else made))
+        elif problem := _write_pipeline(target, one.text, schema, is_called=is_called):
+            made = {"error": problem}
+        items.append({"source": one.source or origin, **made})
     return items
+
+
+def _write_pipeline(target: Path, text: str, schema: EditorSchema, *, is_called: bool) -> str | None:
+    """Write a pipeline file whose first line points to the JSON Schema. Return an error message, or None."""
+    if is_called:  # it is written to a subdirectory, and uses the schema file of its caller
+        return _write(target, schema.line.replace(f"={SCHEMA_FILE}", f"=../{SCHEMA_FILE}") + text)
+    problem = _write(target, schema.line + text)
+    if not problem:
+        schema.provide_for(target)
+    return problem
 
 
 def _text_of(name: str) -> str:
@@ -269,6 +280,7 @@ def _print_summary(items: list[dict[str, Any]]) -> None:
 
 
 def _left_of(item: dict[str, Any]) -> Iterator[str]:
+    """Yield one line of the summary for each thing that the user still has to do about an item."""
     from pistage.cli.local.working_tree import UNIGNORE
 
     if "error" in item:

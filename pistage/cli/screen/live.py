@@ -38,7 +38,7 @@ _GLYPHS: Final = {
     "lost": "?",
     "skipped": "↷",
 }
-_CURRENT: Final = frozenset({"running", "held", "failed"})
+_CURRENT: Final = frozenset({"running", "held", "failed"})  # a long list of steps scrolls to a step in these states
 _SPINNER: Final = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
 _PANEL_WIDTH_MIN: Final = 30
 _PANEL_WIDTH_MAX: Final = 56
@@ -111,23 +111,24 @@ class LiveScreen:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         now = datetime.now(UTC)
-        height = (options.height or console.size.height) - 2
+        height = (options.height or console.size.height) - 2  # leaves a margin
         tail_height = min(_TAIL_SHOWN, max(2, height // 4))  # about a quarter of the screen
         tail = list(self._progress.tail)[-tail_height:]
         notes = self._notes()
         yield from notes
-        yield self._graph(options.max_width, now, height - len(tail) - len(notes) - 2)
+        graph_height = height - len(tail) - len(notes) - 2  # one line for the summary, and one to spare
+        yield self._graph(options.max_width, now, graph_height)
         yield self._summary(now)
         yield from (Text(line, style="bright_black", no_wrap=True, overflow="ellipsis") for line in tail)
 
     def _notes(self) -> list[Text]:
         """Return the lines above the graph: the run's notes, then approval requests and paused steps."""
-        asked = [task.asked for task in self._progress.every_task.values() if task.asked][:_ASKING_SHOWN]
+        requests = [task.asked for task in self._progress.every_task.values() if task.asked][:_ASKING_SHOWN]
         held = [task for task in self._progress.every_task.values() if task.held][:_ASKING_SHOWN]
-        asked += map(self._progress.hold_lines, held)
+        holds = [self._progress.hold_lines(task) for task in held]
         lines = [f"note: {note}" for note in self._progress.notes]
-        for request in asked:
-            lines += request
+        for paragraph in requests + holds:  # each is a list of lines
+            lines += paragraph
         return [Text(line, style="bold yellow") for line in lines]
 
     def _summary(self, now: datetime) -> Text:
@@ -138,11 +139,11 @@ class LiveScreen:
                 tasks += top.legs.values()
             else:
                 tasks.append(top)
-        over = sum(task.state in {"succeeded", "skipped"} for task in tasks)
+        passed = sum(task.state in {"succeeded", "skipped"} for task in tasks)
         text = Text()
         text.append(f"{_glyph(run, now)} {self._progress.title} ", style=_style(run.state))
         text.append(format_state(run.state, run.elapsed(now), run.reason), style=_style(run.state))
-        text.append(f"   {over}/{len(tasks)} tasks", style="bright_black")
+        text.append(f"   {passed}/{len(tasks)} tasks", style="bright_black")
         return text.append(_reused(tasks), style="bright_black")
 
     def _graph(self, width: int, now: datetime, height: int) -> RenderableType:
@@ -161,10 +162,10 @@ class LiveScreen:
 
     def _row(self, tasks: list[TaskProgress], width: int, now: datetime) -> Table:
         grid = Table.grid(padding=(0, 1, 0, 0))
-        column = min(_PANEL_WIDTH_MAX, width // len(tasks) - 1)
-        height = max(_height(task) for task in tasks) + 2
+        panel_width = min(_PANEL_WIDTH_MAX, width // len(tasks) - 1)  # without the padding between panels
+        height = max(_height(task) for task in tasks) + 2  # with the top and bottom borders
         for _ in tasks:
-            grid.add_column(width=max(column, 10))
+            grid.add_column(width=max(panel_width, 10))
         grid.add_row(*(self._panel(task, now, height) for task in tasks))
         return grid
 
@@ -198,7 +199,7 @@ class LiveScreen:
 
     def _step(self, task: TaskProgress, row: Row, now: datetime) -> Text:
         indent = "  " * row.depth
-        if row.step is None:
+        if row.step is None:  # a heading, or a count of hidden rows
             return Text(f"{indent}{row.label}", style="bright_black", no_wrap=True, overflow="ellipsis")
         step = task.steps[row.step]
         text = Text(f"{indent}{_glyph(step, now)} ", style=_style(step.state), no_wrap=True, overflow="ellipsis")
@@ -216,12 +217,12 @@ class LiveScreen:
         If there are too many tasks even for that, running and failed tasks take priority.
         """
         tasks = [task for level in levels for task in level]
-        urgent = {"running": 0, "failed": 1, "lost": 1, "queued": 2}
+        ranks = {"running": 0, "failed": 1, "lost": 1, "queued": 2}  # lowest first; any other state ranks 3
         shown = tasks
         if len(tasks) > height:
-            order = sorted(range(len(tasks)), key=lambda place: (urgent.get(tasks[place].state, 3), place))
+            order = sorted(range(len(tasks)), key=lambda index: (ranks.get(tasks[index].state, 3), index))
             most_urgent = order[: max(1, height - 1)]  # one line remains for the count of the others
-            shown = [tasks[place] for place in sorted(most_urgent)]
+            shown = [tasks[index] for index in sorted(most_urgent)]  # in their original order
         lines = [self._task_line(task, now) for task in shown]
         if len(shown) < len(tasks):
             lines.append(Text(f"… and {len(tasks) - len(shown)} more tasks", style="bright_black"))
@@ -264,8 +265,10 @@ def _visible_rows(task: TaskProgress) -> list[Row]:
     begun = [index for index, state in states.items() if state != "pending"]
     focus = current[0] if current else max(begun, default=0)
     # Show three rows before the focus, and keep two lines for the counts of hidden rows.
-    start = max(0, min(focus - 3, len(rows) - _STEPS_SHOWN + 2))
-    end = start + _STEPS_SHOWN - 2
+    window = _STEPS_SHOWN - 2
+    last_start = len(rows) - window
+    start = max(0, min(focus - 3, last_start))
+    end = start + window
     above = [Row(0, f"… {start} above")] if start else []
     below = [Row(0, f"… {len(rows) - end} below")] if end < len(rows) else []
     return [*above, *rows[start:end], *below]
@@ -274,8 +277,9 @@ def _visible_rows(task: TaskProgress) -> list[Row]:
 def _leg_line(task: TaskProgress) -> Text:
     """Summarize a matrix or a call in one line, such as "487 of 500 jobs, 3 failed, 10 running"."""
     counts = task.leg_counts
-    over = sum(count for state, count in counts.items() if state in FINISHED_STATES)
-    text = Text(f"{over} of {len(task.legs)} {'tasks' if task.is_call else 'jobs'}", no_wrap=True, overflow="ellipsis")
+    finished = sum(count for state, count in counts.items() if state in FINISHED_STATES)
+    noun = "tasks" if task.is_call else "jobs"
+    text = Text(f"{finished} of {len(task.legs)} {noun}", no_wrap=True, overflow="ellipsis")
     for state in ("failed", "lost", "cancelled", "running", "queued"):
         if count := counts.get(state):
             text.append(f", {count} {state}", style=_style(state))
@@ -293,7 +297,10 @@ def _reused(tasks: Iterable[TaskProgress]) -> str:
 
 
 def _notable_legs(task: TaskProgress) -> list[TaskProgress]:
-    """Return the first failed tasks of a group, and for a call also those that run or wait for a reason."""
+    """Return the legs that get their own line in a panel.
+
+    Failed legs come first. A call also lists its running tasks, and the waiting ones that have a reason to show.
+    """
     legs = [one for one in task.legs.values() if one.state in {"failed", "lost"}]
     if task.is_call:
         legs += [one for one in task.legs.values() if one.state == "running"]
@@ -303,6 +310,7 @@ def _notable_legs(task: TaskProgress) -> list[TaskProgress]:
 
 def _height(task: TaskProgress) -> int:
     """Return the number of lines inside a task's panel."""
+    # A task with legs has one summary line above them.
     shown = 1 + len(_notable_legs(task)) if task.legs else len(_visible_rows(task))
     return shown + bool(_has_reason_to_show(task))
 

@@ -19,6 +19,8 @@ Terms in the identifiers:
 - A line is a queue of the tasks that have the same band, shape and gate.
 - To "keep" an agent or a quota is to reserve it for a starving task.
 - `view.held` has the shapes that a project's quota holds back.
+- A gang is a set of tasks that must share an agent, for example for a volume. Once that agent is chosen, it is the
+  `pin` of their shapes.
 """
 
 from __future__ import annotations
@@ -38,10 +40,17 @@ from pistage.core.scheduler.view import QueuedTask, View
 from pistage.value import Frozen, replace
 
 KEEP_AFTER_MS: Final = 5 * 60_000
-_KEEP_LOOK_EVERY_MS = 5_000
-# Groups of similar tasks per pass for which all agents are ranked; each takes 1 ms with 1,000 agents.
+_KEEP_LOOK_EVERY_MS = 5_000  # how often a pass also looks for starving tasks
+# The most shapes for which one pass ranks all agents. Each takes 1 ms with 1,000 agents.
 _RANKED_AT_ONCE_MAX = 32
 PLACED_AT_ONCE_MAX: Final = 256  # the placements become one entry of the Raft log
+
+# The sort key of a band or project: (negated level, the user's share, when it was last served). The lowest goes first.
+_Turn = tuple[int, float, int]
+# The entries of the heaps in `_Turns`. Each has a sort key, then a serial number that breaks ties, then the item.
+_ProjectEntry = tuple[int, float, int, int, str]  # (*turn, serial number, project name)
+_BandEntry = tuple[int, float, int, int, Band]  # (*turn, serial number, band)
+_LineEntry = tuple[Place, int, WaitingLine]  # (place of the line's first task, serial number, line)
 
 
 class Placement(Frozen):
@@ -88,9 +97,9 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
         placements += _place_on_low_disk_agents(view, now, most - len(placements))
         _keep_agents_for_starving_tasks(view, now)
         _keep_quota_for_starving_tasks(view, now)
-    view.due.update(dict.fromkeys(view.held.released()))
+    view.due.update(dict.fromkeys(view.held.released()))  # the shapes that have enough quota again
     turns = _Turns(view, now)
-    ranked_max = view.fleet.ranked + _RANKED_AT_ONCE_MAX
+    ranked_max = view.fleet.ranked + _RANKED_AT_ONCE_MAX  # `ranked` counts the rankings of all passes so far
     while len(placements) < most and view.fleet.ranked < ranked_max:
         line = turns.next()
         if line is None:
@@ -109,6 +118,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     is_more = turns.next() is not None
     if not is_more:
         view.due.clear()
+    # Another pass is also needed if some blocked shapes have not yet been checked against newly freed capacity.
     is_more |= not view.shapes.is_swept(view.fleet)
     return Decision(placements=tuple(placements), expired=tuple(expired), wake_at=view.next_at, is_more=is_more)
 
@@ -133,45 +143,38 @@ def _placed(view: View, entry: QueuedTask, agent: AgentLoad, now: int) -> Placem
 
 
 def _is_allowed(view: View, line: WaitingLine) -> bool:
-    """Return whether concurrency limits and project quotas allow the first task in the internal queue `line` to
-    start.
-    """
+    """Return whether concurrency limits and project quotas allow the first task of `line` to start."""
     return view.gates.is_open(line.band, line.gate) and view.held.admits(line.shape)
 
 
 class _Turns:
     """Determines the order in which one scheduling pass tries to assign queued tasks to agents.
 
-    Tasks with the same project, user, queue and priority form a group (`Band`). The groups take turns, and heaps track
-    which group is next. To save time, a group's tasks are sorted only when the group gets a turn, which most groups
-    rarely do.
+    The bands take turns, and heaps track which band is next. To save time, a band's lines are sorted only when the band
+    gets a turn, which most bands rarely do.
 
     There are three levels of heaps: the projects, the bands of each project, and the lines of each band. Unless
-    projects are isolated, all bands are under the project "". An entry is a sort key, a serial number that breaks ties,
-    and the item. The key of a project or band is its "turn": (negated level, the user's share, when it was last
-    served). Placements make keys stale, so an entry's key is checked and renewed when it reaches the top.
+    projects are isolated, all bands are under the project "". Placements make the sort keys stale, so an entry's key is
+    checked and renewed when it reaches the top.
     """
 
     def __init__(self, view: View, now: int) -> None:
         self._view = view
         self._now = now
-        self._lines: dict[int, list[tuple[Place, int, WaitingLine]]] = {}  # keyed by `id(band)`
+        self._lines: dict[int, list[_LineEntry]] = {}  # keyed by `id(band)`
         self._count = 0
-        view.joined.clear()
-        self._bands: dict[str, list[tuple[int, float, int, int, Band]]] = {}  # by project
+        view.joined.clear()  # the heaps are built anew, so only the lines that join during this pass matter
+        self._bands: dict[str, list[_BandEntry]] = {}  # by project
         # A heap with at least one entry per project. An entry's key may be outdated, but never sorts after the
         # project's real turn.
-        self._projects: list[tuple[int, float, int, int, str]] = []
+        self._projects: list[_ProjectEntry] = []
         if view.due:
             for band in view.bands.values():
                 if band.lines:
                     self._add(band)
 
     def next(self) -> WaitingLine | None:
-        """Choose the task that this scheduling pass should try to assign to an agent next.
-
-        Return the internal queue that the task is at the front of, or None if no task is left to try.
-        """
+        """Return the line whose first task this pass should try to place next, or None if no task is left to try."""
         self._join_new_lines()
         while self._projects:
             *stored_turn, _, project = self._projects[0]
@@ -179,7 +182,7 @@ class _Turns:
             if line is None:
                 heappop(self._projects)
                 continue
-            if len(self._bands) == 1:
+            if len(self._bands) == 1:  # there is no other project to take turns with
                 return line
             turn = self._turn_among_projects(line.band)
             if turn > tuple(stored_turn):  # the project's rank has dropped since it was pushed
@@ -193,7 +196,7 @@ class _Turns:
         heappush(self._bands.setdefault(project, []), (*self._turn_of(band), self._next_number(), band))
         heappush(self._projects, (*self._turn_among_projects(band), self._next_number(), project))
 
-    def _next_in(self, bands: list[tuple[int, float, int, int, Band]]) -> WaitingLine | None:
+    def _next_in(self, bands: list[_BandEntry]) -> WaitingLine | None:
         while bands:
             *stored_turn, _, band = bands[0]
             turn = self._turn_of(band)
@@ -206,18 +209,14 @@ class _Turns:
             heappop(bands)
         return None
 
-    def _turn_of(self, band: Band) -> tuple[int, float, int]:
+    def _turn_of(self, band: Band) -> _Turn:
         return -band.level(self._now), self._view.fleet.share_of(band.owner), band.served_at
 
-    def _turn_among_projects(self, band: Band) -> tuple[int, float, int]:
+    def _turn_among_projects(self, band: Band) -> _Turn:
         return -band.level_among_projects(self._now), self._view.fleet.share_of(band.owner), band.served_at
 
     def _first_of(self, band: Band) -> WaitingLine | None:
-        """Find the oldest task in a group of queued tasks that is not known to be blocked.
-
-        The group, `band`, holds the tasks of one project, user, queue and priority. Return the internal queue whose
-        first entry is that task, or None if all the tasks are blocked.
-        """
+        """Return the line with the band's oldest task that is not known to be blocked, or None if all are blocked."""
         lines = self._lines.get(id(band))
         if lines is None:
             lines = self._lines[id(band)] = self._due_in(band)
@@ -231,10 +230,10 @@ class _Turns:
                 return line
         return None
 
-    def _due_in(self, band: Band) -> list[tuple[Place, int, WaitingLine]]:
+    def _due_in(self, band: Band) -> list[_LineEntry]:
         """Build the heap of a band's lines whose shapes are due and not blocked."""
         due = self._view.due
-        # Discard the task groups (shapes) that the project's quota blocks, so that other bands do not check them again.
+        # Discard the shapes that the project's quota blocks, so that other bands do not check them again.
         if band.project.quota.limits_resources:
             for shape in band.lines:
                 if shape in due and not self._view.held.admits(shape):
@@ -249,10 +248,9 @@ class _Turns:
         return found
 
     def _join_new_lines(self) -> None:
-        """Let the current scheduling pass also try the tasks that moved to a new internal queue during the pass.
+        """Let the current pass also try the tasks that moved to a new line during the pass.
 
-        A new queue (`WaitingLine`) is created in two cases. When a run starts, its remaining tasks move there. When an
-        agent is chosen for tasks that must share an agent, those tasks move there.
+        Tasks move in two cases: when their run starts, and when an agent is chosen for their gang.
         """
         for line in self._view.joined:
             lines = self._lines.get(id(line.band))
@@ -292,7 +290,7 @@ def _forget_refusals(view: View, now: int) -> None:
     for shape in refused:
         if any(agent.is_up and shape.suits(agent) for agent in view.fleet.agents.values()):
             continue
-        while shape.lines:
+        while shape.lines:  # queueing a task again without its refusals moves it to another shape
             line = next(iter(shape.lines))
             entry = view.entry(task_at(line.first))
             if entry is None:
@@ -309,6 +307,7 @@ def _place_on_low_disk_agents(view: View, now: int, most: int) -> list[Placement
     agents = view.fleet.agents
     low_on_disk = set()
     for agent_id, agent in agents.items():
+        # An agent accepts only the rest of its gangs either during a drain, or because it is low on disk space.
         if agent.finishes_gangs and not (agent.takes_work or agent.is_draining):
             low_on_disk.add(agent_id)
     if not low_on_disk:
@@ -319,6 +318,7 @@ def _place_on_low_disk_agents(view: View, now: int, most: int) -> list[Placement
         if len(placements) >= most:
             break
         line = entry.line
+        # A pinned task needs no exception, because the ordinary pass places it even on such an agent.
         if line is None or line.shape.pin or has_other_agent(line.shape):
             continue
         agent = agents[agent_id]
@@ -376,6 +376,7 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
                 if isinstance(line, WaitingLine) and view.gates.is_open(line.band, line.gate):
                     lines.append(line)
         lines.sort(key=lambda line: (-line.band.level(now), view.fleet.share_of(line.band.owner), line.first))
+        # Take the first shape in that order that could ever run. Each check may read all agents, hence the limit.
         in_turn = islice(dict.fromkeys(line.shape for line in lines), _RANKED_AT_ONCE_MAX)
         chosen = next((shape for shape in in_turn if _could_run(view, shape)), None)
         entry = next((view.entry(task_at(line.first)) for line in lines if line.shape is chosen), None)
@@ -384,11 +385,11 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
 
 
 def _could_run(view: View, shape: Shape) -> bool:
-    """Return whether a task from `shape`, a group of similar tasks, could start in an idle cluster.
+    """Return whether a task of `shape` could start in an idle cluster.
 
     The task must be within its project's quota, and a suitable agent must exist.
     """
-    nothing_reserved = (0, 0, 0)
+    nothing_reserved = (0, 0, 0)  # CPU, memory and GPUs
     is_within = shape.project.quota.has_room(nothing_reserved, amounts_of(shape.demand.resources))
     return is_within and _has_agent(view, shape)
 

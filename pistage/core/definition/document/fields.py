@@ -81,7 +81,7 @@ def text_field(report: DocumentReport, node: Node | None, label: str) -> str | N
 
 
 def check_unused_text(report: DocumentReport, node: Node | None, label: str) -> None:
-    """Warn about a value that this run does not use, and that `text_field` would reject in another."""
+    """Warn about an invalid string that this run does not use. In a run that uses it, `text_field` would reject it."""
     is_valid = isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT and bool(node.text.strip())
     if node is None or is_valid:
         return
@@ -265,17 +265,21 @@ def name_field(report: DocumentReport, node: Node | None, owner: SourcePosition,
 def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     """Report the keys of a mapping that are not valid at `level`.
 
-    An unknown key whose value contains commands is reported as a probable mistake (see `DocumentReport.slip`). An
-    unknown key with a null value gets only a warning.
+    There are three severities. A "slip" is a probable mistake, which is an error in a new file and a warning in a
+    stored one (see `DocumentReport.slip`). `explain_unknown_key` chooses the severity, with these exceptions:
+
+    - A slip becomes a warning if the key's value is null.
+    - A warning becomes a slip if the value contains commands, which would silently not run.
+    - A top-level key that contains events is always a slip.
     """
     reporters = {"error": report.error, "slip": report.slip, "warning": report.warn}
     found = unknown_keys_in(node, level)
     for key in found[: limits.FINDINGS_MAX]:
         value = node.entries[key]
         explanation = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
-        # Ignoring a key with a null value changes nothing, unless the value was written into the key itself.
-        is_absent = explanation.severity == "slip" and node.get(key) is None and not explanation.holds_value
-        severity = "warning" if is_absent else explanation.severity
+        # Ignoring a key with a null value changes nothing, unless the value is part of the key, as in `{run:make}`.
+        is_harmless = explanation.severity == "slip" and node.get(key) is None and not explanation.holds_value
+        severity = "warning" if is_harmless else explanation.severity
         unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
         work = find_work(report, node.keys[key], value) if severity == "warning" else None
         if work:
@@ -304,11 +308,12 @@ def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterab
     Each tuple in `spellings` lists the spellings of one key, with the canonical one first. Using two spellings of the
     same key is an error.
     """
-    names = {other: row[0] for row in spellings for other in row}
+    canonical_of = {spelling: row[0] for row in spellings for spelling in row}
     entries: dict[str, Node] = {}
     keys: dict[str, ScalarNode] = {}
     for key, item in node.entries.items():
-        name = names.get(key, key)
+        name = canonical_of.get(key, key)
+        # A spelling with a null value counts as absent: it neither replaces the other one nor conflicts with it.
         if name in entries and is_null(item):
             continue
         if name in entries and not is_null(entries[name]):
@@ -333,7 +338,10 @@ def _if_all_valid(texts: list[str | None]) -> tuple[str, ...] | None:
 
 
 def _summary_of(value: Node) -> str:
-    """Summarize a value for `explain_unknown_key`: a scalar's text, "[" for a list, or "{" and a mapping's keys."""
+    """Summarize a value for `explain_unknown_key`.
+
+    A scalar gives its text, any list gives "[", and a mapping with the keys `a` and `b` gives "{a b".
+    """
     if isinstance(value, ScalarNode):
         return value.text
     return "{" + " ".join(value.keys) if isinstance(value, MapNode) else "["

@@ -29,6 +29,7 @@ from pistage.wire.metrics import LABEL_SETS_MAX, Histogram, Metric, Samples
 _TASK_LABELS: Final = ("queue", "project", "agent")
 _RATE_LIMIT_LABELS: Final = ("project", "provider", "installation")
 _BUCKETS_S: Final = (0.25, 1, 5, 15, 30, 60, 120, 300, 600, 1800, 3600, 14400, 86400)
+#: The name of the histogram for each kind of timing that the state machine reports.
 _TIMES: Final = {"wait": "pistage_task_wait_seconds", "duration": "pistage_task_duration_seconds"}
 #: For each metric name suffix: the database column, the divisor that converts it to the unit, and the help text.
 _RESOURCES: Final = {
@@ -51,10 +52,11 @@ _DEMANDS: Final[dict[str, tuple[Literal["tasks", "cpus_milli", "memory_bytes"], 
     "memory_bytes": ("memory_bytes", 1, "Memory of the tasks"),
 }
 #: Maps the normal reasons why an agent refuses work, as opposed to faults, to a status label. The keys are the agents'
-#: messages, because released agents send no reason code.
+#: messages, because released agents send no reason code. "" means that the agent does not refuse work.
 _ORDINARY: Final = {"": "accepting", STARTING: "starting", STOPPING: "stopping"}
 _STATUSES: Final = (*_ORDINARY.values(), "draining", "spent", "disconnected", "refusing")
 
+#: The arguments of `Metric` are: the meaning, what to watch for ("" if nothing), the labels, and a histogram's buckets.
 FLEET_METRICS: Final = {
     _TIMES["wait"]: Metric(
         "Time that tasks waited for an agent.", "A rising 90th percentile", _TASK_LABELS, _BUCKETS_S
@@ -62,14 +64,15 @@ FLEET_METRICS: Final = {
     _TIMES["duration"]: Metric(
         "Time from assignment to an agent until the attempt ended.", "", _TASK_LABELS, _BUCKETS_S
     ),
+    # For example, `pistage_used_cpus`: "CPUs reserved by tasks."
     **{
-        f"pistage_{use}_{resource}": Metric(f"{words} {meaning}.", labels=labels)
+        f"pistage_{use}_{resource}": Metric(f"{subject} {meaning}.", labels=labels)
         for use, (meaning, labels) in _USES.items()
-        for resource, (_, _, words) in _RESOURCES.items()
+        for resource, (_column, _divisor, subject) in _RESOURCES.items()
     },
     **{
-        f"pistage_demand_{name}": Metric(f"{words} that wait only for a machine.", labels=("project", "agent"))
-        for name, (_, _, words) in _DEMANDS.items()
+        f"pistage_demand_{name}": Metric(f"{subject} that wait only for a machine.", labels=("project", "agent"))
+        for name, (_key, _divisor, subject) in _DEMANDS.items()
     },
     "pistage_demand_wait_seconds": Metric(
         "Age of the oldest task that waits only for a machine.",
@@ -122,7 +125,8 @@ class FleetMetrics:
         self._replica = replica
         self._sessions = sessions
         self._histograms = {name: Histogram(FLEET_METRICS[name]) for name in _TIMES.values()}
-        self._unblocked_at: dict[TaskId, int] = {}  # when a scrape first found that no limit holds back a waiting task
+        # For each waiting task that is subject to a limit or quota: when a scrape first found that it was let through.
+        self._unblocked_at: dict[TaskId, int] = {}
         replica.on_applied(self._observe)
 
     async def values(self, snapshot: Snapshot) -> dict[str, Samples]:
@@ -153,19 +157,20 @@ class FleetMetrics:
         the first scrape that finds it in `found`.
         """
         now = self._replica.now_ms()
-        before = self._unblocked_at
-        self._unblocked_at = {}
+        at_last_scrape = self._unblocked_at
+        self._unblocked_at = {}  # forgets the tasks that are not found again
         ages: defaultdict[tuple[str, str], float] = defaultdict(float)
         for one in found:
             since = one.ready_at
             if one.limited_task is not None:
-                first_found_at = before.get(one.limited_task, now)
+                first_found_at = at_last_scrape.get(one.limited_task, now)
                 since = max(since, first_found_at)
                 self._unblocked_at[one.limited_task] = since
             labels = (one.project, _selector_of(one.demand))
             ages[labels] = max(ages[labels], (now - since) / 1000)
         # Ages cannot be summed into one series, so the youngest are omitted instead.
-        return {"pistage_demand_wait_seconds": sorted(ages.items(), key=lambda item: -item[1])[:LABEL_SETS_MAX]}
+        oldest_first = sorted(ages.items(), key=lambda item: -item[1])
+        return {"pistage_demand_wait_seconds": oldest_first[:LABEL_SETS_MAX]}
 
     def _follower_values(self, urls: Mapping[str, str]) -> dict[str, Samples]:
         replica = self._replica
@@ -200,10 +205,14 @@ class FleetMetrics:
 def demand_values(found: Iterable[Shortage]) -> dict[str, Samples]:
     """Return Prometheus gauge samples that measure the tasks that are ready to run but lack an agent."""
     items = waiting_work(found)
-    return {
-        f"pistage_demand_{name}": [((one["project"], ",".join(one["agent"])), one[key] / unit) for one in items]
-        for name, (key, unit, _) in _DEMANDS.items()
-    }
+    values: dict[str, Samples] = {}
+    for name, (key, divisor, _subject) in _DEMANDS.items():
+        samples: list[tuple[tuple[str, ...], float]] = []
+        for one in items:
+            labels = (one["project"], ",".join(one["agent"]))
+            samples.append((labels, one[key] / divisor))
+        values[f"pistage_demand_{name}"] = samples
+    return values
 
 
 @memoized(2 * limits.MIB)
@@ -230,9 +239,9 @@ def _usage_values(
     by_projects: defaultdict[str, list[str]] = defaultdict(list, {"": []})
     for agent in agents:
         by_projects[_projects_label(agent["projects"])].append(agent["id"])
-    for resource, (column, unit, _) in _RESOURCES.items():
-        used = defaultdict[str, float](float)
-        by_task = defaultdict[tuple[str, ...], float](float)
+    for resource, (column, unit, _subject) in _RESOURCES.items():
+        used = defaultdict[str, float](float)  # by agent id
+        by_task = defaultdict[tuple[str, ...], float](float)  # the same amounts, by the values of `_TASK_LABELS`
         for row in reservations:
             used[row["agent_id"]] += row[column]
             by_task[row["queue"], row["project"], agent_label(row["demand"])] += row[column]
@@ -246,6 +255,7 @@ def _usage_values(
 
 
 def _sums(groups: Mapping[str, list[str]], amounts: Mapping[str, float], unit: int) -> Samples:
+    """Return one sample for each group of agent ids: the sum of those agents' `amounts`, divided by `unit`."""
     return [((name,), sum(amounts[agent_id] for agent_id in ids) / unit) for name, ids in groups.items()]
 
 
@@ -265,7 +275,7 @@ def _by_label(agents: Iterable[Row]) -> dict[str, list[str]]:
     Only a limited number of series is exported, so the result is ordered by usefulness: keys with few distinct values
     come first. A key with a different value on every agent then cannot crowd out the other keys.
     """
-    keys: dict[str, dict[str, list[str]]] = {}
+    keys: dict[str, dict[str, list[str]]] = {}  # for example, {"zone": {"prod": [agent ids]}}
     for agent in agents:
         for key, value in json.loads(agent["labels"] or "{}").items():
             keys.setdefault(key, {}).setdefault(value, []).append(agent["id"])

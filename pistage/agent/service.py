@@ -91,7 +91,8 @@ class AgentService:
     processes, but containers keep running for the next agent process to resume. `request_leave` drains the agent: it
     accepts no new tasks, and stops once the current tasks have finished or `drain_timeout` has passed.
 
-    `on_registered` is called, repeatedly, once the masters know the agent's offer or why its runtime does not work.
+    The runtime's "offer" is its capacity, labels and restrictions. `on_registered` is called, repeatedly, once the
+    masters know the offer or why the runtime does not work.
 
     An attempt is first in `_pending`, and moves to `_entries` once it is in the journal. It has one of `_runners` from
     when this process starts or resumes it. `_forget` removes it once its runner is done and the masters have either
@@ -112,7 +113,7 @@ class AgentService:
         self._settings = settings
         self._config_file = config_file
         self._name = settings.name or platform.node() or "agent"
-        self._incarnation = new_id()
+        self._incarnation = new_id()  # identifies this process, whereas `_id` survives a restart
         self._id = ""
         self._runtime: Runtime = runtimes.create(settings, lambda: self._id, self._lease_left_s)
         self._outbox = Outbox(wait_s=settings.output_wait)
@@ -141,7 +142,7 @@ class AgentService:
         self._orphans = OrphanSweeper(self._runtime, self._session.calls)
         self._background: asyncio.TaskGroup | None = None
         self._gpus = GpuPool()
-        self._offered: Sequence[Gpu] = ()
+        self._offered_gpus: Sequence[Gpu] = ()
         self._lease: Lease | None = None
         self._stopping = asyncio.Event()
         self._settled = asyncio.Event()  # set when an attempt or a report is done
@@ -223,7 +224,8 @@ class AgentService:
             self._drain_holds(runner)
         wait_s = self._settings.drain_timeout
         log.info("stopping: %d attempts have up to %g s to finish", self.attempt_count, wait_s)
-        if await self._wait_until_drained(wait_s) or self._runtime.is_lasting or not self._session.is_connected:
+        is_drained = await self._wait_until_drained(wait_s)
+        if is_drained or self._runtime.is_lasting or not self._session.is_connected:
             return
         # Report attempts that cannot outlive the agent as lost while a master is still connected.
         for assign in self._held():
@@ -231,11 +233,11 @@ class AgentService:
         await self._wait_until_drained(self._settings.stop_grace + _LAST_REPORTS_S)
 
     def _drain_holds(self, runner: Runner) -> None:
-        if self._admission.leaving.is_set() and not self._leaves_holds:
+        if self._admission.leaving.is_set() and not self._holds_survive_restart:
             runner.holds.drain()
 
     @property
-    def _leaves_holds(self) -> bool:
+    def _holds_survive_restart(self) -> bool:
         """Return whether steps that are paused for debugging survive a restart of the agent.
 
         They survive if the runtime keeps steps alive without the agent and the agent is not ephemeral. The same
@@ -245,9 +247,10 @@ class AgentService:
 
     def _has_work_to_wait_for(self) -> bool:
         """Return whether a draining agent still has attempts or reports, apart from paused attempts that outlive it."""
-        paused = [runner for runner in self._runners.values() if runner.is_held] if self._leaves_holds else []
+        paused = [runner for runner in self._runners.values() if runner.is_held] if self._holds_survive_restart else []
+        has_other_attempts = len(self._entries) > len(paused)
         awaits_answer = self._reports.has_any and not self._session.retirement
-        return len(self._entries) > len(paused) or bool(self._pending) or awaits_answer
+        return has_other_attempts or bool(self._pending) or awaits_answer
 
     async def _wait_until_drained(self, wait_s: float) -> bool:
         """Wait until all attempts are finished and reported, or a stop is requested. Return False on timeout."""
@@ -273,6 +276,7 @@ class AgentService:
         return not self._pending and all(entry.is_over for entry in self._entries.values())
 
     async def _work(self) -> None:
+        """Load the journal, open the runtime, start the background work, and stay connected to the masters."""
         try:
             async with asyncio.TaskGroup() as group:
                 self._background = group
@@ -285,7 +289,7 @@ class AgentService:
                 # master is found.
                 self._lease = Lease(self._settings.data_dir / "lease", self._fence)
                 self._lease.resume()
-                session = await self._open_runtime(group)
+                early_session = await self._open_runtime(group)
                 self._offer(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
@@ -295,11 +299,11 @@ class AgentService:
                 group.create_task(log_errors(self._housekeeper.serve(self._disk_caches()), "freeing disk space"))
                 group.create_task(log_errors(self._orphans.serve(), "removing orphans"))
                 self._is_open = True
-                self._admission.note_trouble("")
-                if session is None:
+                self._admission.note_trouble("")  # clears the problem that `_open_runtime` may have noted
+                if early_session is None:
                     await self._keep_session()
                 else:
-                    await session
+                    await early_session
         finally:
             await self._runtime.close()
             if self._journal is not None:
@@ -325,16 +329,19 @@ class AgentService:
         return session
 
     def _own_caches(self) -> list[DiskCache]:
+        """Return the disk caches that do not belong to the runtime, and are therefore usable before it is open."""
         return [self._checkouts.mirrors.disk_cache(), self._transfers.disk_cache(), self._trees.disk_cache()]
 
     def _disk_caches(self) -> list[DiskCache]:
         caches = self._own_caches()
         if isinstance(self._runtime, CachingRuntime):
-            own = self._runtime.disk_caches(
-                lambda: self._builders.images.union(*(one.task.images for one in self._held()))
-            )
-            caches += map(self._builders.with_idle, own)
+            runtime_caches = self._runtime.disk_caches(self._needed_images)
+            caches += map(self._builders.with_idle, runtime_caches)
         return caches
+
+    def _needed_images(self) -> set[str]:
+        """Return the images of the builders and of the held attempts, which must not be evicted."""
+        return self._builders.images.union(*(assign.task.images for assign in self._held()))
 
     async def _keep_session(self) -> None:
         """Stay connected to the masters until they retire this agent, which takes it out of service.
@@ -346,11 +353,12 @@ class AgentService:
         await self._session.run()
         log.info("agent=%s exits: %s", self._id, self._session.retirement)
         for assign in self._held():
-            if assign.attempt_id in self._entries.keys() - self._runners.keys():
+            # Only a runner can remove an attempt's resources, and those of an earlier process may have none yet.
+            if assign.attempt_id in self._entries and assign.attempt_id not in self._runners:
                 self._start_runner(self._entries[assign.attempt_id])
             self._runs.add((assign.run_id,))
             self._abandon(assign.attempt_id, "its agent is retired")
-        self._runs.end_others(())
+        self._runs.end_others(())  # no run is live any more, so this ends them all
         await self._wait_until_drained(_LAST_TIDY_S)
         self.request_stop()
 
@@ -361,7 +369,7 @@ class AgentService:
 
     def _offer(self, gpus: Sequence[Gpu]) -> None:
         self._gpus = GpuPool(gpus)
-        self._offered = gpus
+        self._offered_gpus = gpus
 
     # --- session callbacks ------------------------------------------------------------------------------------
 
@@ -375,7 +383,7 @@ class AgentService:
         info = describe_agent(
             self._settings,
             self._runtime,
-            self._offered,
+            self._offered_gpus,
             agent_id=self._id,
             name=self._name,
             incarnation=self._incarnation,
@@ -415,7 +423,9 @@ class AgentService:
         for verdict in welcome.verdicts:
             if not verdict.is_kept:
                 self._abandon(verdict.attempt_id, verdict.reason or "the masters have no record of it")
-        self._runs.tidy(welcome, ChainMap[str, Any](self._entries, self._builders.by_id))
+        # The ids whose resources must stay. A ChainMap is a live view, so it also has attempts that begin later.
+        ids_in_use = ChainMap[str, Any](self._entries, self._builders.by_id)
+        self._runs.tidy(welcome, ids_in_use)
         self._orphans.cluster_id = welcome.cluster_id
         self._check_offer()
 
@@ -441,7 +451,7 @@ class AgentService:
         """
         assert self._lease is not None, "the lease is created before any session"
         self._lease.renew(sent_s)
-        if self._is_open or self._runtime.trouble:
+        if self._is_open or self._runtime.trouble:  # while the runtime opens, an empty `trouble` must not admit tasks
             self._admission.note_trouble(self._runtime.trouble)
         self._check_offer()
 
@@ -550,9 +560,11 @@ class AgentService:
         """
         assert self._journal is not None, "the journal is opened before any session"
         attempt_id = pending.assign.attempt_id
-        if pending.assign.number > 1:
+        is_retry = pending.assign.number > 1
+        if is_retry:
             await self._orphans.sweep_before_retry()
-        shortage = await self._housekeeper.make_room()
+        shortage = await self._housekeeper.make_room()  # describes the lack of disk space, if there still is one
+        # A run whose volumes are on this agent is "bound" to it. Its tasks are accepted despite a shortage.
         if shortage and not self._runs.is_bound(pending.assign.run_id):
             self._pending.discard(pending)
             self._refuse_pending(pending, shortage)
@@ -580,9 +592,10 @@ class AgentService:
 
     def _stop(self, message: Cancel | Evict) -> None:
         runner = self._runners.get(message.attempt_id)
+        if runner is None:
+            self._pending.stop(message)
+            return
         match message:
-            case _ if runner is None:
-                self._pending.stop(message)
             case Cancel(reason=reason, cleanup_s=cleanup_s):
                 runner.cancel(reason, cleanup_s=cleanup_s)
             case Evict(reason=reason):

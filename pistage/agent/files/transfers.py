@@ -45,7 +45,7 @@ from pistage.wire.bundles import (
 )
 from pistage.wire.stored_files import CacheRequest, FoundCache, UploadRequest
 
-_BUNDLE_NAME: Final = re.compile(r"[0-9a-f]{64}")  # the name of a bundle
+_BUNDLE_NAME: Final = re.compile(r"[0-9a-f]{64}")
 _SENT_BYTES_MAX: Final = 12 * limits.BLOCK_BYTES_MAX  # data in memory, across all of the agent's uploads
 _FETCHED_BYTES_MAX: Final = 8 * limits.BLOCK_BYTES_MAX  # data that one download has requested and not yet passed on
 # A smaller block counts as this much, so that one download has at most 48 requests open.
@@ -122,14 +122,17 @@ class FileTransfers:
         directory, and the stored paths are relative to `top`. Otherwise the optional function `named` maps each local
         path to the path to store.
 
-        `is_cut_by_path` makes later versions of the files cheaper to upload. It is not for artifacts: their digests in
-        reuse keys and releases cover their blocks, so agents of every version must cut them alike.
-
-        Passing `announcement` takes one round trip less than calling `announce` first. `is_spare` keeps files that may
-        never be read: they are cached only if they are small enough, and are evicted first.
+        - `is_cut_by_path` chooses the block boundaries by the files' paths, which makes later versions of the files
+          cheaper to upload. Do not use it for artifacts. Their digests depend on the boundaries, and reuse keys and
+          releases need the same digest from agents of every version.
+        - `keeps_times` marks an artifact with `touch: false`, whose modification times `put` does not replace.
+        - `announcement` takes one round trip less than calling `announce` first.
+        - `is_spare` is a weaker `is_kept`, for files that may never be read. They are cached only if they are small
+          enough, and are evicted first.
         """
         if top:
-            named = lambda path: path[len(top) + 1 :]  # noqa: E731
+            prefix_length = len(f"{top}/")
+            named = lambda path: path[prefix_length:]  # noqa: E731
         lengths, packed_entries = await run_in_thread(_cut, entries, named, is_cut_by_path)
         files = [entry for entry in entries if entry.kind is FileKind.FILE]
         links = pack_outer_links(_renamed([entry for entry in entries if entry.is_outer], named))
@@ -202,7 +205,7 @@ class FileTransfers:
             if blocks and self._block_cache.could_spare(sum(block.length for block in blocks)):
                 await self._fetch_into_cache(blocks)
         except ExecutionError as error:
-            if error.failure is FailureClass.LOST:
+            if error.failure is FailureClass.LOST:  # the masters did not respond
                 raise
 
     async def read_root(self, bundle: str, is_kept: bool = False) -> BundleRoot:
@@ -237,7 +240,7 @@ class FileTransfers:
         root, entries = await self.read_index(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
             raise _damaged()
-        parent = root.top if directory is None else directory
+        parent = root.top if directory is None else directory  # "" if the paths are not relative to one directory
         if parent:
             return root, await run_in_thread(_renamed, entries, lambda path: f"{parent}/{path}")
         return root, await run_in_thread(_renamed, entries, placed)
@@ -264,12 +267,13 @@ class FileTransfers:
         `directory` to put them under that directory, or the function `placed` to map each path to a new path.
         `only` limits the files to those with these new paths.
 
-        `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`, and `offsets_ns` adds
-        to it for some paths. `before_s` backdates the files that are not older than that second. With `is_open`, all
-        users can write what all may read, and with `opens_parents` also the directories that are created above it.
-
-        Links that point outside the artifact are not created, but added to `outer_links` by path. Links of earlier
-        artifacts are removed from there if this one replaces them.
+        - `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`. `offsets_ns` has
+          an amount to add to that time for some paths.
+        - `before_s` backdates the files that were modified in or after that second.
+        - `is_open` makes the world-readable files and directories world-writable too.
+        - `opens_parents` does the same for the parent directories that have to be created.
+        - `outer_links` collects, by path, the links that point outside the artifact, which are not created. If this
+          artifact has a file at the path of a link that an earlier one left there, that link is removed.
         """
         root, entries = await self.read_placed(bundle, directory=directory, placed=placed, is_kept=is_kept)
         if only is not None:
@@ -288,7 +292,8 @@ class FileTransfers:
                 only = {*only, *(entry.path for entry in parents)}
             entries = parents + entries
         if root.outer_links or outer_links:
-            entries = await run_in_thread(_defer_outer_links, entries, {} if outer_links is None else outer_links)
+            collected = {} if outer_links is None else outer_links  # without `outer_links`, the links are dropped
+            entries = await run_in_thread(_defer_outer_links, entries, collected)
         with self._block_cache.pinned(block.name for block in root.contents):
             write = tree.write if only is None else partial(write_only, tree, only)
             await self._write(root, partial(write, entries), is_kept)
@@ -301,8 +306,10 @@ class FileTransfers:
     async def _write(
         self, root: BundleRoot, write: Callable[[AsyncIterator[bytes]], Awaitable[None]], is_kept: bool
     ) -> None:
+        """Download a bundle's contents, and pass them to `write`."""
         is_kept = is_kept and self.could_keep(root)
-        # A partial cache is worse than none, and a master may fail at any time, so download everything before writing.
+        # A step's cache that is only partly restored is worse than none, and a master may fail at any time. So download
+        # all blocks to the agent's disk before writing any file, if there is room.
         if is_kept and await self._fetch_into_cache(root.contents):
             await write(self._read_cached(root.contents))
             return
@@ -321,12 +328,12 @@ class FileTransfers:
     async def _download(self, blocks: Sequence[FileBlock], is_kept: bool) -> AsyncIterator[AsyncIterator[bytes]]:
         """Yield an iterator over the data of `blocks`, in order. Later blocks are downloaded ahead of the reader."""
         window = TransferWindow(_FETCHED_BYTES_MAX)
-        pieces: asyncio.Queue[asyncio.Task[bytes]] = asyncio.Queue()  # the window limits it
+        downloads: asyncio.Queue[asyncio.Task[bytes]] = asyncio.Queue()  # the window limits its size
 
         async def arriving() -> AsyncIterator[bytes]:
             for block in blocks:
-                request = await pieces.get()
-                data = await request
+                download = await downloads.get()
+                data = await download
                 window.release(_window_bytes_of(block))
                 yield data
 
@@ -335,7 +342,7 @@ class FileTransfers:
             async def fetch() -> None:
                 for block in blocks:
                     await window.take(_window_bytes_of(block))
-                    pieces.put_nowait(group.create_task(self._fetch_block(block.name, is_kept)))
+                    downloads.put_nowait(group.create_task(self._fetch_block(block.name, is_kept)))
 
             group.create_task(fetch())
             yield arriving()
@@ -363,7 +370,7 @@ class FileTransfers:
         """Yield the data of `blocks` from the disk cache. Several small blocks are read in one call to a thread."""
         names = (block.name for block in blocks)
         for span in spans_of(block.length for block in blocks):
-            span_names = [next(names) for _ in span]
+            span_names = [next(names) for _ in span]  # a span lists the lengths of consecutive blocks
             # `map` is lazy, so the reads happen in the thread.
             found: list[bytes | None] = await run_in_thread(list, map(self._block_cache.read, span_names))
             for name, data in zip(span_names, found, strict=True):
@@ -413,12 +420,12 @@ def _damaged() -> ExecutionError:
     return ExecutionError(FailureClass.FAILURE, "the stored files are damaged")
 
 
-def _renamed(entries: Sequence[BundleEntry], name: PathMapper | None) -> list[BundleEntry]:
-    if name is None:
+def _renamed(entries: Sequence[BundleEntry], rename: PathMapper | None) -> list[BundleEntry]:
+    if rename is None:
         return list(entries)
     renamed = []
     for entry in entries:
-        path = name(entry.path)
+        path = rename(entry.path)
         renamed.append(entry if path == entry.path else replace(entry, path=path))
     return renamed
 
@@ -433,9 +440,9 @@ def _defer_outer_links(entries: Sequence[BundleEntry], links: dict[str, BundleEn
     return [entry for entry in entries if not entry.is_outer]
 
 
-def _cut(entries: Sequence[BundleEntry], name: PathMapper | None, is_by_path: bool) -> tuple[list[int], list[bytes]]:
+def _cut(entries: Sequence[BundleEntry], rename: PathMapper | None, is_by_path: bool) -> tuple[list[int], list[bytes]]:
     """Return the lengths of the blocks with the contents of `entries`, and the blocks that list them."""
-    entries = _renamed([entry for entry in entries if not entry.is_outer], name)
+    entries = _renamed([entry for entry in entries if not entry.is_outer], rename)
     if is_by_path:
         return lengths_by_path(entries), list(index_by_path(entries))
     return list(block_lengths(entry.size for entry in entries)), list(pack_entries(entries))

@@ -29,7 +29,9 @@ from pistage.core.plans.git import GitEvent, GitFacts
 from pistage.core.repositories.pushes import Causes, ForgeAccount
 from pistage.value import Frozen, replace
 
+# How a run was started, as a `Starter`, or NULL if that is not recorded.
 _KIND: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), NULL)"
+# The last column is the run's `GitFacts` as JSON, or NULL if the run belongs to no repository.
 _STARTED: Final = f"""
 SELECT owner, known_by, earlier_owners, {_KIND},
   IIF(repository_id IS NOT NULL AND json_valid(plan), json_extract(plan, '$.git'), NULL)
@@ -40,11 +42,14 @@ _SCHEDULE: Final = """
 SELECT schedule.owner, schedule.known_by, schedule.causes, run.repository_id, git_ref, git_commit
 FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND schedule.name = ?
 """
-# ?1 is a rollback's run, and ?2 a task's position. `chain` follows the run's retries back to the first rollback run,
-# which a user asked for. `is_first` marks it: a deployment's `age` is the id of the first one in its chain of retries.
-# That run's `retry_of` is the "original" run, whose release is restored.
-# Returns the owners of each run in the chain, plus the original run's id in the first run's row. Returns no rows unless
-# the task succeeded in the original run.
+# Selects who asked for a rollback. ?1 is the rollback's run, and ?2 a task's position.
+#
+# For example, run A deployed a release, run B rolls back to it, and run C retries B. The `retry_of` of C is B, and that
+# of B is A, the "original" run. For ?1 = C, `chain` has C and B. It stops at B, the first rollback run, which
+# `is_first` marks: a deployment's `age` is the id of the first deployment in its chain of retries.
+#
+# The result has the owners of each run in the chain. The third column is the original run's id in the row of B, and
+# NULL in the others. There are no rows unless the task succeeded in the original run.
 _ROLLBACK: Final = """
 WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
   SELECT retry_of, owner, known_by, age = deployment.id FROM run
@@ -61,7 +66,8 @@ _EARLIER_APPROVAL: Final = """
 SELECT approver, terms FROM approval WHERE run_id = ?3 AND position = ?2 AND state = 'approved' AND inputs = '{}'
 AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND position = ?2 AND is_rollback)
 """
-# Stores the creators of a schedule, unless its only creator owns the run anyway.
+# Stores the creators of a schedule, unless its only creator owns the run anyway. The parameters are the creators as
+# JSON, the run, the schedule's owner, and whether the schedule has further creators.
 _ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
 
 
@@ -74,7 +80,7 @@ class Starters(Frozen, kw_only=False):
 
     names: frozenset[str]
     unknown: str = ""
-    awaited_until: int = 0  # until this time, the Git provider may still report more initiators
+    awaited_until: int = 0  # until this time, the Git provider may still report more initiators; 0 if none are awaited
     causes: Causes = Causes()
     strangers: tuple[ForgeAccount, ...] = ()  # the accounts that match no user, if nothing else is unknown
 
@@ -98,7 +104,7 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     git: GitFacts | None = codec.from_json_or_none(GitFacts, facts) if facts else None
     if git is not None and (is_of_fork or kind in {Starter.REPOSITORY, Starter.SCHEDULE}):
         logins = _logins_of(git, is_of_fork=is_of_fork)
-        names = logins
+        names = logins  # they replace the owners, who may only have added the repository
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))
     accounts = list(causes.accounts)
@@ -108,28 +114,31 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     if is_of_bot and command_version(db) >= versions.POSITIVE_ANSWERS_SINCE:
         accounts += causes.authors  # they must be known too
     unmatched = _unmatched(db, causes, accounts)
-    strangers = sorted({one.login or "(deleted)" for one in unmatched})
+    stranger_logins = sorted({one.login or "(deleted)" for one in unmatched})
     unknown = ""
     if not is_of_fork:
-        unknown = _unknown_closer(git) or _unknown_text(causes, strangers)
+        unknown = _unknown_closer(git) or _unknown_text(causes, stranger_logins)
     # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
-    # too, because they may have triggered the merge. Once added, an initiator is removed only when an account is linked
-    # to a user. So for an unknown account, the authors are added only after the wait for the provider's report.
+    # too, because they may have triggered the merge. While the provider may still report who merged, the authors are
+    # not added yet: a later report would not remove them again, as only linking an account removes an initiator.
     if is_of_bot or (unknown and at >= causes.awaited_until):
         accounts += causes.authors
-    guessed = _users_by_alias(db, causes, logins, accounts)
-    found = frozenset(names - {""}).union(*(_users_of(db, causes, one) for one in accounts), guessed)
-    if _unknown_closer(git) or _unknown_text(causes, []):  # more is unknown than the users of these accounts
-        unmatched = ()
+    users_by_alias = _users_by_alias(db, causes, logins, accounts)
+    users_by_account = [_users_of(db, causes, one) for one in accounts]
+    found = frozenset(names - {""}).union(*users_by_account, users_by_alias)
+    # A user can rule out being one of the strangers (`are_other_than`). That helps only if nothing else is unknown.
+    is_more_unknown = bool(_unknown_closer(git) or _unknown_text(causes, strangers=[]))
+    strangers = () if is_more_unknown else unmatched
     awaited_until = 0 if is_of_fork else causes.awaited_until
-    return Starters(found, unknown=unknown, awaited_until=awaited_until, causes=causes, strangers=unmatched)
+    return Starters(found, unknown=unknown, awaited_until=awaited_until, causes=causes, strangers=strangers)
 
 
 def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> Starters | None:
     """Return the users who asked for a rollback, if a task of it only repeats what has succeeded in the original run.
 
     Return None for any other task. Its approval may never have been given, so the original starters still count.
-    Nobody is excluded from approving a release that a second person has approved there before.
+
+    If a second person approved the task in the original run, return no starters, so that anyone may approve it again.
     """
     version = command_version(db)
     if version < versions.ENVIRONMENT_RULES_SINCE:
@@ -177,7 +186,10 @@ def note_causes(tx: Transaction, run_id: str, causes: Causes | None) -> None:
 
 def note_merges_read(tx: Transaction, run_id: str) -> set[str]:
     """Record that the authors of all pull requests behind a run are known, and return the refs that this affects."""
-    if tx.db.execute(_CAUSES, (run_id,)).fetchone() is None or (causes := causes_of(tx.db, run_id)) is None:
+    if tx.db.execute(_CAUSES, (run_id,)).fetchone() is None:  # there is no such run
+        return set()
+    causes = causes_of(tx.db, run_id)
+    if causes is None:
         return set()
     spans = tuple(replace(span, are_authors_known=True) if span.lacks_authors else span for span in causes.spans)
     note_causes(tx, run_id, replace(causes, spans=spans))
@@ -193,14 +205,17 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
     row = tx.db.execute(_SCHEDULE, (run_id, name)).fetchone()
     if row is None or command_version(tx.db) < versions.PUSHES_SINCE:
         return
-    maker, known_by, text, repository_id, ref, commit = row
+    maker, known_by, schedule_causes, repository_id, ref, commit = row
     if repository_id is None:
         makers = codec.canonical_json(credential_holders(maker, known_by))
         tx.db.execute(_ADD_MAKER, (makers, run_id, maker, known_by is not None))
         return
-    own = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
-    of_file = replace(own, has_gap=True) if text is None else pushes.trace_causes(tx.db, codec.from_json(Causes, text))
-    note_causes(tx, run_id, pushes.merge_causes(own, of_file))
+    of_commit = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
+    if schedule_causes is None:  # it is unknown who pushed the declaration
+        of_declaration = replace(of_commit, has_gap=True)
+    else:
+        of_declaration = pushes.trace_causes(tx.db, codec.from_json(Causes, schedule_causes))
+    note_causes(tx, run_id, pushes.merge_causes(of_commit, of_declaration))
 
 
 def note_manual_start(tx: Transaction, run_id: str) -> None:
@@ -251,7 +266,11 @@ def _users_of(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
 
 
 def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> bool:
-    """Return whether the account belongs to a user, which requires that the user has no other linked account there."""
+    """Return whether an account at the Git provider belongs to a known user.
+
+    A user whose name matches does not count if they are linked to a different account at that provider.
+    """
+    # Older masters use the looser match of `users_of`, and all masters must decide alike.
     find = owners_of if command_version(db) >= versions.POSITIVE_ANSWERS_SINCE else users_of
     return any(
         not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)

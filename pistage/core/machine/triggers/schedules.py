@@ -419,7 +419,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_RECORD_FIRE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
-    # A run that fails at creation is also reported as missed, unless an older leader left `pipeline` empty.
+    # The leader sets `pipeline` for missed occurrences. They are reported even if a run that fails at once marks them.
     has_failed_at_creation = bool(one.pipeline) and outcome == _FAILED
     if (run_id is None and not one.is_covered) or has_failed_at_creation:
         plan = None if one.plan is None else drafts[one.plan].plan

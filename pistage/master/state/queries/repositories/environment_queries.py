@@ -38,7 +38,7 @@ FROM deployment LEFT JOIN task USING (run_id, position)
 _LAST: Final = f"{_SELECT} WHERE {HERE} AND begun IS NOT NULL {{}} ORDER BY begun DESC LIMIT 1"
 _SUCCEEDED: Final = "AND deployment.state = 'succeeded'"
 _COLUMNS: Final = "project, name, scope, rule, home_id, freeze_reason, frozen_by, is_known, rollback_run, lost_run"
-# The state 'kept' marks a deployment whose task was carried over from an earlier run.
+# The state 'kept' means that a run relies on an earlier deployment without repeating it.
 _HISTORY: Final = f"""
 {_SELECT} WHERE {HERE} AND +deployment.state NOT IN ('planned', 'skipped', 'kept')
 ORDER BY id DESC LIMIT {limits.DEPLOYMENTS_KEPT}

@@ -18,6 +18,7 @@ LOGIN: Final = 'printf %s "$REGISTRY_PASSWORD" | docker login --password-stdin'
 # By default, the action builds from the commit, which has no .git. This is a copy of the workspace without it.
 _CONTEXT: Final = "_context"
 _COPY: Final = f"cp -a . /tmp/{_CONTEXT}; mv /tmp/{_CONTEXT} .\nfind {_CONTEXT} -name .git -prune -exec rm -rf '{{}}' +"
+#: The term that replaces a build action's output `digest`.
 _DIGEST: Final = running_variable("BUILD_DIGEST")
 #: A script that logs in to Docker Hub and uploads a README. The two `{}` are the README's path and the repository.
 _DESCRIPTION: Final = """\
@@ -50,11 +51,11 @@ def remove_contexts(steps: list[Draft]) -> None:
 
     Such a build is the step after one that runs `_COPY`.
     """
-    for number in reversed(range(1, len(steps))):
-        if _COPY in steps[number - 1].get("run", "") and number + 1 < len(steps):
-            steps.insert(
-                number + 1, {"name": "Remove the build context", "when": "always", "run": f"rm -rf {_CONTEXT}"}
-            )
+    for index in reversed(range(1, len(steps))):  # backwards, so that an insertion shifts no step that is still to come
+        builds_from_copy = _COPY in steps[index - 1].get("run", "")
+        is_last = index == len(steps) - 1
+        if builds_from_copy and not is_last:
+            steps.insert(index + 1, {"name": "Remove the build context", "when": "always", "run": f"rm -rf {_CONTEXT}"})
 
 
 def _setup(step: ActionStep) -> None:
@@ -77,6 +78,7 @@ def _login(step: ActionStep) -> str:
         step.say("ghcr.io accepts no token of a GitHub App: store a token with write:packages as the secret ghcr-token")
     if not given["username"] or not given["password"]:
         raise NotConvertedError("a login needs 'username' and 'password'")
+    # `export` is "" if the password became a variable or secret of the step, and otherwise a shell assignment.
     export = step.scope.set_variable("REGISTRY_PASSWORD", given["password"])
     registry = f' "{step.word(given["registry"])}"' if given["registry"] else ""
     script = f'{LOGIN} --username "{step.word(given["username"])}"{registry}\n'
@@ -108,18 +110,19 @@ def _build(step: ActionStep) -> None:
         "push": pushes,
         "login": _logins(step) if pushes else None,
     }
-    if step.job.logins and pushes is not True:
+    if step.job.logins and pushes is not True:  # the build never pushes, or only under a condition
         step.say("a login is used only for a push: for private base images, run pistage registry login")
     options: dict[str, object] = {key: value for key, value in build.items() if value}
     if step.text("no-cache") == "true":
         options["cache"] = False
-    step.scope.step["build"] = options or True
+    step.scope.step["build"] = options or True  # `build: true` is a build with the default options
     for directory in re.findall(r"\bdest=([\w/.-]+)", step.given.get("cache-to", "")):
         step.prepare(f"mkdir -p {directory}")  # later scripts usually move it
     step.ignore("cache-from cache-to", "the agent keeps a layer cache")
-    # Each build replaces the variable, so it no longer holds the digest of an earlier one.
+    # Each build overwrites BUILD_DIGEST, so later steps can no longer read the `digest` output of an earlier build.
     contexts = step.job.contexts
     contexts.values = {name: term for name, term in contexts.values.items() if term != _DIGEST}
+    # If this build may be skipped and an earlier one exists, the variable could still hold the earlier digest.
     if step.is_unconditional or not any("build" in one for one in step.job.task["steps"]):
         step.provide({"digest": _DIGEST})
 
@@ -177,12 +180,18 @@ def _description(step: ActionStep) -> str:
 
 
 def _with_output(step: ActionStep, tags: list[str], push: str) -> tuple[list[str], str]:
-    """Return the tags and the `push` input, amended by `outputs` if that describes an image."""
+    """Return the tags and the `push` input, amended by `outputs` if that describes an image.
+
+    An example of `outputs` is `type=image,name=acme/app,push=true`.
+    """
     entries = step.lines("outputs", ",\n")
     if any(one.startswith("annotation") for one in entries):
         step.say("the image gets no annotations")
         entries = [one for one in entries if not one.startswith("annotation")]
-    options = {name: value for name, _, value in (one.strip('"').partition("=") for one in entries)}
+    options = {}
+    for entry in entries:
+        name, _, value = entry.strip('"').partition("=")
+        options[name] = value
     if not options:
         return tags, push
     kind = options.pop("type", "")
@@ -196,7 +205,9 @@ def _with_output(step: ActionStep, tags: list[str], push: str) -> tuple[list[str
     if options.get("push-by-digest", "false") != "false":
         step.say("a push needs a tag, so the image also gets the tag 'by-digest'")
         tags = [f"{one}:by-digest" for one in tags]
-    return tags, "true" if kind == "registry" else options.get("push", push)
+    if kind == "registry":  # this type always pushes
+        return tags, "true"
+    return tags, options.get("push", push)
 
 
 def _condition(step: ActionStep, source: str) -> bool | str:
@@ -206,7 +217,7 @@ def _condition(step: ActionStep, source: str) -> bool | str:
         raise NotConvertedError("'push' depends on a secret or an earlier step: write it as a condition")
     if isinstance(term, KnownTerm):
         truth = step.scope.rows.condition([job for job, text in term.texts.items() if text == "true"], step.scope.jobs)
-    else:
+    else:  # the value is known only when the run is planned; `cases` has its possible values
         is_boolean = True in term.cases
         truth = term.truth if is_boolean else f"({term.expression}) | string | lower == 'true'"
     if truth in {"true", "false"}:
@@ -215,9 +226,14 @@ def _condition(step: ActionStep, source: str) -> bool | str:
 
 
 def _values(step: ActionStep, sources: list[str], variable: str) -> list[Any]:
-    if any(one.count('"') % 2 for one in sources):
+    """Convert the entries of a list input. Those that a script must compute go into `variable`_1, `variable`_2, …."""
+    if _has_unclosed_quote(sources):
         raise NotConvertedError("a quoted value with several lines is not converted: write it in 'build'")
     return [step.value(_unquoted(one), f"{variable}_{number}") for number, one in enumerate(sources, 1)]
+
+
+def _has_unclosed_quote(entries: list[str]) -> bool:
+    return any(one.count('"') % 2 for one in entries)
 
 
 def _unquoted(entry: str) -> str:
@@ -229,9 +245,10 @@ def _pairs(step: ActionStep, key: str, variable: str) -> Draft | list[Any]:
     """Convert NAME=VALUE lines to a mapping, or to a list if an expression supplies a name."""
     lines = step.lines(key)
     pairs = [re.fullmatch(r"([\w./-]+)=(.*)", _unquoted(one), re.DOTALL) for one in lines]
-    if not all(pairs) or any(one.count('"') % 2 for one in lines):
+    if not all(pairs) or _has_unclosed_quote(lines):
         return _values(step, lines, variable)
-    return {one[1]: step.value(one[2], f"{variable}_{number}") for number, one in enumerate(pairs, 1) if one}
+    named = [pair.groups() for pair in pairs if pair]
+    return {name: step.value(value, f"{variable}_{number}") for number, (name, value) in enumerate(named, 1)}
 
 
 def _secrets(step: ActionStep) -> dict[str, str]:

@@ -52,17 +52,17 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
     yield root
     parents: dict[int | None, TraceSpan] = {None: root}  # by task position; None is the parent of top-level tasks
     # The jobs of a matrix share the plan of their matrix task, so its step names are loaded only once for all of them.
-    step_names_position = None
+    step_names_position = None  # the position of the task that `step_names` was loaded from
     step_names = {}
     for task, name in zip(tasks, _task_names(tasks, run["source"]), strict=True):
         position = task["position"]
         parent = parents[task["parent"]]
-        planned_at = position if task["leg_of"] is None else task["leg_of"]
+        plan_position = position if task["leg_of"] is None else task["leg_of"]  # `leg_of` is a job's matrix task
         async with reader.snapshot() as snapshot:
             attempts = await trace_queries.attempts(snapshot, run_id, position)
-            if attempts and step_names_position != planned_at:
-                step_names = _step_names(await trace_queries.plan_of_task(snapshot, run_id, planned_at))
-                step_names_position = planned_at
+            if attempts and step_names_position != plan_position:
+                step_names = _step_names(await trace_queries.plan_of_task(snapshot, run_id, plan_position))
+                step_names_position = plan_position
         phases = times.phases_of(task["name"])
         # A name that `_task_names` has hidden must not appear in the URL either.
         task_url = url.update_query(task=name) if name == task["name"] else url
@@ -104,6 +104,7 @@ async def _below_task(
     If the task had several attempts, each attempt also gets a span, which is the parent of that attempt's step spans.
     """
     for attempt in attempts:
+        # `is_returned` marks an attempt that was moved to another agent before it started.
         parent = task
         if len(attempts) > 1:
             key = "pistage.attempt.result"
@@ -152,7 +153,7 @@ def _child(
 ) -> TraceSpan:
     """Return a child span, clamped to its parent's time range in case an agent's clock was wrong.
 
-    Work that never started gets a duration of zero.
+    `row` supplies `started_at` and `finished_at`. Work that never started gets a duration of zero.
     """
     end = min(max(row["finished_at"] or parent.end, parent.start), parent.end)
     start = min(max(row["started_at"] or end, parent.start), end)
@@ -161,6 +162,7 @@ def _child(
 
 
 def _outcome(key: str, state: str, failure: str | None) -> Attributes:
+    """Return the attribute `key` with OpenTelemetry's name for the result, and `error.type` for a failure."""
     if state in _RESULTS:
         return {key: _RESULTS[state]}
     failure = FailureClass.LOST if state == State.LOST else failure or FailureClass.FAILURE
@@ -175,12 +177,13 @@ def _placement(attempt: Row) -> Attributes:
 def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
     """Yield the span name of each task.
 
-    A matrix job or an item is named after its values. A value that is not in the pipeline file may come from a
-    parameter or an output and must not be exported, so a number replaces it, also in the names of an item's tasks.
+    A matrix job, or an item of a call's matrix, is named after its values. A value that does not appear in `source`,
+    the text of the pipeline file, may come from a parameter or an output, and must not be exported. The name then gets
+    a number instead, as in `deploy:#2` for the second job of `deploy`. An item's tasks inherit that name as a prefix.
     """
     # By position: a task's real name and its exported name. A child's real name starts with that of its parent.
     names: dict[int | None, tuple[str, str]] = {None: ("", "")}
-    counts = Counter[int | None]()
+    counts = Counter[int | None]()  # the children seen so far, by the position of their parent
     for task in tasks:
         parent = task["parent"]
         counts[parent] += 1

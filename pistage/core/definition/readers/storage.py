@@ -8,7 +8,7 @@ from __future__ import annotations
 import posixpath
 import re
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.definition.document import schemas
 from pistage.core.definition.document.declaration import KeySpec, Schema, level_of
@@ -72,6 +72,13 @@ _OF_DECLARED: Final = (
 DECLARED: Final = {label: level_of(f"an item of {label}", *_OF_DECLARED) for label in ("volumes", "networks")}
 
 
+class _Declaration(NamedTuple):
+    """The settings of a declared volume or network."""
+
+    driver: str | None = None
+    is_external: bool = False  # it already exists
+
+
 def mounts_schema() -> Schema:
     expected = "expected name:/path or /host/path:/path, each with an optional :ro"
     short = schemas.text(r"^[^:]+:/[^:]*(?::r[ow])?$") | {"patternErrorMessage": expected}
@@ -115,22 +122,19 @@ def declared_networks(report: DocumentReport, node: Node | None) -> dict[str, Ne
     }
 
 
-def _declared(report: DocumentReport, node: Node | None, label: str) -> dict[str, tuple[str | None, bool]]:
-    """Read the volumes or networks that a file declares.
-
-    Map each name to its driver and to whether it is external, meaning that it already exists.
-    """
-    found: dict[str, tuple[str | None, bool]] = {}
-    for name, at, item in _declarations(report, node, label):
+def _declared(report: DocumentReport, node: Node | None, label: str) -> dict[str, _Declaration]:
+    """Read the volumes or networks that a file declares, by name. `label` is "volumes" or "networks"."""
+    found: dict[str, _Declaration] = {}
+    for name, at, item in _declaring_items(report, node, label):
         if not is_name(report, at, name, label):
             continue
         if name in found:
             report.error(at, "repeated-name", f"'{shortened(name)}' is declared twice in {label}", "keep one of them")
-        found[name] = _declaration(report, item, label)
+        found[name] = _read_declaration(report, item, label)
     return found
 
 
-def _declarations(
+def _declaring_items(
     report: DocumentReport, node: Node | None, label: str
 ) -> Iterator[tuple[str, SourcePosition, Node | None]]:
     """Yield the name, source position and settings of each volume or network that `node` declares.
@@ -143,7 +147,7 @@ def _declarations(
     for item in list_field(report, node, label, f"a list or a mapping of {label}"):
         if isinstance(item, ScalarNode):
             text = text_field(report, item, f"an item of {label}")
-            if text is not None and ":" not in text:
+            if text is not None and ":" not in text:  # with a colon, as in `data:/data`, the item is a mount
                 yield text, item, None
         elif isinstance(item, MapNode) and not _is_mount_or_attachment(item):
             if item.get("name") is None:
@@ -155,18 +159,18 @@ def _declarations(
             wrong_kind(report, item, f"an item of {label}", "a name or a mapping with 'name'", "write '- name: …'")
 
 
-def _declaration(report: DocumentReport, node: Node | None, label: str) -> tuple[str | None, bool]:
+def _read_declaration(report: DocumentReport, node: Node | None, label: str) -> _Declaration:
     if node is None or is_null(node):
-        return None, False
+        return _Declaration()
     mapping = map_field(report, node, f"an item of {label}", "a mapping with 'driver' or 'external'")
     if mapping is None:
-        return None, False
+        return _Declaration()
     check_keys(report, mapping, DECLARED[label])
     driver = text_field(report, mapping.get("driver"), "driver")
     if driver and not Alphabet.DRIVER.allows(driver):
         message = f"'{shortened(driver)}' is not a valid driver"
         report.error(mapping.entries["driver"], "bad-name", message, f"write {Alphabet.DRIVER.expected}")
-    return driver, boolean_field(report, mapping.get("external"), "external")
+    return _Declaration(driver, is_external=boolean_field(report, mapping.get("external"), "external"))
 
 
 def _is_mount_or_attachment(item: MapNode) -> bool:
@@ -305,7 +309,10 @@ def is_path(report: DocumentReport, at: SourcePosition, path: str, label: str) -
 
 
 def attachments_field(report: DocumentReport, node: Node | None, *, declares: bool = False) -> tuple[Attachment, ...]:
-    """Read the networks that a step joins, written as names or as mappings with a name and aliases."""
+    """Read the networks that a step joins, written as names or as mappings with a name and aliases.
+
+    Pass `declares=True` for the top of a file, where `networks` can also hold declarations, which are skipped.
+    """
     if declares and isinstance(node, MapNode):
         return ()
     found: dict[str, Attachment] = {}

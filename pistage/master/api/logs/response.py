@@ -2,7 +2,7 @@
 
 A request's `offset` and `limit` count in the unit `by`: bytes, chunks ("pieces") or lines. A negative offset counts
 from the end. The `LogRequestOptions` also decide whether the response consists of chunks, of lines (`has_lines`), or
-only of the numbers of matching lines (`has_hits`).
+only of the numbers of matching lines (`has_hits`). `WITHOUT_LIMIT` is a huge number that stands for no limit.
 """
 
 from __future__ import annotations
@@ -57,6 +57,8 @@ _LINES_AT_ONCE: Final = 256
 class ReaderResources:
     """The resources that all log requests on a master share: open log files, the pool for searches, the scheduler that
     makes responses take turns, and the cache of encoded events.
+
+    `is_lone` tells whether a project is the only one in use, and may therefore take all reader slots.
     """
 
     def __init__(self, directory: Path, is_lone: Callable[[str], bool] = lambda _: False) -> None:
@@ -188,7 +190,7 @@ class LogResponse:
             is_followed=options.is_followed,
             has_all_times=options.has_lines,
         )
-        limit = WITHOUT_LIMIT if options.counts_lines else options.limit
+        limit = WITHOUT_LIMIT if options.counts_lines else options.limit  # a limit on lines is applied through `_left`
         async with (
             aclosing(walk.batches(self._start)) as arrived,
             aclosing(sorted_by_time(arrived) if options.is_by_time else arrived) as ordered,
@@ -239,7 +241,13 @@ class LogResponse:
 
         Successive calls continue counting lines where the previous block ended.
         """
-        start, end = 0, len(data)
+        start = self._skip_lines(data)
+        end = self._take_lines(data, start) if self._left < WITHOUT_LIMIT else len(data)
+        return data[start:end]
+
+    def _skip_lines(self, data: bytes) -> int:
+        """Count `_to_skip` down over the lines of `data`, and return the offset of the first byte to send."""
+        start = 0
         while self._to_skip and start < len(data):
             newline = data.find(b"\n", start)
             if newline >= 0:
@@ -247,17 +255,18 @@ class LogResponse:
                 self._to_skip -= 1
             else:
                 start = len(data)
-        if self._left < WITHOUT_LIMIT:
-            at = start
-            while self._left:
-                newline = data.find(b"\n", at)
-                if newline < 0:
-                    break
-                at = newline + 1
-                self._left -= 1
-            if not self._left:
-                end = at
-        return data[start:end]
+        return start
+
+    def _take_lines(self, data: bytes, start: int) -> int:
+        """Count `_left` down over the lines from `start` on, and return the offset after the last byte to send."""
+        end = start
+        while self._left:
+            newline = data.find(b"\n", end)
+            if newline < 0:
+                return len(data)
+            end = newline + 1
+            self._left -= 1
+        return end
 
     async def _write_text(self, batches: AsyncIterator[PieceBatch]) -> None:
         text = TextFormat(has_controls=self._options.has_controls)
@@ -327,20 +336,21 @@ class LogResponse:
         Lines that have no newline yet come last.
         """
         options = self._options
-        lines = LineSplitter(self._start.line)
+        splitter = LineSplitter(self._start.line)
         search = None
         if options.pattern is not None:
             search = LineSearch(
                 options.pattern, self._search_pool, self._files, self._selection, self._start, before=options.before
             )
-        # Lines sorted by time are matched one by one, since `LineSearch` finds them in the order of arrival.
-        is_searched = search is not None and not options.is_by_time
+        # `reader` turns chunks into lines. A search does so itself and yields only matches, but in the order of
+        # arrival. For lines sorted by time, the splitter yields all of them, and they are matched one by one below.
+        reader: LineSplitter | LineSearch = splitter if search is None or options.is_by_time else search
         async with aclosing(self._batches()) as batches:
-            found = search.found(batches) if search is not None and is_searched else self._all_lines(batches, lines)
+            found = reader.found(batches) if isinstance(reader, LineSearch) else self._all_lines(batches, splitter)
             async with aclosing(found):
                 async for some in found:
-                    self.next_line = search.number if search is not None else lines.number
-                    if search is not None and not is_searched:
+                    self.next_line = search.number if search is not None else splitter.number
+                    if search is not None and options.is_by_time:
                         yield self._select(await _filter_matching(search, some))
                     else:
                         yield self._select(some)
@@ -348,7 +358,7 @@ class LogResponse:
                         return
         if search is not None and search.is_at_limit:
             return
-        for line in await self._open_lines(search if search is not None and is_searched else lines):
+        for line in await self._open_lines(reader):
             if search is None or await search.matches(line):
                 yield self._select([line])
                 if not self._left:
@@ -382,12 +392,13 @@ class LogResponse:
         """
         options = self._options
         until = self._selection.query.until
-        is_counted = options.limit < WITHOUT_LIMIT and not options.counts_lines
+        is_limited_by_size = options.limit < WITHOUT_LIMIT and not options.counts_lines  # in bytes or chunks
         has_read_everything = self._start == OutputPosition() and until == FOREVER
-        if is_counted or has_read_everything:
+        if is_limited_by_size or has_read_everything:
             return open_lines(read.unfinished(), read.number)
         layout = await self._live.layout(self._selection) if options.is_followed else self._layout
         starts = await self._files.do(layout.open_lines)
+        # The line number 0 is a placeholder, which `open_lines` replaces.
         found = {
             (source, key): LineSpan(0, source, start.last, start.place, start.length, None, is_open=True)
             for (source, key), start in starts.items()

@@ -17,8 +17,13 @@ from pistage.core.machine.access.rows import GROUPS_UNTIL, credential_holders
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, replace
 
-#: The roles of the user ?1 in the project ?2: whether one suffices, and whether one that suffices never lapses. The
-#: roles ?3 and ?4 suffice. A name that never belonged to a user, as that of the cluster token, has no row.
+#: Selects the "standing" of the user ?1 in the project ?2, where the role ?3 or ?4 is needed:
+#: - `is_removed`: the user was deleted. The part after UNION ALL gives this row, which has no role.
+#: - `lapses_at`: when the user's roles from groups lapse.
+#: - `has_role`: the user is a cluster administrator (`is_operator`), or a member with one of the two roles.
+#: - `is_lasting`: the user has such a role that never lapses. A member's role lapses if it comes from a group and the
+#:   project is strict. An administrator's role lapses if it comes from a group and any project is strict.
+#: There is no row for a name that never belonged to a user, such as that of the cluster token.
 _STANDING: Final = f"""
 SELECT 0 AS is_removed, {GROUPS_UNTIL} AS lapses_at,
   is_operator OR is_operator_by_group OR EXISTS (
@@ -32,6 +37,7 @@ UNION ALL SELECT 1, NULL, 0, 0 FROM former_user WHERE name = ?1 AND NOT EXISTS (
 #: The values of ?3 and ?4 for each role that may be needed. "" matches no role, so ("", "") leaves only cluster
 #: administrators.
 _SUFFICIENT: Final = {"editor": ("editor", "admin"), "admin": ("admin", ""), owners.OPERATOR: ("", "")}
+#: Selects the objects of the project ?1 that have holders. A repository's own schedules are covered by the repository.
 _OWNED: Final = """
 SELECT 'repository' AS kind, name, owner, known_by FROM repository WHERE project = ?1
 UNION ALL SELECT 'schedule', name, owner, known_by FROM schedule WHERE project = ?1 AND repository_id IS NULL
@@ -43,7 +49,9 @@ _ONE_OWNED: Final = f"SELECT kind, name, owner, known_by FROM ({_OWNED}) WHERE k
 _REPOSITORY_OF_RUN: Final = """
 SELECT name FROM repository WHERE id = (SELECT repository_id FROM run WHERE id = ?) AND project = ?
 """
-#: The tokens of service accounts that work in the project ?1 at the time ?2, and the role that their creators need.
+#: The tokens of service accounts that work in the project ?1 at the time ?2. A token without a project works in all.
+#: `needs` is the role that a token's creators need: `admin` if the token is limited to a project and its account is no
+#: cluster administrator, and otherwise that of a cluster administrator.
 _SERVICE_TOKENS: Final = f"""
 SELECT id, user, token.owner, known_by, ends_at,
   IIF(project IS NOT NULL AND NOT is_operator, 'admin', '{owners.OPERATOR}') AS needs
@@ -53,9 +61,10 @@ WHERE kind = 'service' AND COALESCE(project, ?1) = ?1 AND ends_at > ?2
 
 
 class OwnerStop(Frozen):
-    """An object that stops at the time `at` for want of the role of `user`. `at` is None if it has stopped.
+    """An object that stops working at the time `at`, because its holder `user` loses a role then.
 
-    `is_outside` is true for a repository that belongs to no organization that can log in.
+    `at` is None if the object has already stopped. `is_removed` means that the user was deleted. `is_outside` is true
+    for a repository that belongs to no organization whose members can log in.
     """
 
     kind: DependentKind
@@ -91,7 +100,10 @@ class StopFinder:
         return [one for one in found if one is not None]
 
     async def of_service_tokens(self, now: int, *, is_for_operator: bool) -> list[OwnerStop]:
-        """Return the stops of the service accounts' tokens that a lapse would revoke before they expire."""
+        """Return the stops of the service accounts' tokens that a lapse would revoke before they expire.
+
+        Tokens that only a cluster administrator can create are included only with `is_for_operator`.
+        """
         found = []
         for row in await self._snapshot.rows(_SERVICE_TOKENS, (self._project, now)):
             if row["needs"] == owners.OPERATOR and not is_for_operator:
@@ -103,7 +115,7 @@ class StopFinder:
         return found
 
     async def has_outlasted_lapse(self, repository: str) -> bool:
-        """Return whether a repository runs only because it is an organization's, since an owner's role has lapsed."""
+        """Return whether a holder's role has lapsed, but the repository still runs because an organization owns it."""
         row = await self._snapshot.row(_ONE_OWNED, (self._project, DependentKind.REPOSITORY.value, repository))
         if row is None:
             return False

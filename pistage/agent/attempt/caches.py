@@ -93,6 +93,7 @@ class StepCaches:
     ) -> None:
         self._mounted = mounted or MountedTrees(entry, executor, transfers, None)
         self._entry = entry
+        # The fields that identify the attempt in each request and event.
         self._about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
         self._executor = executor
         self._transfers = transfers
@@ -102,15 +103,16 @@ class StepCaches:
     async def put_back(self, step: Step, home: str = "") -> None:
         """Restore the step's cache. Call this before the step starts."""
         if step.cache is None or self._entry.read(_BEFORE_KEY + step.id) is not None:
-            return
+            return  # there is no cache, or the journal shows that it was already looked up
         before: _Before | None = None
         places: _Places | None = None
         try:
             places = await _Places.of(self._entry.assign, step, await self._executor.files_of(step), home)
-            before = _Before(f"{places.digest}:{await places.hash_of(step.cache)}")
+            files_hash = f"{places.digest}:{await places.hash_of(step.cache)}"
+            before = _Before(files_hash)  # a miss, until the cache is restored
             found = await self._find(step.cache, before.files_hash, places)
             if found is not None and (found.is_exact or not step.cache.is_exact_only):
-                with suppress(_OtherPathsError):
+                with suppress(_OtherPathsError):  # a cache of other paths counts as a miss
                     stored = await self._restore(step, found.bundle, places)
                     if places.is_in_workspace:
                         self._mounted.note_cache(step.cache.key, stored)
@@ -118,7 +120,8 @@ class StepCaches:
                     await self._record_restored_reports(step, places.restored)
         except ExecutionError as error:
             self._warnings.add(f"the cache {step.cache.key} was not restored: {error.reason}")
-            if places is not None and places.is_writing:  # a truncated file must not reach other runs
+            if places is not None and places.is_writing:
+                # A file may be truncated, and must not reach other runs. Without a record, `store` saves nothing.
                 return
         if before is not None:  # recorded last, so that an interrupted restore is repeated
             self._record_before(step, before)
@@ -148,7 +151,11 @@ class StepCaches:
         return await self._transfers.put(bundle, places, placed=places.located, is_kept=True, before_s=before_s)
 
     async def _mount(self, step: Step, bundle: str, places: _Places, before_s: int) -> StoredBundle | None:
-        """Try to mount a cache, with the same effect on `places` as writing it. Return None if it must be copied."""
+        """Try to mount a cache, with the same effect on `places` as writing it. Return None if it must be copied.
+
+        `MountedTrees.provide` calls `unpack` to fill an unpacked copy of the cache, and `before_move` before it moves
+        that copy's files into the workspace.
+        """
 
         async def unpack(tree: UnpackedTree) -> None:
             await self._transfers.put(bundle, tree, placed=places.checked_location, is_kept=True, before_s=before_s)
@@ -162,6 +169,7 @@ class StepCaches:
         if not (places.is_in_workspace and self._mounted.wants_cache(bundle)):
             return None
         files = await self._executor.files_of(step)
+        # Where the files of a bundle go depends on the cached paths and on the home directory.
         place = (places.digest, places.located(f"{_HOME}/"))
         provided = await self._mounted.provide(
             bundle, place, unpack, files, top=_WORKSPACE_PATH, before_s=before_s, before_move=before_move
@@ -257,15 +265,17 @@ class StepCaches:
     def _record_before(self, step: Step, before: _Before) -> None:
         """Journal `before` as a flat list, which `_before_in` reads. A miss has an empty bundle and fingerprint."""
         stored = before.stored or StoredBundle("", 0, 0)
-        about = [before.files_hash, stored.name, stored.files, stored.size, before.is_exact, before.seen]
-        self._entry.write(_BEFORE_KEY + step.id, about)
+        fields = [before.files_hash, stored.name, stored.files, stored.size, before.is_exact, before.seen]
+        self._entry.write(_BEFORE_KEY + step.id, fields)
 
 
 def _before_in(entry: JournalEntry, step: Step) -> _Before | None:
-    if (known := entry.read(_BEFORE_KEY + step.id)) is None:
+    """Return what `_record_before` has journaled for a step, or None if it has not been called."""
+    if (fields := entry.read(_BEFORE_KEY + step.id)) is None:
         return None
-    files_hash, *stored, is_exact, seen = known
-    return _Before(files_hash, StoredBundle(*stored) if seen else None, is_exact, seen)
+    files_hash, bundle, file_count, size, is_exact, seen = fields
+    stored = StoredBundle(bundle, file_count, size) if seen else None  # a miss has no fingerprint
+    return _Before(files_hash, stored, is_exact, seen)
 
 
 def _stamp_of(file: BundleEntry) -> str:
@@ -296,6 +306,7 @@ class _Places(LinkedTree):
         self._mounts = mounts
         left_out = self._mounts.left_out(Selection(map(self._absolute, paths)).starts)
         self.selection = Selection(map(self._absolute, paths), left_out)
+        # Whether all of the cached paths are in the workspace, and whether any of them is.
         self.is_in_workspace = all(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
         self.reaches_workspace = any(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
@@ -304,7 +315,8 @@ class _Places(LinkedTree):
             {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
         )
         identity += [f"!{pattern}" for pattern in left_out]
-        if step.cache.is_exact_only:  # any other cache may have grown from a partial hit
+        # An exact-only cache must not match an ordinary one, which may contain leftovers of a partial hit.
+        if step.cache.is_exact_only:
             identity.append("\0exact")
         #: Distinguishes caches that have the same key but different paths.
         self.digest = hashlib.sha256(pack_value([_bytes(path) for path in identity])).hexdigest()[:_PATHS_DIGEST_CHARS]
@@ -332,7 +344,7 @@ class _Places(LinkedTree):
     async def all(self) -> Sequence[BundleEntry]:
         """List the files, directories and links that currently exist under the paths that the step caches."""
         entries = (await self.find(self.selection)).entries
-        if not self._targets:
+        if not self._targets:  # no symbolic link was followed, so `selection` has already left out the mounts
             return entries
         left_out = self._left_out()
         return await run_in_thread(list, (entry for entry in entries if not left_out.takes(self.real_path(entry.path))))
@@ -354,7 +366,8 @@ class _Places(LinkedTree):
         self.is_writing = False
         self.restored = entries
         # The fingerprint needs change times, which `entries` lack, so list the files again. Files that were there
-        # before the restore are left out, so that they count as changes later. The host is the exception.
+        # before the restore are left out, so that they count as changes later. The exception is a file system that
+        # `keeps_files` between attempts, as the host does.
         paths = {entry.path for entry in entries}
         listed = [entry for entry in await self.all() if self.keeps_files or entry.path in paths]
         # A sandbox has no mount points until the step starts, so a search misses the files in its volumes.
@@ -401,7 +414,7 @@ class _Places(LinkedTree):
             return ""
         found = await self.find(Selection(map(self._absolute, patterns)))
         files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
-        if cache.is_exact_only and not files:  # every hit would be exact
+        if cache.is_exact_only and not files:  # the hash would never change, so every hit would count as exact
             raise ExecutionError(FailureClass.FAILURE, f"cache.files matches no file: {abbreviate_names(patterns)}")
         names = [[_bytes(self.named(file.path)), file.size] for file in files]
         digest = hashlib.sha256(pack_value(names))

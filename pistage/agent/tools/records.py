@@ -18,7 +18,7 @@ PYTHON: Final = "python"
 LANGUAGES: Final = frozenset({PYTHON, "nodejs", "openjdk", "ruby", "go", "rust", "perl", "php", "r-base"})
 #: Packages whose installers, pip and npm, add programs to the environment's `bin`.
 _WITH_INSTALLERS: Final = frozenset({PYTHON, "nodejs"})
-#: The languages that a tool takes from the step if they are new enough, by their packages.
+#: The language of each of these packages. A tool that needs one uses the step's own, if that is new enough.
 _BORROWED: Final = {"nodejs": "node", "openjdk": "java"}
 _JAVA: Final = "openjdk"
 _PROGRAM: Final = re.compile(r"bin/([^./][^/]*)")
@@ -90,10 +90,12 @@ class InstalledPackages:
             return ToolFacts(is_library=True, extends=(PYTHON,), shared_libraries=shared)
         extended = self._extended_by(record)
         if not self.programs_of(package):
+            # A library belongs to the languages to whose directories it adds files, or else to those that it mentions.
             related = [*record.needs, *map(_package_in, record.constrains or ())]
             languages = LANGUAGES.intersection(extended) or LANGUAGES.intersection(related)
             return ToolFacts(is_library=True, extends=tuple(sorted(languages)), shared_libraries=shared)
-        if _JAVA in record.needs:  # Maven and Gradle test on their own Java, so their version must suit a named one
+        # Maven and Gradle run tests on the Java of their environment, so they must be installed with a named Java.
+        if _JAVA in record.needs:
             extended.append(_JAVA)
         return ToolFacts(
             extends=tuple(extended),
@@ -112,17 +114,20 @@ class InstalledPackages:
         return next((found[0] for found in self._files_of(package, _NODE_MANIFEST)), "")
 
     def arrangement(self, named: Collection[str], engines: Mapping[str, str]) -> Iterator[str]:
-        """Yield the instructions for arrange.sh, each a verb and a value.
+        """Yield the instructions for arrange.sh as a flat sequence, in which each verb is followed by its value.
 
-        The verbs after `package` describe that package. pip and npm add programs to the environment's `bin`, so for
-        their packages no single programs are listed. Instead, `installers` and `dependency` move the programs of
-        dependencies out of `bin`.
+        For example: "package", "jq", "version", "jq-1.7-h0", "language", "", "program", "jq". The verbs after `package`
+        describe that package.
+
+        The programs of `python` and `nodejs` are not listed, because pip and npm add more to the environment's `bin`.
+        Instead, `installers` and `dependency` move the programs of dependencies out of `bin`.
 
         `engines` has the versions of Node.js that the package.json of a named package accepts.
         """
         for package in named:
             record = self._records[package]
-            yield from ("package", package, "version", f"{package}-{record.version}-{record.build}")
+            yield from ("package", package)
+            yield from ("version", f"{package}-{record.version}-{record.build}")
             yield from ("language", _language_of(record, engines.get(package, "")))
             for found in self._files_of(package, _ACTIVATION):
                 yield from ("activation", found[1])
@@ -178,15 +183,18 @@ def oldest_version(ranges: str) -> tuple[int, int]:
 
 def _version_of(bound: re.Match[str] | None) -> tuple[int, int]:
     if bound is None:
-        return 0, 0
+        return 0, 0  # a range without a lower bound accepts the oldest versions
     return int(bound[1]), int(bound[2] or 0)
 
 
 def _language_of(record: PackageRecord, engine: str) -> str:
-    """Return the language that runs a package with its oldest major and minor version, such as `node 18 12`, or ""."""
+    """Return the language that runs a package, and the oldest version of it that will do: `node 18 12` for 18.12.
+
+    Return "" if the package needs neither Node.js nor Java. `engine` is the range from its package.json, or "".
+    """
     for package, language in _BORROWED.items():
         if package in record.needs:
-            # conda-forge adds the version with which it built a package, so the package's own range is better.
+            # Prefer `engine`, because conda-forge's `ranges` include the version with which it built the package.
             ranges = [one.removeprefix(package) for one in record.depends if _package_in(one) == package]
             major, minor = oldest_version(engine) if engine else max(map(oldest_version, ranges))
             return f"{language} {major} {minor}"

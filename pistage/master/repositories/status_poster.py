@@ -12,7 +12,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core.commands import RecordStatus
@@ -45,6 +45,14 @@ _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
 _OPEN_DEPLOYMENT: Final = re.compile(rf"\n(?:{'|'.join(_UNDER_WAY)}) .* {deployment_context('', '([^ ]+)')}")
 
 
+class _DeploymentResult(NamedTuple):
+    """What the commit status of one environment reports, and the run to which it links."""
+
+    state: StatusState
+    description: str
+    run_id: str
+
+
 class _Due(Frozen, kw_only=False):
     """The commit statuses to post to the Git provider for one pipeline on one commit.
 
@@ -71,6 +79,7 @@ class _Due(Frozen, kw_only=False):
         The pipeline's own status comes before the statuses of its deployments. Otherwise, a successful deployment alone
         could turn the commit green.
         """
+        # After a failed request, none of a run's stored lines is known to have arrived.
         posted_by_part = [set() if part.problem else set(part.posted.split("\n")) for part in self.parts]
         untold = []
         for status in (self.status, *self.deployments):
@@ -169,9 +178,11 @@ class StatusPoster:
         """
         # GitLab collects the statuses of each commit and ref in a "pipeline" of its own.
         has_pipelines = bool(statuses) and await self._has_pipelines(repository)
+        # The runs that contribute to each status, by commit, ref and context.
         shared: defaultdict[tuple[str, str, str], list[OpenStatus]] = defaultdict(list)
         for one in statuses:
-            shared[one.commit, one.source_ref if has_pipelines else "", one.context].append(one)
+            ref = one.source_ref if has_pipelines else ""  # other providers have one status for all refs of a commit
+            shared[one.commit, ref, one.context].append(one)
         batches: defaultdict[str, list[_Due]] = defaultdict(list)
         for (commit, ref, context), parts in shared.items():
             state, description, run_id = verdict_of([one.standing for one in parts])
@@ -183,10 +194,9 @@ class StatusPoster:
                 url=self._url_of(repository.project, run_id),
                 ref=ref or next(one.ref for one in parts if one.run_id == run_id),
             )
-            untold = [one for one in parts if _needs_posting(one)]
-            batches[f"{commit} {ref}"].append(
-                _Due(status, untold, self._deployments(repository, status, parts, has_pipelines=has_pipelines))
-            )
+            open_parts = [one for one in parts if _needs_posting(one)]
+            deployments = self._deployments(repository, status, parts, has_pipelines=has_pipelines)
+            batches[f"{commit} {ref}"].append(_Due(status, open_parts, deployments))
         return {key: batch for key, batch in batches.items() if _has_open_part(batch)}
 
     def _deployments(
@@ -200,18 +210,23 @@ class StatusPoster:
         On GitLab (`has_pipelines`), any status other than success blocks the commit's GitLab pipeline. There, only
         successful deployments are reported, and failed ones whose failure also fails `check`.
         """
-        found: dict[str, tuple[StatusState, str, str]] = {}
+        found: dict[str, _DeploymentResult] = {}  # by environment
+        # First the deployments that were posted as pending, which must be brought to an end on every provider.
         for part in (one for one in parts if not one.is_final):
             for environment in _OPEN_DEPLOYMENT.findall(part.posted):
                 standing = part.all_deployments.get(environment)
-                text = state_and_description(standing) if standing else (StatusState.CANCELLED, "was not deployed")
-                found[environment] = (*text, part.run_id)
+                if standing:
+                    state, description = state_and_description(standing)
+                    found[environment] = _DeploymentResult(state, description, part.run_id)
+                else:
+                    found[environment] = _DeploymentResult(StatusState.CANCELLED, "was not deployed", part.run_id)
+        # Then the deployments to report now. A later run replaces an earlier one.
         for part in parts:
             for environment, standing in part.deployments.items():
                 state, description = state_and_description(standing)
                 fails_check = state is StatusState.FAILURE and not standing.may_fail
                 if not has_pipelines or state is StatusState.SUCCESS or fails_check:
-                    found[environment] = (state, description, part.run_id)
+                    found[environment] = _DeploymentResult(state, description, part.run_id)
         return [
             replace(
                 check,
@@ -241,7 +256,8 @@ class StatusPoster:
             if one.is_posted:
                 await self._record(one)
         checks = [one for one in due if one.status in one.untold]  # those whose pipeline's own status must be sent
-        refusal = None
+        refusal = None  # the latest error
+        # This stays true only if retrying has stopped for every run whose status failed. No error is raised then.
         is_given_up = True
         for one in due:
             try:
@@ -280,6 +296,7 @@ class StatusPoster:
                 await self._replica.propose(intent)
 
     async def _record(self, due: _Due) -> None:
+        """Record for each contributing run that the statuses are posted, and that this is final if it has ended."""
         for one in due.parts:
             if one.posted != due.said or one.problem or one.has_ended:
                 await self._replica.propose(RecordStatus(run_id=one.run_id, posted=due.said, is_final=one.has_ended))
@@ -318,13 +335,15 @@ def _must_announce_last(due: list[_Due]) -> bool:
     alone could turn the commit green before the rest have arrived. To prevent that, the caller first posts the last
     status of the list as pending.
     """
+    # Successes are sorted last, so all are successes if the first is one.
     if len(due) < 2 or due[0].status.state is not StatusState.SUCCESS:
         return False
-    return not any(one.posted.startswith(_UNDER_WAY) for one in due[-1].parts)
+    is_last_already_pending = any(one.posted.startswith(_UNDER_WAY) for one in due[-1].parts)
+    return not is_last_already_pending
 
 
 def _needs_posting(status: OpenStatus) -> bool:
-    """Return whether a status is not final yet, or could not be posted and is still of its ref's latest commit."""
+    """Return whether a run's status is still open. One that was given up reopens while its commit is a ref's latest."""
     return not status.is_final or bool(status.problem and status.is_at_head)
 
 

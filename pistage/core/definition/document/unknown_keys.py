@@ -62,14 +62,14 @@ def explain_unknown_key(
     if key in UNSUPPORTED_KEYS:
         return UnknownKey("not-yet", f"'{key}' is not supported yet", _ADVICE[_plain(key)].hint, "error")
     home = homes.get(key)
-    if home is not None and home.only:
+    if home is not None and home.only:  # a known key that is valid only at other levels
         return _misplaced_key(key, home, level, value)
-    if key.lower() in level.keys:
+    if key.lower() in level.keys:  # only its case is wrong
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)
-    # At a level that accepts `tasks` but not `dep`, treat `task` as a typo rather than as another tool's word for
-    # `dep`.
-    if advice is not None and (advice.called in level.keys or f"{key}s" not in level.keys):
+    # `task` is another tool's word for `dep`. At a level that accepts `tasks` but not `dep`, a typo is more likely.
+    is_plural_valid = f"{key}s" in level.keys
+    if advice is not None and (advice.called in level.keys or not is_plural_valid):
         if advice.called == "dep" and (hint := hint_for_action(value)):
             return UnknownKey("unknown-key", f"'{shortened(value)}' is a GitHub action", hint, called="dep")
         if advice.called == "when" and (hint := hint_for_condition(value)):
@@ -85,6 +85,7 @@ def misspelt_run(keys: Iterable[str]) -> str | None:
 
 def _misplaced_key(key: str, home: KeyHome, level: Level, value: str) -> UnknownKey:
     """Return the diagnostic for a known key that is read only at the levels that `home` names."""
+    # A mapping without commands, such as `retry`, may have its own advice for the key.
     own_advice = None if level.has_work else _advice_for(key, level, value)
     if own_advice is not None:
         hint = own_advice.hint
@@ -112,16 +113,16 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     for the key.
     """
     name = _plain(key)
-    general = _OWN.get(level.what, {}).get(name)
-    if general is None and level.has_work:
-        general = _ADVICE.get(name)
-    if general is None:
+    for_any_value = _OWN.get(level.what, {}).get(name)
+    if for_any_value is None and level.has_work:
+        for_any_value = _ADVICE.get(name)
+    if for_any_value is None:
         return None
     for pattern, rows in _BY_VALUE.items():
         applies_here = level.has_work or pattern == _OFF
         if name in rows and applies_here and re.fullmatch(pattern, value):
             return replace(rows[name], hint=rows[name].hint.replace("<value>", shortened(value)))
-    return general
+    return for_any_value
 
 
 def _mistyped_punctuation(key: str, level: Level) -> UnknownKey | None:
@@ -137,6 +138,11 @@ def _mistyped_punctuation(key: str, level: Level) -> UnknownKey | None:
 
 
 def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHome]) -> UnknownKey:
+    """Return the diagnostic for an unknown key, by the first explanation that fits.
+
+    The key may be a hidden key as in GitLab (`.build`), a harmless key of another tool, or a misspelling: of a key of
+    this level, of another level, or of another tool.
+    """
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
     if key.startswith("."):
         hint = f"call it 'x-{shortened(key[1:])}', give it an anchor, and merge it with <<: *NAME"
@@ -235,18 +241,13 @@ def _letter_pairs(key: str) -> set[tuple[str, str]]:
 
 def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping[str, KeyHome]) -> UnknownKey:
     """Return the diagnostic for a key that has another name in Pistage, or no equivalent."""
+    if level.is_pipeline:
+        advice = _advice_for_json(advice, level)
     called = advice.called
     hint = advice.hint
-    if level.is_pipeline:
-        called = _IN_JSON.get(called, called)
-        if called not in level.keys:
-            hint = f"a pipeline file with 'tasks' supports it: {hint}" if called else f"in a file with 'tasks': {hint}"
-        elif called != advice.called:
-            hint = f'write "{called}"' + (', as in ["sh", "-c", "make"]' if called == "command" else "")
     # The level at which Pistage's key belongs, or None if there is no such key.
     where = level.what if called in level.keys else homes.get(called, KeyHome()).level
     code = "unknown-key"
-    message = f"'{shortened(key)}' is called '{called}' here"
     if where is None or (level.is_pipeline and called not in level.keys):
         message = f"'{shortened(key)}' is not recognized in {level.what}"
     elif called == key and where == level.what:  # `tasks` in a single-step file
@@ -255,11 +256,26 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
     elif called == key:
         code = "misplaced-key"
         message = f"'{key}' has no effect in {level.what}: it belongs to {where}"
-    elif where != level.what:
-        message = f"{message}, and belongs to {where}"
+    else:
+        message = f"'{shortened(key)}' is called '{called}' here"
+        if where != level.what:
+            message = f"{message}, and belongs to {where}"
     # At the top level, these keys are often just the author's metadata rather than agent labels or files, so only warn.
     is_note = level.what == "a pipeline file" and _plain(key) in {"tags", "labels", "files", "reports"}
     return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=called)
+
+
+def _advice_for_json(advice: _Advice, level: Level) -> _Advice:
+    """Adapt advice, which is written for files with `tasks`, to a level of pipeline JSON."""
+    called = _IN_JSON.get(advice.called, advice.called)
+    hint = advice.hint
+    if not called:  # no key is equivalent in either dialect
+        hint = f"in a file with 'tasks': {hint}"
+    elif called not in level.keys:
+        hint = f"a pipeline file with 'tasks' supports it: {hint}"
+    elif called != advice.called:  # pipeline JSON has its own name for the key
+        hint = f'write "{called}"' + (', as in ["sh", "-c", "make"]' if called == "command" else "")
+    return _Advice(called, hint)
 
 
 #: Keys of features that do not exist yet. They are always errors, since silently ignoring them would be wrong.
@@ -443,7 +459,8 @@ _NOTES: Final[Mapping[str, str]] = {
     for name in names.split()
 }
 _FOREIGN_NAMES: Final = tuple(name for _, names, _ in _TABLE for name in names.split())
-#: Names that are also recognized when misspelled. Short names and `comments` are more likely the author's own keys.
+#: Names that are also recognized when misspelled. A key that resembles a short name is more likely the author's own.
+#: `commands` is left out too, because `comments` would count as its misspelling.
 _LONG_FOREIGN_NAMES: Final = tuple(name for name in _FOREIGN_NAMES if len(_plain(name)) > 6 and name != "commands")
 
 _CONDITIONS: Final = "when if condition only except branch branches"

@@ -366,8 +366,8 @@ class _Places(LinkedTree):
         self.is_writing = False
         self.restored = entries
         # The fingerprint needs change times, which `entries` lack, so list the files again. Files that were there
-        # before the restore are left out, so that they count as changes later. The exception is a file system that
-        # `keeps_files` between attempts, as the host does.
+        # before the restore are left out, so that they count as changes later. With `keeps_files`, as on the host, all
+        # files count, because other programs share them.
         paths = {entry.path for entry in entries}
         listed = [entry for entry in await self.all() if self.keeps_files or entry.path in paths]
         # A sandbox has no mount points until the step starts, so a search misses the files in its volumes.

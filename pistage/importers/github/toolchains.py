@@ -1,10 +1,12 @@
 """Gives a converted GitHub job a substitute for its runner: an image, fixed packages, `tools` and a Docker engine.
 
-Only the runner's label, set-up actions and the repository's manifests choose the image and the tools. Scripts do not,
-except that one which calls `rustup` or `docker` gets it.
+Only the runner's label, set-up actions and the repository's manifests choose the image and the tools. Scripts matter in
+just two cases: a job that calls `rustup` gets the Rust image, and a job that calls `docker` gets a Docker engine.
 
 `job.toolchains` has the languages that need their official image, and `job.tools` has those that become `tools`. Both
-map each name to an image or a version for each matrix job. `job.language` is "container" if the job names an image.
+map each name to an image or a version for each matrix job, by its index: `{"node": {0: "20", 1: "22"}}`. `job.language`
+is the language whose official image the job gets, or "container" if the job names an image of its own.
+`job.conversion.image` is an image that the user chose for the whole import, if any.
 """
 
 from __future__ import annotations
@@ -29,21 +31,25 @@ _GO_FILES: Final = ("go.mod", "go.work")
 _JAVA_FILES: Final = ("pom.xml", "build.gradle", "build.gradle.kts")
 _JAVA_OF_RUNNER: Final = "17"
 #: Programs of a runner that a task may lack, by the tool or the Debian package that has them.
-_IN_TOOLS: Final = {"mvn": "maven", "cargo": "rust", "aws": "awscli", "az": "azure-cli", "kind": "kubernetes-kind"} | {
-    name: name for name in ("go", "java", "gradle", "ant", "helm", "kubectl", "kustomize", "skopeo", "parallel")
-}
-_IN_PACKAGES: Final = {"xvfb-run": "xvfb xauth", "7z": "p7zip-full"} | {
+_TOOL_OF_PROGRAM: Final = {
+    "mvn": "maven",
+    "cargo": "rust",
+    "aws": "awscli",
+    "az": "azure-cli",
+    "kind": "kubernetes-kind",
+} | {name: name for name in ("go", "java", "gradle", "ant", "helm", "kubectl", "kustomize", "skopeo", "parallel")}
+_PACKAGES_OF_PROGRAM: Final = {"xvfb-run": "xvfb xauth", "7z": "p7zip-full"} | {
     name: name for name in ("clang", "clang-format", "clang-tidy", "pigz", "sshpass", "ansible", "podman", "buildah")
 }
 #: Programs of a runner that the user must install in some other way.
-_ELSEWHERE: Final = re.findall(
+_OTHER_PROGRAMS: Final = re.findall(
     r"\S+",
     "add-apt-repository ansible-playbook apt-key bazel brew bundle cabal chromedriver composer conda dotnet firefox"
     " gcloud geckodriver gem ghc google-chrome julia kotlinc minikube packer php pulumi pwsh rake ruby sam sbt swift"
     " vcpkg",
 )
 #: The programs in each language's official image.
-_IN_IMAGES: Final = {"php": "php composer", "ruby": "ruby gem bundle rake", "dotnet": "dotnet", "rust": "cargo"}
+_PROGRAMS_OF_IMAGE: Final = {"php": "php composer", "ruby": "ruby gem bundle rake", "dotnet": "dotnet", "rust": "cargo"}
 _PHP_EXTENSIONS: Final = """\
 curl -fsSLo /usr/local/bin/install-php-extensions \\
   https://github.com/mlocati/docker-php-extension-installer/releases/latest/download/install-php-extensions
@@ -51,19 +57,22 @@ chmod +x /usr/local/bin/install-php-extensions
 sudo install-php-extensions @composer {}
 echo memory_limit=-1 >"$PHP_INI_DIR/conf.d/runner.ini"
 echo COMPOSER_ALLOW_SUPERUSER=1 >>"$GITHUB_ENV\""""
+#: Matches the extensions that the official PHP image already has.
 _IN_PHP_IMAGE: Final = re.compile(
     "ctype|curl|date|dom|fileinfo|filter|hash|iconv|json|libxml|mbstring|mysqlnd|openssl|pcre|pdo|pdo_sqlite|phar|posix"
     "|random|readline|reflection|session|simplexml|sodium|spl|sqlite3?|tokenizer|xml|xmlreader|xmlwriter|zlib"
 )
-#: Matches a script that only rustup can serve.
+#: Matches a script that needs rustup, because it has `rustup …` or `cargo +TOOLCHAIN` outside of a comment.
 USES_RUSTUP: Final = re.compile(r"(?m)^[^#\n]*?(?:(?<![\w.-])rustup |\bcargo \+)")
 
 
 def php_extensions(names: list[str]) -> str:
     """Return the arguments for `install-php-extensions` that add `names` to those of the official image."""
-    both = {"mysql": "mysqli pdo_mysql", "pgsql": "pgsql pdo_pgsql"}  # Ubuntu has one package for each pair
-    plain = (re.sub(r"^(?:php-|ext-)?(?:zend-)?", "", one.lower()).replace("pdo-", "pdo_") for one in names)
-    return " ".join(dict.fromkeys(both.get(one, one) for one in plain if not _IN_PHP_IMAGE.fullmatch(one)))
+    pairs = {"mysql": "mysqli pdo_mysql", "pgsql": "pgsql pdo_pgsql"}  # Ubuntu has one package for each pair
+    # For example, `ext-intl` becomes `intl`, and `php-pdo-mysql` becomes `pdo_mysql`.
+    normalized = (re.sub(r"^(?:php-|ext-)?(?:zend-)?", "", one.lower()).replace("pdo-", "pdo_") for one in names)
+    missing = (pairs.get(one, one) for one in normalized if not _IN_PHP_IMAGE.fullmatch(one))
+    return " ".join(dict.fromkeys(missing))
 
 
 def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
@@ -73,13 +82,14 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     """
     task = job.task
     at = node.keys.get("runs-on", node)
-    scripts = "\n".join(job.scripts).replace(LOGIN, "echo")
+    scripts = "\n".join(job.scripts).replace(LOGIN, "echo")  # a converted registry login does not count as a command
+    # Manifests are searched for in the root (""), and in the first few directories that the steps work in or `cd` to.
     workdirs = [one.get("workdir") or "" for one in task["steps"]] + re.findall(r"""\bcd "?([\w./-]+)""", scripts)
     directories = list(dict.fromkeys(["", *workdirs]))[:10]
     add_engine(job, engine_reason(job, scripts, directories), at)
-    is_runner = job.runs_programs and job.language != "container" and not job.conversion.image
-    first = runner_steps() if is_runner else []
-    if is_runner:
+    imitates_runner = job.runs_programs and job.language != "container" and not job.conversion.image
+    setup_steps = runner_steps() if imitates_runner else []
+    if imitates_runner:
         task["user"] = RUNNER_USER
         _add_defaults(job, scripts, directories)
         _report_missing(job, scripts, at)
@@ -88,20 +98,23 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     remove_contexts(task["steps"])
     lines = _preparation(job, at)
     if lines:
-        first.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
+        setup_steps.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
     image = job.scope.rows.template(job.images)
-    task["steps"][:0] = first
+    task["steps"][:0] = setup_steps
     has_only_builds_and_actions = bool(task["steps"]) and all(one.keys() & {"build", "dep"} for one in task["steps"])
     if not has_only_builds_and_actions:
         task["image"] = image
         task["tools"] = {name: _version(job, versions) for name, versions in job.tools.items()}
     if any("dep" in one for one in task["steps"]) and not job.has_checkout:
         task["workspace"] = "shared"
-    _leave_actions(job, image, at, is_runner=is_runner)
+    _new_container_after_actions(job, image, at, imitates_runner=imitates_runner)
 
 
 def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
-    """Add the tools that every job gets, and a runner's toolchain for each manifest of the repository."""
+    """Add the tools that every job gets, and a runner's toolchain for each manifest of the repository.
+
+    A version that a set-up action asked for takes precedence over these defaults.
+    """
 
     def has(*names: str) -> bool:
         paths = [posixpath.join(directory, name) for directory in directories for name in names]
@@ -120,7 +133,9 @@ def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
 
     if has("composer.json") and not (job.toolchains or job.tools):
         job.toolchains["php"] = dict.fromkeys(job.scope.jobs, f"php:{DEFAULT_VERSIONS['php']}")
-    defaults = _DEFAULT_TOOLS | ({} if "python" in job.tools else {"pyyaml": "*"})
+    defaults = dict(_DEFAULT_TOOLS)
+    if "python" not in job.tools:
+        defaults["pyyaml"] = "*"
     if has(*_GO_FILES) and "go" not in job.tools:
         go = declared("go", _GO_FILES)
         # From 1.21 on, Go downloads a newer toolchain if a module needs one, as it would on a runner.
@@ -129,10 +144,13 @@ def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
         job.task.setdefault("env", {}).setdefault("GOTOOLCHAIN", "auto")
     if has(*_JAVA_FILES):
         java = max(_JAVA_OF_RUNNER, declared("java", _JAVA_FILES, _JAVA_OF_RUNNER), key=int)
-        defaults |= {"java": java, "maven": "3"} | ({} if has("gradlew", "pom.xml") else {"gradle": "*"})
+        defaults |= {"java": java, "maven": "3"}
+        if not has("gradlew", "pom.xml"):  # a Gradle project without its wrapper
+            defaults["gradle"] = "*"
     # The channel is a version, "*" for any, "" if only rustup can install it, or None without a Rust project.
     channel = rust_channel(job, "*") if has("Cargo.toml") else None
-    if USES_RUSTUP.search(scripts) or (channel == "" and not job.toolchains):
+    channel_needs_rustup = channel == ""
+    if USES_RUSTUP.search(scripts) or (channel_needs_rustup and not job.toolchains):
         job.tools.pop("rust", None)
         job.toolchains.setdefault("rust", dict.fromkeys(job.scope.jobs, RUST_IMAGE))
     elif channel and "rust" not in job.toolchains:
@@ -143,18 +161,20 @@ def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
 
 def _version(job: JobDraft, versions: dict[int, str]) -> str:
     """Return a tool's version. A matrix job that skips the set-up action gets that of another job."""
-    return job.scope.rows.template(dict.fromkeys(job.scope.jobs, next(iter(versions.values()))) | versions)
+    fallback = next(iter(versions.values()))
+    return job.scope.rows.template(dict.fromkeys(job.scope.jobs, fallback) | versions)
 
 
 def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None:
     """Set `job.images`. The first language that needs its official image gets it, and each other leaves a `todo`."""
     languages = list(job.toolchains)
     if job.language != "container":
-        # Lines that only prepare a build need a shell and no more.
-        is_bare = not job.runs_programs and any("build" in one for one in job.task["steps"])
-        is_bare &= all(one.get("name") == "Prepare the next step" for one in job.task["steps"] if "run" in one)
-        common = job.conversion.image or ("alpine:3" if is_bare else "")
-        job.images = {index: common or image for index, image in enumerate(runners)}
+        # A task that only builds images needs no more than a shell, for the generated scripts that prepare its builds.
+        steps = job.task["steps"]
+        only_builds = not job.runs_programs and any("build" in one for one in steps)
+        scripts_only_prepare = all(one.get("name") == "Prepare the next step" for one in steps if "run" in one)
+        common_image = job.conversion.image or ("alpine:3" if only_builds and scripts_only_prepare else "")
+        job.images = {index: common_image or runner_image for index, runner_image in enumerate(runners)}
         if job.conversion.image and job.runs_programs:  # another shell would silently skip conditional steps
             job.task["shell"] = "bash -e"
         if languages:
@@ -176,10 +196,11 @@ def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
     if job.language == "rust":
         lines.append("rustup set profile default; rustup component add clippy rustfmt")
     if job.language == "php":
+        # Composer's files require an extension with an entry such as `"ext-intl": "*"`.
         locked = re.findall(r'"require": \{[^}]*', job.conversion.read("composer.lock") or "")
         needs = "".join([job.conversion.read("composer.json") or "", *locked])
         required = re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', needs)
-        services = repr(job.task.get("services"))
+        services = repr(job.task.get("services"))  # as text, in which to search for the names of database images
         servers = {"mysql": "mysql|mariadb", "pgsql": "postgres"}
         databases = [extension for extension, images in servers.items() if re.search(images, services)]
         lines.append(_PHP_EXTENSIONS.format(php_extensions(["zip", *required, *databases])))
@@ -197,31 +218,36 @@ def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:
     providing_lines = re.sub(
         r"(?m)^\s*(?:go|cargo|mvn|gem|bundle|composer|helm|dotnet|brew|conda) .*", "", providing_lines
     )
-    present = [name for language in job.toolchains for name in _IN_IMAGES.get(language, "").split()]
+    present = [name for language in job.toolchains for name in _PROGRAMS_OF_IMAGE.get(language, "").split()]
     remedies = {
-        **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _IN_TOOLS.items() if tool not in job.tools},
-        **{name: f"add the step `sudo apt-get install {package}`" for name, package in _IN_PACKAGES.items()},
-        **dict.fromkeys(_ELSEWHERE, "add a step that installs it"),
+        **{name: f"add `{tool}: '*'` to 'tools'" for name, tool in _TOOL_OF_PROGRAM.items() if tool not in job.tools},
+        **{name: f"add the step `sudo apt-get install {package}`" for name, package in _PACKAGES_OF_PROGRAM.items()},
+        **dict.fromkeys(_OTHER_PROGRAMS, "add a step that installs it"),
     }
     words = set(re.findall(r"[\w-]+", scripts))
     for name in sorted((remedies.keys() & words) - set(present)):
-        if has_command(scripts, name) and not re.search(rf"(?:\b|lib){name.partition('-')[0]}", providing_lines):
+        stem = name.partition("-")[0]  # installing `clang` or `libclang` is assumed to provide `clang-tidy` too
+        if has_command(scripts, name) and not re.search(rf"(?:\b|lib){stem}", providing_lines):
             job.conversion.todo(
                 job.task, at, f"'runs-on': the runner had {name}, and this task does not: {remedies[name]}"
             )
 
 
-def _leave_actions(job: JobDraft, image: str, at: SourcePosition, *, is_runner: bool) -> None:
-    """Start a new container for a script that follows a predefined action, or it would run in the action's."""
+def _new_container_after_actions(job: JobDraft, image: str, at: SourcePosition, *, imitates_runner: bool) -> None:
+    """Set `image` on the first script after a predefined action. It would otherwise run in the action's container."""
     steps: list[Draft] = []
     is_after_action = False
     for step in job.task["steps"]:
-        added = [step]
         if is_after_action and "run" in step:
-            added = [*runner_steps(), step] if is_runner else added
-            added[0]["image"] = image
+            in_new_container = [*runner_steps(), step] if imitates_runner else [step]
+            in_new_container[0]["image"] = image
+            steps += in_new_container
             message = "the steps after a release run in a new container, which keeps only the workspace"
             job.conversion.change(at, message)
-        steps += added
-        is_after_action = "dep" in step or (is_after_action and "run" not in step)
+        else:
+            steps.append(step)
+        if "dep" in step:
+            is_after_action = True
+        elif "run" in step:
+            is_after_action = False
     job.task["steps"][:] = steps

@@ -107,6 +107,7 @@ class OutputWriter:
         # A stream that exceeds a size limit still has its last bytes (its tail) stored. Together, a run's tails may be
         # as large as the run's log size limit.
         self._tails_max = max(_TAILS_MIN, bounds.run_bytes_max // limits.LOG_TAIL_BYTES_MAX)
+        # The open runs, and the descriptors of the open stream files. In both, the least recently used comes first.
         self._runs: OrderedDict[str, OpenRun] = OrderedDict()
         self._files: OrderedDict[Path, int] = OrderedDict()
         self._syncers = ThreadPoolExecutor(_SYNCS_AT_ONCE, "sync")
@@ -132,7 +133,7 @@ class OutputWriter:
         """
         touched: dict[str, OpenRun] = {}
 
-        def begin_term() -> Extent:
+        def append_barrier() -> Extent:
             self._refuse_deposed(term)
             run = self._open(run_id)
             if run.count and run.term < term:
@@ -140,7 +141,7 @@ class OutputWriter:
                 touched[run_id] = run
             return run.extent
 
-        return self._durably(touched, begin_term)
+        return self._durably(touched, append_barrier)
 
     def _append(self, incoming: IncomingFrame, touched: dict[str, OpenRun]) -> AppendResult | PistageError:
         frame = incoming.frame
@@ -157,11 +158,11 @@ class OutputWriter:
         if not self._is_within_limits(run, stream, record):
             return AppendResult(stream.end, stream.missing, is_full=True, count=run.count)
         try:
-            fd = self._file(stream_path(run.directory, key)) if data else -1
+            fd = self._file(stream_path(run.directory, key)) if data else None  # a gap has no data, and needs no file
         except PistageError as damage:  # a damaged compacted file affects no other frame in the batch
             return damage
         touched[incoming.run_id] = run
-        if data:
+        if fd is not None:
             _write_all(fd, memoryview(data))
         run.write(record)
         stream = run.streams[key]
@@ -178,7 +179,7 @@ class OutputWriter:
             # A gap that `makes_room` starts a new tail.
             exceeds_tails = record.makes_room and run.tails >= self._tails_max
             return run.gaps < _GAPS_MAX and not exceeds_tails
-        if stream.tail is not None:
+        if stream.tail is not None:  # the stream has exceeded a limit, and `tail` counts the bytes stored since then
             return stream.tail + record.length <= limits.LOG_TAIL_BYTES_MAX
         step_bytes = run.steps[record.attempt_id, record.step] + record.length
         if is_service_step(record.step) and step_bytes > limits.SERVICE_LOG_BYTES_MAX:
@@ -215,7 +216,7 @@ class OutputWriter:
         self.promise(term)
         known = (run_id for run_id in run_ids if ids.is_id(run_id))
         return tuple(
-            self._open(run_id).extent if (self._directory / run_id).exists() else Extent(run_id, 0, 0)
+            self._open(run_id).extent if (self._directory / run_id).exists() else Extent(run_id, count=0, term=0)
             for run_id in known
         )
 
@@ -240,30 +241,33 @@ class OutputWriter:
         run = self._open(batch.run_id)
         index = run.directory / "index"
         if batch.start > run.count:
-            return Fit(False, run.count)
+            return Fit(is_taken=False, count=run.count)
         if not run_index.is_preceded_by(index, batch.start, batch.before):
-            return Fit(False, run_index.first_of_term(index, batch.start - 1))
+            # The local record before the batch differs from the leader's, so ask for its whole term again.
+            return Fit(is_taken=False, count=run_index.first_of_term(index, batch.start - 1))
         total = len(batch.records) // RECORD_BYTES
         # The first `same` records of the batch are already here. Any local record after them conflicts with the rest.
         same = run_index.equal_count(run_index.read_raw(index, batch.start, total), batch.records)
-        if same < total and batch.start + same < run.count:
-            run = self._truncate(run, batch.start + same)
+        first_fresh = batch.start + same  # a position in the run's index
+        if same < total and first_fresh < run.count:
+            run = self._truncate(run, first_fresh)
         known, fresh = (run_index.unpack(part) for part in run_index.split(batch.records, same))
         stubs = {attempt_id: stub for attempt_id, stub in batch.stubs if ids.is_id(attempt_id)}
-        written = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
-        if not all(expand_for_writing(run.directory, attempt_id) for attempt_id in written):
+        # `record.kept` is the number of bytes that a record has in its stream's file.
+        attempts_with_data = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
+        if not all(expand_for_writing(run.directory, attempt_id) for attempt_id in attempts_with_data):
             # An attempt's logs could not be decompressed. Reopening cuts the log before them, and the leader resends.
             self.close_run(batch.run_id)
             run = self._open(batch.run_id)
-        if run.count < batch.start + same:
-            return Fit(False, run.count)
+        if run.count < first_fresh:  # reopening the run has cut off records that the fresh ones follow
+            return Fit(is_taken=False, count=run.count)
         touched[batch.run_id] = run
         for attempt_id in {record.attempt_id for record in fresh if record.attempt_id in stubs}:
             self._close_below(run.directory / attempt_id)
             put_stub(run.directory, attempt_id, stubs[attempt_id])
-        skipped = sum(record.kept for record in known if record.attempt_id not in stubs)
-        self._append_records(run, fresh, memoryview(batch.data)[skipped:], stubs)
-        return Fit(True, batch.start + total)
+        known_bytes = sum(record.kept for record in known if record.attempt_id not in stubs)
+        self._append_records(run, fresh, memoryview(batch.data)[known_bytes:], stubs)
+        return Fit(is_taken=True, count=batch.start + total)
 
     def _append_records(self, run: OpenRun, fresh: list[FrameRecord], data: memoryview, stubs: Collection[str]) -> None:
         """Validate the records `fresh`, and then append them with their log `data`.
@@ -316,7 +320,12 @@ class OutputWriter:
         run = self._runs.get(run_id)
         if run is None:
             return None
-        return {key: replace(stream) for key, stream in run.streams.items() if key[0] in attempt_ids}
+        copies = {}  # the writer keeps changing the originals
+        for key, stream in run.streams.items():
+            attempt_id, _step, _stream_number = key
+            if attempt_id in attempt_ids:
+                copies[key] = replace(stream)
+        return copies
 
     def seal(self, run_id: str, attempt_id: str, fresh: Path | None, seen: FileStamps, aside: Path) -> bool:
         """Replace an attempt's uncompressed log files with the compressed file `fresh`.
@@ -417,6 +426,7 @@ class OutputWriter:
             sync.result()
 
     def _open(self, run_id: str) -> OpenRun:
+        """Return a run's state. If it is not in memory, load it from the index, or create the run's directory."""
         if run_id in self._runs:
             self._runs.move_to_end(run_id)
             return self._runs[run_id]
@@ -435,6 +445,7 @@ class OutputWriter:
         return run
 
     def _file(self, path: Path) -> int:
+        """Return a descriptor for appending to a stream's file, whose path is RUN/ATTEMPT/FILE."""
         if path in self._files:
             self._files.move_to_end(path)
             return self._files[path]
@@ -442,11 +453,13 @@ class OutputWriter:
             _, fd = self._files.popitem(last=False)
             platforms.sync_data(fd)
             os.close(fd)
-        self._unseal(path.parent.parent, path.parent.name)
-        path.parent.mkdir(exist_ok=True)
+        attempt_directory = path.parent
+        run_directory = attempt_directory.parent
+        self._unseal(run_directory, attempt_id=attempt_directory.name)
+        attempt_directory.mkdir(exist_ok=True)
         fd = self._files[path] = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        sync_directory(path.parent)
-        sync_directory(path.parent.parent)
+        sync_directory(attempt_directory)
+        sync_directory(run_directory)
         return fd
 
     def _unseal(self, directory: Path, attempt_id: str) -> None:
@@ -457,7 +470,7 @@ class OutputWriter:
         path = run_index.compacted_path(directory, attempt_id)
         if path.exists():
             expand_compacted(path, directory / attempt_id)
-        elif run_index.is_compacted(directory, attempt_id):
+        elif run_index.is_compacted(directory, attempt_id):  # without the compacted file, only a stub is left
             raise PistageError(
                 Code.STORAGE, f"the logs of attempt {attempt_id} are in the archive and cannot be appended to"
             )
@@ -474,13 +487,13 @@ class OutputWriter:
 
         `close_run` releases both.
         """
-        return run_id in self._runs or bool(self._files and self._open_below(self._directory / run_id))
+        return run_id in self._runs or bool(self._files and self._open_paths_below(self._directory / run_id))
 
     def _close_below(self, directory: Path) -> None:
-        for path in self._open_below(directory):
+        for path in self._open_paths_below(directory):
             os.close(self._files.pop(path))
 
-    def _open_below(self, directory: Path) -> list[Path]:
+    def _open_paths_below(self, directory: Path) -> list[Path]:
         # Compare strings: `Path.parents` would create thousands of paths per finished run.
         below = f"{directory}{os.sep}"
         return [path for path in self._files if str(path).startswith(below)]

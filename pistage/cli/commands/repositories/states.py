@@ -1,9 +1,13 @@
-"""The `repo ls|show` commands, which show the status of repositories, their refs and their recent events."""
+"""The `repo ls|show` commands, which show the status of repositories, their refs and their recent events.
+
+A "head" is a branch, tag or pull request with its latest commit. A repository's own `head` is the branch whose status
+is shown, normally the default branch. A "delivery" is an event that the repository has received.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import click
 
@@ -15,9 +19,18 @@ from pistage.cli.screen.stops import stop_text
 from pistage.client import Client, all_items
 from pistage.core.repositories.ref_rules import refs_text
 
+#: The tables of heads in `repo show`, each with the API's name for that kind of head.
 _KINDS: Final = {"branches": "branch", "pull_requests": "pull_request", "tags": "tag"}
 _NAME_PREFIXES: Final = {"tag": "tag ", "pull_request": "#"}  # by the kind of ref; a branch has none
 _TITLE_WIDTH_MAX: Final = 40
+
+
+class _Unposted(NamedTuple):
+    """A commit status or a pull request comment that the Git provider has not accepted."""
+
+    label: str  # "status" or "comment"
+    text: str
+    is_given_up: bool
 
 
 @click.command("ls", help="List repositories with the status of their default branches.")
@@ -29,9 +42,9 @@ async def list_repositories(client: Client, *, fmt: str) -> None:
         "REPOSITORY": lambda one: str(one["name"]),
         "BRANCH": lambda one: str(one["default_branch"] or "-"),
         "STATE": lambda one: _state_of(one["head"]),
-        "COMMIT": lambda one: _short(one["head"]) if one["head"] else "-",
+        "COMMIT": lambda one: _short_commit(one["head"]) if one["head"] else "-",
         "EVENTS": _events_of,
-        "PROBLEM": lambda one: _problem_of(one) or next((text for _, text, _ in _unposted(one)), ""),
+        "PROBLEM": lambda one: _problem_of(one) or next((unposted.text for unposted in _unposted(one)), ""),
     }
     stdio.print_items(found, columns, fmt=fmt, name="name")
     if not found and fmt == "table":
@@ -69,9 +82,13 @@ async def show_repository(client: Client, *, name: str, branch: str | None, limi
 
 def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     """Yield the lines that `repo show` prints above its tables: first the problems, then the state and settings."""
-    head = repository["head"]
+    yield terminal.one_line(repository["name"])
+    yield from _problem_lines(repository)
+    yield from _setting_lines(repository, server)
+
+
+def _problem_lines(repository: Mapping[str, Any]) -> Iterator[str]:
     line = terminal.one_line
-    yield line(repository["name"])
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
     yield from (terminal.styled(f"  warning  {line(one)}", fg="yellow") for one in repository.get("warnings", ()))
@@ -85,10 +102,15 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
         yield terminal.styled(line(f"{text} (see pistage repo renew --help)"), fg="red")
     for one in repository.get("suspended", ()):
         yield terminal.styled(line(f"  secret   {one['secret']} is suspended: {one['reason']}"), fg="red")
-    if head:
+
+
+def _setting_lines(repository: Mapping[str, Any], server: str) -> Iterator[str]:
+    line = terminal.one_line
+    if head := repository["head"]:
         state = terminal.styled(_state_of(head), fg=stdio.STATE_COLOURS.get(head["state"]))
         yield f"  branch   {line(head['name'])}  {state}  {line(_runs_of(head))}".rstrip()
-        yield f"  badge    {line(head['badge'].get('url') or server + head['badge']['path'])}"
+        badge_url = head["badge"].get("url") or server + head["badge"]["path"]
+        yield f"  badge    {line(badge_url)}"
     yield f"  url      {line(repository['url'])}"
     yield f"  events   {line(_events_of(repository))}"
     if repository["forge"]:
@@ -96,15 +118,16 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
     for kind, key in (("branches", "untrusted_branches"), ("authors", "untrusted_authors")):
         if marked := repository.get(key):
             yield f"  untrusted {kind}: {line(', '.join(marked))}"
-    if written := repository.get("token_write"):
+    if writable := repository.get("token_write"):
         refs = refs_text(repository.get("token_branches", ()), repository.get("token_tags", ()))
         on_refs = f" on {line(refs)}" if refs else ""
-        yield f"  provider tokens may write: {line(', '.join(written))}{on_refs}"
+        yield f"  provider tokens may write: {line(', '.join(writable))}{on_refs}"
     yield from (f"  {text}" for key, text in _FLAGS.items() if repository.get(key))
     yield f"  owner    {line(repository['owner'])}"
 
 
 def _problem_of(repository: Any) -> str:
+    """Describe a repository's most serious problem, or return "" if it has none."""
     stop = repository.get("stop")
     if stop and stop["stops_at"] is None:  # it has stopped already
         return f"stopped: {stop['message']}; {stop['hint']}"
@@ -115,13 +138,15 @@ def _problem_of(repository: Any) -> str:
     return "" if repository["was_read"] else "not read yet"
 
 
-def _unposted(repository: Any) -> Iterator[tuple[str, str, bool]]:
-    """Yield a label, a description and `is_given_up` for each status and comment that the provider has not accepted."""
-    for label, key in (("status", "unposted"), ("comment", "unposted_comments")):
-        for one in repository.get(key, ()):
-            subject = f"{one['context']} of" if label == "status" else f"the comment on PR {one['pull_request']} for"
-            outcome = "could not be posted" if one["is_given_up"] else "is not posted yet"
-            yield label, f"{subject} {_short(one)} {outcome}: {one['problem']}", one["is_given_up"]
+def _unposted(repository: Any) -> Iterator[_Unposted]:
+    def described(label: str, subject: str, item: Any) -> _Unposted:
+        outcome = "could not be posted" if item["is_given_up"] else "is not posted yet"
+        return _Unposted(label, f"{subject} {_short_commit(item)} {outcome}: {item['problem']}", item["is_given_up"])
+
+    for status in repository.get("unposted", ()):
+        yield described("status", f"{status['context']} of", status)
+    for comment in repository.get("unposted_comments", ()):
+        yield described("comment", f"the comment on PR {comment['pull_request']} for", comment)
 
 
 def _events_of(repository: Any) -> str:
@@ -140,7 +165,7 @@ def _state_of(head: Any) -> str:
     return str(head.get("summary") or head["state"] or "no runs")
 
 
-def _short(one: Any) -> str:
+def _short_commit(one: Any) -> str:
     return str(one["commit"][: commits.COMMIT_CHARS] or "-")
 
 
@@ -152,8 +177,9 @@ def _runs_of(one: Any) -> str:
     texts = []
     for run in one["runs"]:
         state = "waits for an approval" if run["awaits_approval"] else stdio.state_of(run)
-        older = f" at {_short(run['git'])}" if run["git"] and run["git"]["commit"] != one["commit"] else ""
-        texts.append(f"{references.title_of(run)} {state}{older}")
+        is_for_other_commit = run["git"] and run["git"]["commit"] != one["commit"]
+        at_commit = f" at {_short_commit(run['git'])}" if is_for_other_commit else ""
+        texts.append(f"{references.title_of(run)} {state}{at_commit}")
     return ", ".join(texts)
 
 
@@ -171,26 +197,27 @@ def _title_of(one: Any) -> str:
     return _NAME_PREFIXES.get(one["kind"], "") + str(one["name"] or "-")
 
 
-_OF_HEAD: Final[dict[str, stdio.Cell]] = {
+_REF_COLUMNS: Final[dict[str, stdio.Cell]] = {
     "STATE": _state_of,
-    "COMMIT": _short,
+    "COMMIT": _short_commit,
     "UPDATED": stdio.age_of("moved_at"),
     "RUNS": _runs_of,
 }
+#: The line that `repo show` prints for each Boolean setting that is on.
 _FLAGS = {
     "reuse_merged": "the default branch reuses results of merged pull requests",
     "comments": "pull requests get a comment with their results",
     "waive_second_approval": "an unknown starter needs no second approval, unless the project is strict",
 }
 _COLUMNS: Final[dict[str, dict[str, stdio.Cell]]] = {
-    "branches": {"BRANCH": _title_of, **_OF_HEAD},
-    "pull_requests": {"PULL REQUEST": _title_of, **_OF_HEAD},
-    "tags": {"TAG": lambda head: str(head["name"]), **_OF_HEAD},
+    "branches": {"BRANCH": _title_of, **_REF_COLUMNS},
+    "pull_requests": {"PULL REQUEST": _title_of, **_REF_COLUMNS},
+    "tags": {"TAG": lambda head: str(head["name"]), **_REF_COLUMNS},
     "deliveries": {
         "EVENT": stdio.age_of("at"),
         "CAUSE": lambda one: str(one["cause"]),
         "REF": _title_of,
-        "COMMIT": _short,
+        "COMMIT": _short_commit,
         "RUNS": _outcome_of,
     },
 }

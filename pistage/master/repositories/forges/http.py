@@ -1,7 +1,7 @@
 """HTTP client for the API of one Git provider: timeouts, response size limits, pagination and rate limits.
 
-Every request goes to the URL that a cluster administrator configured. A redirect can change only which repository
-there a request names, and other URLs in responses are never followed.
+Every request goes to the URL that a cluster administrator configured. The only redirect that is followed is that of a
+renamed repository on the same server. Other URLs in responses are never followed.
 """
 
 from __future__ import annotations
@@ -80,15 +80,16 @@ class _Answer(Frozen, kw_only=False):
 
 class _Page(Frozen, kw_only=False):
     items: Sequence[Any]
-    etag: str
-    has_next: bool
-    total: float
+    etag: str  # "" if the provider sent none
+    has_next: bool  # the Link header names a next page
+    total: float  # the number of items on all pages, or 0 if the provider does not say
 
 
 def forge_session() -> aiohttp.ClientSession:
     """Create the HTTP session for all Git providers.
 
-    Lists of refs and probes share its connections, because most providers serve Git and their API at one address.
+    Git's own HTTP requests, which list refs and probe servers, share its connections, because most providers serve Git
+    and their API at one address.
     """
     return pooled_session(headers={"Accept": "application/json", "User-Agent": f"pistage/{__version__}"})
 
@@ -106,6 +107,8 @@ class ForgeHttp:
 
     Paths must already be URL-encoded, and may include a query. Methods raise the errors described in `ForgeRepository`.
     `headers` are sent with every request. Each request has the priority of the current `Requester` in `queue`.
+    `authority` has the PEM certificates to trust, or is "" for the system's. Set `is_unchanged_free` if the provider
+    does not count a 304 response against its rate limit. Requests with an empty `token` are anonymous.
     """
 
     def __init__(
@@ -132,7 +135,7 @@ class ForgeHttp:
         """Return a copy of this HTTP client with a queue of its own, for other credentials."""
         other = copy(self)
         other.queue = RequestQueue(self._monotonic_s, is_unchanged_free=self.queue.is_unchanged_free)
-        other.queue.poll_writes_s = self.queue.poll_writes_s
+        other.queue.poll_writes_s = self.queue.poll_writes_s  # the times of polling's writes stay shared
         other._writes = deque(maxlen=_WRITES_KEPT)
         return other
 
@@ -152,7 +155,7 @@ class ForgeHttp:
     async def fetch(self, kind: type[T], path: str, token: str, body: object = None) -> T:
         """Send a GET request, or a POST if there is a `body`, and parse the JSON response as `kind`.
 
-        An empty `body` is not sent.
+        An empty `body`, such as `{}`, makes a POST request without content.
         """
         method = "GET" if body is None else "POST"
         answer = await self._ask(method, path, token, body or None)
@@ -184,6 +187,7 @@ class ForgeHttp:
             count += len(page.items)
             if count > most:
                 raise PistageError(Code.TOO_LARGE, f"{self._origin} lists more than {most} at {_without_query(path)}")
+            # Any of three signs suggests another page: a link to it, a full page, or a total that is not yet reached.
             may_have_more = page.has_next or len(page.items) >= per_page or count < page.total
             has_next = bool(page.items) and may_have_more
         # Reread the earlier pages. If an item was removed from one in the meantime, an item from the next page moved up
@@ -192,12 +196,11 @@ class ForgeHttp:
             again = await self._fetch_page(kind, f"{path}&page={number}", token)
             if [item.id for item in again.items] != [item.id for item in items]:
                 raise PistageError(Code.UNAVAILABLE, f"the list at {_without_query(path)} changed while it was read")
-        return list({item.id: item for items in pages for item in items}.values())
+        by_id = {item.id: item for items in pages for item in items}  # an item may have appeared on two pages
+        return list(by_id.values())
 
     async def _fetch_page(self, kind: type[Item], path: str, token: str) -> _Page:
-        """Fetch one page with a conditional request, because GitHub does not count 304 responses against its rate
-        limit.
-        """
+        """Fetch one page with a conditional request. GitHub does not count 304 responses against its rate limit."""
         page = self._pages.get(path)
         answer = await self._ask("GET", path, token, None, etag=page.etag if page else "")
         if page is None or answer.status != 304:
@@ -272,10 +275,11 @@ class ForgeHttp:
         `old` is the match of the prefix in the requested path. A redirect from `/repos/a/old/pulls` to
         `/repos/a/new/pulls` gives `/repos/a/new`. Any redirect that changes more than the prefix gives None.
         """
+        old_prefix = old[0]
         below = _without_query(old.string[old.end() :])  # what follows the prefix
-        if answer.status == 405:  # GitLab redirects only GET requests
+        if answer.status == 405:  # GitLab redirects only GET requests, so ask for the repository itself with one
             below = ""
-            answer = await self._exchange("GET", old[0], headers, None)
+            answer = await self._exchange("GET", old_prefix, headers, None)
         if answer.status not in {301, 307, 308}:
             return None
         base = URL(self._url)
@@ -387,7 +391,11 @@ def _error_message_in(body: bytes, token: str) -> str:
 
 
 def _pause_after(answer: _Answer, message: str) -> float:
-    """Return how many seconds to pause requests after this response, according to its rate limit headers."""
+    """Return how many seconds to pause requests after this response, or 0 for no pause.
+
+    The first of these decides: `Retry-After` on a refusal, the reset time of a limit that is used up, or a default
+    pause if only the status or the error `message` reports a rate limit.
+    """
     headers = answer.headers
     is_refused = answer.status in {403, 429}
     pause_s = _number_in(headers, "Retry-After") if is_refused else None
@@ -420,6 +428,7 @@ def _seconds_of(date: tuple[Any, ...] | None) -> float:
 
 
 def _number_in(headers: Mapping[str, str], *names: str) -> float | None:
+    """Return the value of the first of these headers that holds a whole number, or None."""
     for name in names:
         text = headers.get(name, "").strip()
         if text.isascii() and text.isdigit() and len(text) < 16:

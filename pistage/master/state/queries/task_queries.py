@@ -1,4 +1,9 @@
-"""Queries for the tasks of a run, their attempts and their steps."""
+"""Queries for the tasks of a run, their attempts and their steps.
+
+`spec` is a task's plan as JSON. `legs_max` is set for a matrix, and each of its jobs ("legs") has the matrix's position
+in `leg_of`. A task is "late" if the leader must resolve something before it starts, such as runtime expressions. Its
+`late_state` then goes from "waiting" through "due" to "known". CROSS JOIN fixes the order of a join's tables.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +39,15 @@ async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) 
 _ANY_LENGTH = 1 << 62
 _OUTPUTS = "SELECT COUNT(*) AS count, COALESCE(SUM(LENGTH(outputs)), 0) AS size FROM task_values WHERE run_id = ?"
 # ?1 is the run, ?2 a task's name or NULL for all tasks, and ?3 the length above which a task's outputs are omitted.
+# `is_split` marks a matrix that the leader has resolved and that has no `reason` to wait. While it is pending, it is
+# shown as running. In the result, `leg_of` and `called_by` are the names of the task's matrix and call.
 _TO_SHOW = f"""
 SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms, cancel_reason, cleanup_until,
   kept_from, reuse_state, unplaced_at, started_at, finished_at, {SPEC} AS spec, task_values.late,
   CASE WHEN LENGTH(task_values.outputs) <= ?3 THEN task_values.outputs END AS outputs,
   LENGTH(task_values.outputs) > ?3 AS has_more_outputs, task_values.matrix, may_fail,
-  legs_max IS NOT NULL AND late_state IS 'known' AND task.reason = '' AS is_split, late_state IS NOT NULL AS is_late,
+  legs_max IS NOT NULL AND late_state IS 'known' AND task.reason = '' AS is_split,
+  late_state IS NOT NULL AS is_late,
   {MATRIX_NAME} AS leg_of, {CALL_NAME} AS called_by, task_values.awaited IS NOT NULL AS has_awaited_runs
 FROM task LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE task.run_id = ?1 AND name = COALESCE(?2, name) ORDER BY task.position
@@ -52,6 +60,8 @@ async def tasks_to_explain(snapshot: Snapshot, run_id: str) -> list[Row]:
     return await snapshot.rows(_TO_EXPLAIN, (run_id,))
 
 
+# `is_held` marks a task whose check for a reusable result is due, but whose run waits for its concurrency group.
+# `legs_open` counts the unfinished jobs of a matrix.
 _TO_EXPLAIN = f"""
 SELECT run_id, position, name, state, reason, needs, queue_timeout_ms, kept_from, reuse_state, ready_at, leg_of,
   unplaced_at, reuse_state IS 'due' AND (SELECT {IS_HELD} FROM run WHERE id = task.run_id) AS is_held,
@@ -81,13 +91,14 @@ async def steps_by_attempt(snapshot: Snapshot, run_id: str) -> dict[str, dict[st
     return found
 
 
+# Joins each task with its attempts. For a task that was carried over or reused, these are the original task's.
 _THEIR_ATTEMPTS = f"""
 task JOIN attempt ON (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
 """
 #: SQL expression: the name of the agent of `attempt`. For a retired agent, it comes from the remaining credential.
 AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id))"
 #: Selects the attempts of a run's tasks, in order. `is_not_yet` is true for an attempt of a probe (a `wait` with an
-#: interval) whose exit code says that its condition is not met yet.
+#: interval) whose exit code says that its condition is not met yet. The true value is that interval.
 ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
   {AGENT_NAME} AS agent_name, attempt.is_returned,
@@ -98,6 +109,7 @@ SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fenc
 FROM {_THEIR_ATTEMPTS} LEFT JOIN agent ON agent.id = attempt.agent_id
 WHERE task.run_id = ? ORDER BY task.position, attempt.number
 """
+# `held_ms` is how long a step was paused for debugging. It is computed only for a step whose CPU time was measured.
 _STEPS = f"""
 SELECT step.attempt_id, step.id, step.state, step.failure, step.exit_code, step.reason, step.container, step.note,
   step.started_at, step.finished_at, step.stdout_bytes, step.stdout_sha256, step.stdout_missing,
@@ -141,7 +153,7 @@ async def due_to_split(snapshot: Snapshot, run_id: str) -> Row | None:
 
 
 async def due_unchanged(snapshot: Snapshot) -> list[Row]:
-    """Return the tasks that `changed` skips and that wait for the result of an earlier run."""
+    """Return the tasks that their `changed` key would skip, and that wait for the result of an earlier run."""
     return await snapshot.rows(_DUE_UNCHANGED)
 
 
@@ -155,11 +167,11 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
     """
     if not read:
         return 0, []
-    about = (due["run_id"], due["needs"], json.dumps(read))
-    size = int(await snapshot.value(_READ_CHARS, about) or 0)
+    parameters = (due["run_id"], due["needs"], json.dumps(read))
+    size = int(await snapshot.value(_READ_CHARS, parameters) or 0)
     if size > limits.READ_OUTPUTS_CHARS_MAX:
         return size, []
-    return size, await snapshot.rows(_NEEDED, about)
+    return size, await snapshot.rows(_NEEDED, parameters)
 
 
 # The tasks that the leader must resolve form three disjoint groups: those that `changed` skips (`_SINCE` is not empty),
@@ -177,7 +189,8 @@ SELECT run_id, position, name, {_SINCE} AS since, json_extract(spec, '$.refusal'
 FROM task INDEXED BY task_unchanged_due WHERE {_IS_DUE} AND {_SINCE} != '' ORDER BY run_id, position
 """
 # Defines the table `needed`, with the tasks of the run ?1 that are named in the JSON list ?2. `is_read` marks those
-# whose outputs are read, which the JSON list ?3 names. The recursion adds their matrix jobs and the tasks they call.
+# whose outputs are read, which the JSON list ?3 names. For each task that is read, the second SELECT adds its matrix
+# jobs, and the third the tasks that it calls. These count as read too, and only the called ones get a `call_of`.
 _WITH_NAMED: Final = f"""
 WITH RECURSIVE needed (position, is_read, call_of) AS (
   SELECT {POSITION_OF.format("need.value")}, need.value IN (SELECT value FROM json_each(?3)), NULL
@@ -191,13 +204,24 @@ _READ_CHARS: Final = f"""
 {_WITH_NAMED} SELECT SUM(LENGTH(outputs)) FROM needed CROSS JOIN task_values USING (position)
 WHERE run_id = ?1 AND is_read
 """
-# The last column is the exit code: 0 after a success, the last attempt's if a step failed with one, otherwise NULL.
+# Selects the needed tasks that are read, and of the others those that are neither pending nor have succeeded. The
+# columns are the fields of `_Needed` in `planning/runtime_expressions.py`, in order. The outputs and the awaited runs
+# are loaded only for a task that is read. The last column is the exit code: 0 after a success, the last attempt's if a
+# step failed with one, otherwise NULL.
 _NEEDED: Final = f"""
-{_WITH_NAMED} SELECT task.name, task.state, task.spec, IIF(is_read, COALESCE(task_values.outputs, ''), ''),
-  task.position, task.legs_max IS NOT NULL, task.leg_of, task_values.matrix, IIF(is_read, awaited, NULL),
-  needed.call_of, CASE task.state WHEN 'succeeded' THEN 0 WHEN 'failed' THEN (
-    SELECT IIF(failure = 'failure', NULLIF(exit_code, 0), NULL) FROM attempt
-    WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1) END
+{_WITH_NAMED} SELECT task.name, task.state, task.spec,
+  IIF(is_read, COALESCE(task_values.outputs, ''), ''),
+  task.position,
+  task.legs_max IS NOT NULL,
+  task.leg_of, task_values.matrix,
+  IIF(is_read, awaited, NULL),
+  needed.call_of,
+  CASE task.state
+    WHEN 'succeeded' THEN 0
+    WHEN 'failed' THEN (
+      SELECT IIF(failure = 'failure', NULLIF(exit_code, 0), NULL) FROM attempt
+      WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
+  END
 FROM needed CROSS JOIN task ON task.run_id = ?1 AND task.position = needed.position
 LEFT JOIN task_values ON task_values.run_id = task.run_id AND task_values.position = task.position
 WHERE is_read OR task.state NOT IN ('pending', 'succeeded') ORDER BY task.position

@@ -113,7 +113,7 @@ class Runner:
         builders: WarmBuilders | None = None,
         trees: UnpackedTrees | None = None,
     ) -> None:
-        self._free_more = free_more
+        self._free_more = free_more  # frees disk space after a failure; see the housekeeper's `free_more`
         self._settings = settings
         self._began_ns = time.time_ns()
         self._entry = entry
@@ -124,7 +124,7 @@ class Runner:
         self._publish = publish
         # These failures return the task to the queue if no step has started.
         self._requeued_failures: set[FailureClass] = set()
-        self._masks = Masks(())  # set when the attempt starts
+        self._masks = Masks(())  # all values to mask; replaced when the attempt starts and when a step adds one
         agent = AgentFacilities(
             agent_name=agent_name,
             grace_s=grace_s,
@@ -201,7 +201,7 @@ class Runner:
         """Record that the user `by` opens a debug shell. Call this before the shell is opened."""
         if self.finished is None and all(event.by != by for event in self.shells_opened):
             if self._assign.layer_cache:
-                self._entry.write(DEBUGGED, True)
+                self._entry.write(DEBUGGED, True)  # tells the layer cache that a user had a shell in this attempt
             await self._report(ShellOpened(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, step=step, by=by))
 
     def repeat_holds(self) -> None:
@@ -218,7 +218,7 @@ class Runner:
         """Stop the attempt without running its cleanup steps, and give it the result `lost`, so that the task is
         retried on another agent.
         """
-        if self._is_waiting_for_capacity:
+        if self._is_waiting_for_capacity:  # nothing has started, so the task only returns to the queue
             self._requeued_failures.add(FailureClass.LOST)
         self._stops.request(Stop(state=State.LOST, failure=FailureClass.LOST, reason=reason, is_ordered=True))
 
@@ -282,43 +282,49 @@ class Runner:
             await self._begin_masking()
             if not any(isinstance(event, Accepted) for event in self._entry.events):
                 await self._accept()
-            async with self._parts.services.followed(), self._parts.engine.followed():
-                with self._phases.timed(Phase.SETUP):  # the steps and all other phases take precedence
-                    result = await self._execute()
-                have_steps_failed = result.state is State.FAILED
-                result = await self._stop_services(result)
-            with self._phases.timed(Phase.UPLOADS):
-                result, outputs = await self._parts.outputs.with_values(await self._parts.share.checked(result))
-                reports = await self._parts.reports.summary(result)
-                result = await self._parts.files.store(self._parts.reports.checked(result))
-            if self._must_remove_before_report(result, have_steps_failed=have_steps_failed):
-                with self._phases.timed(Phase.CLEANUP):
-                    await self._remove()
-            is_reusable = result.state is State.SUCCEEDED and not self._parts.reports.contradictions
-            await self._report(
-                Finished(
-                    at=now_ms(),
-                    attempt_id=self.attempt_id,
-                    fence=self.fence,
-                    result=result,
-                    outputs=outputs,
-                    reports=reports,
-                    share=self._parts.reports.of_share,
-                    summary=await attempt_summary(self._entry, self._masks),
-                    notes=self._parts.warnings.of_run(),
-                    observed=await self._parts.inputs.end() if is_reusable else None,
-                    missing_volume=self._missing_volume,
-                    provider_wait_ms=self._provider_wait_ms,
-                    problem=self._secrets.problem,
-                    is_returned=result.failure in self._requeued_failures
-                    and not self._steps.has_begun(self._assign.task.body),
-                )
-            )
-            # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
-            reason = results.masked(result, self._masks).reason
-            log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
+            await self._run_and_report()
         self._parts.added_masks.remove_files()
         await self._remove()
+
+    async def _run_and_report(self) -> None:
+        """Run the steps, collect and upload what they produced, and report the attempt's result."""
+        async with self._parts.services.followed(), self._parts.engine.followed():
+            # Setup is the default phase: it gets only the time that no step or other phase claims.
+            with self._phases.timed(Phase.SETUP):
+                result = await self._execute()
+            have_steps_failed = result.state is State.FAILED
+            result = await self._stop_services(result)
+        # Each call that returns `result` may turn it into a failure.
+        with self._phases.timed(Phase.UPLOADS):
+            result = await self._parts.share.checked(result)  # the "share" is this job's test files, with `split`
+            result, outputs = await self._parts.outputs.with_values(result)
+            reports = await self._parts.reports.summary(result)
+            result = self._parts.reports.checked(result)
+            result = await self._parts.files.store(result)
+        if self._must_remove_before_report(result, have_steps_failed=have_steps_failed):
+            with self._phases.timed(Phase.CLEANUP):
+                await self._remove()
+        is_reusable = result.state is State.SUCCEEDED and not self._parts.reports.contradictions
+        finished = Finished(
+            at=now_ms(),
+            attempt_id=self.attempt_id,
+            fence=self.fence,
+            result=result,
+            outputs=outputs,
+            reports=reports,
+            share=self._parts.reports.of_share,
+            summary=await attempt_summary(self._entry, self._masks),
+            notes=self._parts.warnings.of_run(),
+            observed=await self._parts.inputs.end() if is_reusable else None,
+            missing_volume=self._missing_volume,
+            provider_wait_ms=self._provider_wait_ms,
+            problem=self._secrets.problem,
+            is_returned=result.failure in self._requeued_failures and not self._steps.has_begun(self._assign.task.body),
+        )
+        await self._report(finished)
+        # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
+        reason = results.masked(result, self._masks).reason
+        log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
 
     def _must_remove_before_report(self, result: Result, *, have_steps_failed: bool) -> bool:
         """Return whether to remove the resources before reporting `result`, which may start a retry immediately."""
@@ -369,6 +375,7 @@ class Runner:
             self._fail_at_once(failure)
 
     async def _begin_masking(self) -> None:
+        """Mask the values that are known at the start (`base`), and those that steps add with `::add-mask::`."""
         if secrets := (*self._assign.masks, *self._secrets.values):
             # Computing the encoded forms of fifty 30-line keys takes seconds, so it runs in a thread.
             self._parts.added_masks.base = await asyncio.to_thread(Masks, secrets)
@@ -393,7 +400,7 @@ class Runner:
 
     async def give_up(self, reason: str) -> None:
         """Abort the attempt after an internal or journal error: report it as lost and remove its resources."""
-        with suppress(ExecutionError):  # a lost attempt cannot be confirmed gone
+        with suppress(ExecutionError):  # best effort: the result `lost` does not promise that the processes are gone
             await self._kill()
         result = results.failed(FailureClass.LOST, reason)
         lost = masked(Finished(at=now_ms(), attempt_id=self.attempt_id, fence=self.fence, result=result), self._masks)
@@ -483,11 +490,13 @@ class Runner:
         return self._result_of_steps(is_ok=is_ok)
 
     def _result_of_steps(self, *, is_ok: bool) -> Result:
+        """Choose between the result of the steps and that of a stop. `is_ok` means that the steps succeeded."""
         stop = self._stops.stop
         if stop is not None:
             is_timeout = stop.failure is FailureClass.TIMEOUT
-            # A stop may arrive too late to affect any step. The steps' own result then counts if it is a success. Their
-            # failure counts only against an eviction or a timeout; any other stop, such as a cancellation, replaces it.
+            # A stop may arrive too late to affect any step (`was_untouched`). If the steps succeeded, the attempt then
+            # succeeds. If they failed, their failure is reported in place of an eviction or a timeout, but any other
+            # stop, such as a cancellation, is reported in place of their failure.
             ended_by_itself = self._steps.was_untouched and (is_ok or self._is_stop_ordered or is_timeout)
             if not ended_by_itself:
                 return self._steps.after_first_failure(stop.result()) if is_timeout else stop.result()
@@ -521,7 +530,9 @@ class Runner:
             return result
         if has_evicted:
             return results.failed(FailureClass.LOST, f"{result.reason}; the agent has evicted caches to free space")
-        return results.failed(FailureClass.LOST, result.reason) if result.failure is FailureClass.PULL else result
+        if result.failure is FailureClass.PULL:
+            return results.failed(FailureClass.LOST, result.reason)
+        return result
 
     def _may_run_again(self) -> bool:
         """Return whether a failed attempt may be reported as lost instead, which makes the task retry.
@@ -531,14 +542,21 @@ class Runner:
         """
         task = self._assign.task
         has_effects = task.deploys is not None or any(APPROVED_BY in step.env for step in task.steps())
-        return bool(task.retry.limits.get(FailureClass.LOST)) and not (has_effects and self._steps.has_begun(task.body))
+        if not task.retry.limits.get(FailureClass.LOST):
+            return False
+        may_have_had_effects = has_effects and self._steps.has_begun(task.body)
+        return not may_have_had_effects
 
     def _time_out(self) -> None:
         """Stop the attempt at the task's timeout. Cleanup and `when: failure` steps get additional time."""
         # Time spent paused for debugging does not count, so a current or past pause postpones the timeout.
-        if self.is_held or (self.holds.held_s() > 0 and self._time_left_s() > 0):
-            wait_s = max(self._time_left_s(), _HELD_CHECK_S if self.is_held else 0.0)
+        if self.is_held:
+            wait_s = max(self._time_left_s(), _HELD_CHECK_S)
             self._deadline = asyncio.get_running_loop().call_later(wait_s, self._time_out)
+            return
+        was_held = self.holds.held_s() > 0
+        if was_held and self._time_left_s() > 0:
+            self._deadline = asyncio.get_running_loop().call_later(self._time_left_s(), self._time_out)
             return
         reason = f"the task exceeded its timeout of {results.seconds(self._assign.task.timeout_s)}"
         if pulling := self._executor.pulls.sentence:
@@ -556,6 +574,7 @@ class Runner:
         return next((event.at for event in self._entry.events if isinstance(event, Accepted)), now_ms())
 
     async def _fetch_built_images(self) -> None:
+        """Provide the images that other tasks have built. `image_owner` is set only if the task may use such images."""
         builds = self._parts.engine.builds
         if builds is None or not self._assign.image_owner or self._steps.has_begun(self._assign.task.body):
             return
@@ -578,10 +597,13 @@ class Runner:
         queue_timeout_s = self._assign.task.queue_timeout_s
         deadline = None
         if queue_timeout_s is not None and self._entry.read(_PLACED) is None:
-            deadline = asyncio.get_running_loop().time() + queue_timeout_s - (now_ms() - self._accepted_at()) / 1000
+            loop_time = asyncio.get_running_loop().time()
+            waited_s = (now_ms() - self._accepted_at()) / 1000
+            deadline = loop_time + queue_timeout_s - waited_s
         try:
             async with self._stops.scope(deadline):
-                if await self._executor.wait_for_place(self._report_waiting):
+                had_to_wait = await self._executor.wait_for_place(self._report_waiting)
+                if had_to_wait:
                     self._entry.write(_PLACED, now_ms())
         except StoppedError as stopped:
             if stopped.stop is None:  # the deadline has passed
@@ -613,13 +635,15 @@ class Runner:
             await self._executor.resolve_tags()
 
     async def _prepare(self) -> None:
+        """Set up everything that the steps need: containers, mounts, files, services and the private engine."""
         if self._assign.task.only_publishes:
             return
         # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.
         cases = _CLEANUP if self._steps.has_begun(self._assign.task.body) else NO_CASES
         try:
             async with self._stops.scope(cases=cases):
-                with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):  # Docker launches them
+                # With Docker, `prepare` launches the task's services, so its time counts towards their phase.
+                with self._phases.timed(Phase.SERVICES, applies=self._assign.task.services):
                     await self._executor.prepare()
                 with self._phases.timed(Phase.DOWNLOADS, applies=self._assign.files):
                     await self._parts.mounted_trees.prepare()
@@ -637,7 +661,10 @@ class Runner:
             self._fail_at_once(failure)
 
     async def _provide(self, *, is_new: bool) -> None:
-        """Put the task's files into the workspace, and start its services."""
+        """Put the task's files into the workspace, and start its services.
+
+        `is_new` is false if an earlier agent process has already started steps. The files are then in place.
+        """
         if is_new:
             await self._parts.inputs.begin()
             with self._phases.timed(Phase.CHECKOUT, applies=self._assign.task.checkout):

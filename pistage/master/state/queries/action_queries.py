@@ -35,7 +35,7 @@ async def newest_mark(snapshot: Snapshot, project: str, name: str) -> tuple[int,
     """Return the number and SHA-256 of a registered action's latest version, or None."""
     sql = "SELECT version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1"
     row = await snapshot.row(sql, (project, name))
-    return None if row is None else (row[0], row[1])
+    return None if row is None else (row["version"], row["sha256"])
 
 
 async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int | None = None) -> bool:
@@ -85,6 +85,7 @@ _VERSIONS: Final = """
 SELECT version, sha256, owner, at, is_accepted FROM action WHERE project = ? AND name = ?
 ORDER BY version DESC LIMIT 500
 """
+# All four parameters are the project. `definition` is the name of a trigger's pipeline.
 _PIPELINES: Final = """
 SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE project = ?
 UNION SELECT definition FROM schedule WHERE project = ? AND file IS NULL
@@ -111,7 +112,8 @@ async def with_texts(snapshot: Snapshot, project: str, sha256s: Sequence[str]) -
     name to whether its latest version matches.
     """
     rows = await snapshot.rows(_WITH_TEXTS, (project, json.dumps(sha256s)))
-    return {row["name"]: bool(row["is_present"]) for row in rows}  # for each name, the latest version comes last
+    # If several versions of an action match, the newest of them comes last and overwrites the others.
+    return {row["name"]: bool(row["is_present"]) for row in rows}
 
 
 def names(db: sqlite3.Connection, project: str, count: int) -> list[str]:
@@ -135,7 +137,8 @@ def newest(db: sqlite3.Connection, project: str, name: str) -> ActionText | None
     ).fetchone()
     if row is None:
         return None
-    return ActionText(name=row[0], text=row[1], version=row[2], sha256=row[3], is_accepted=bool(row[4]))
+    stored_name, text, version, sha256, accepted = row
+    return ActionText(name=stored_name, text=text, version=version, sha256=sha256, is_accepted=bool(accepted))
 
 
 # `is_present` is true if the matching version is the action's latest.

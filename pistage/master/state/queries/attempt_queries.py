@@ -25,7 +25,7 @@ class LiveAttempt(Frozen, kw_only=False):
     attempt_id: str
     run_id: str
     fence: int
-    is_accepted: bool
+    is_accepted: bool  # the agent has accepted it, which changes its state from `queued` to `running`
     cancel_reason: str | None
     cleanup_until: int | None  # deadline for cleanup work; None if there is no limit
 
@@ -55,7 +55,10 @@ async def live_attempts(snapshot: Snapshot, agent_id: str) -> list[LiveAttempt]:
         " WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY attempt.id",
         (agent_id,),
     )
-    return [LiveAttempt(row[0], row[1], row[2], bool(row[3]), row[4], row[5]) for row in rows]
+    return [
+        LiveAttempt(attempt_id, run_id, fence, bool(is_running), cancel_reason, cleanup_until)
+        for attempt_id, run_id, fence, is_running, cancel_reason, cleanup_until in rows
+    ]
 
 
 async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
@@ -69,7 +72,7 @@ async def live_runs(snapshot: Snapshot, agent_id: str) -> list[str]:
         " (SELECT 1 FROM attempt WHERE attempt.run_id = run.id AND +attempt.agent_id = ?) ORDER BY run.id",
         (agent_id,),
     )
-    return [row[0] for row in rows]
+    return [run_id for (run_id,) in rows]
 
 
 async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
@@ -82,6 +85,7 @@ async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
 
 
 # ?1 is the agent, ?2 the attempt and ?3 the run. The attempt is '' for resources that belong to the whole run.
+# Only for those does the run's state matter, hence `?2 = ''`.
 _IS_ORPHANED: Final = """
 SELECT NOT EXISTS (SELECT 1 FROM agent WHERE id = ?1 AND state = 'up')
   AND NOT EXISTS (SELECT 1 FROM attempt WHERE id = ?2 AND state IN ('queued', 'running'))
@@ -90,10 +94,7 @@ SELECT NOT EXISTS (SELECT 1 FROM agent WHERE id = ?1 AND state = 'up')
 
 
 async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, is_live: bool = False) -> str | None:
-    """Return the id of the run that an attempt belongs to, provided that the attempt is assigned to the agent
-    `agent_id`.
-
-    Otherwise return None.
+    """Return the id of an attempt's run, or None if the attempt is not assigned to the agent `agent_id`.
 
     With `is_live`, also return None if the attempt has finished.
     """
@@ -104,13 +105,17 @@ async def run_of_attempt(snapshot: Snapshot, attempt_id: str, agent_id: str, *, 
 
 
 async def attempts_to_evict(snapshot: Snapshot, now: int, accept_ms: int) -> list[tuple[str, str, bool]]:
-    """Return the attempts that must be taken away from their agents, as (attempt id, agent id, flag).
+    """Return the attempts that must be taken away from their agents, as (attempt id, agent id, is_unaccepted).
 
-    The flag gives the reason. True means that the agent failed to accept the attempt within `accept_ms`. False means
-    that the agent is being drained and the deadline for draining has passed.
+    `is_unaccepted` gives the reason. True means that the agent failed to accept the attempt within `accept_ms`. False
+    means that the agent is being drained and the deadline for draining has passed.
     """
-    rows = await snapshot.rows(_TO_EVICT, (now, now - accept_ms))
-    return [(row["id"], row["agent_id"], row["drain_until"] is None or row["drain_until"] > now) for row in rows]
+    evictions = []
+    for attempt_id, agent_id, drain_until in await snapshot.rows(_TO_EVICT, (now, now - accept_ms)):
+        is_drain_overdue = drain_until is not None and drain_until <= now
+        is_unaccepted = not is_drain_overdue  # the query selects attempts for no other reason
+        evictions.append((attempt_id, agent_id, is_unaccepted))
+    return evictions
 
 
 async def overdue_cleanups(snapshot: Snapshot, now: int) -> list[str]:
@@ -120,15 +125,19 @@ async def overdue_cleanups(snapshot: Snapshot, now: int) -> list[str]:
     return [run_id for (run_id,) in await snapshot.rows(_OVERDUE_CLEANUPS, (now,))]
 
 
+# A task with a cleanup deadline but no cancel reason of its own is a cleanup task of a cancelled run.
 _OVERDUE_CLEANUPS = """
 SELECT DISTINCT run_id FROM task INDEXED BY task_cleaning
 WHERE cleanup_until <= ? AND cancel_reason IS NULL AND finished_at IS NULL ORDER BY run_id
 """
+# Selects an unfinished attempt in two cases: its agent's drain deadline is at or before the first parameter, or it was
+# assigned at or before the second and is still not accepted. `CROSS JOIN` makes SQLite loop over the agents first.
 _TO_EVICT = """
 SELECT attempt.id, attempt.agent_id, agent.drain_until
 FROM agent CROSS JOIN attempt INDEXED BY attempt_by_agent ON attempt.agent_id = agent.id
 WHERE agent.state = 'up' AND attempt.state IN ('queued', 'running')
-  AND (agent.drain_until <= ? OR attempt.state = 'queued' AND attempt.assigned_at <= ?)
+  AND (agent.drain_until <= ?
+    OR attempt.state = 'queued' AND attempt.assigned_at <= ?)
 ORDER BY attempt.id
 """
 
@@ -180,6 +189,7 @@ async def plans_of_jobs(snapshot: Snapshot, run_id: str, position: int) -> list[
     return await snapshot.rows(f"SELECT spec, late {_OF_JOBS}", (run_id, position))
 
 
+# The end of a query for the pending jobs of a matrix. The parameters are the run's id and the matrix's position.
 _OF_JOBS: Final = """
 FROM task JOIN task_values USING (run_id, position)
 WHERE run_id = ? AND leg_of = ? AND state = 'pending' ORDER BY late
@@ -189,6 +199,11 @@ SELECT attempt.id, attempt.fence, attempt.run_id, task.name FROM attempt
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY attempt.fence DESC, attempt.id
 """
+# The task and run columns that `_UNPLACED` and `_ASKING` share.
+# - `has_repository` is false if the run has no repository, or if that was removed.
+# - `standing` tells whether the repository's URL still leads to the same repository: same, unconfirmed or replaced.
+# - `is_rollback` is looked up at the matrix task (`leg_of`) for a matrix job.
+# - `late` is the JSON of the values of the task's runtime expressions.
 _OF_TASK: Final = f"""
 run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name, run.debugged,
   task.position, task.cleanup_until, {strict_sql("run.project")} AS is_strict,
@@ -203,6 +218,7 @@ run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name
 """
 _UNPLACED: Final = f"SELECT {_OF_TASK} FROM task JOIN run ON run.id = task.run_id WHERE run.id = ? AND position = ?"
 # ?1 is the attempt's id, ?2 its fencing token, ?3 the agent's incarnation, and ?4 the agent's id or NULL for any agent.
+# `granted` has the labels that the agent's join token granted, or is NULL if it has no credential from a join token.
 _ASKING: Final = f"""
 SELECT attempt.state, agent.info, agent.name AS agent_name, attempt.id AS attempt_id, ?4 AS asker,
   (SELECT labels FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS granted, {_OF_TASK}

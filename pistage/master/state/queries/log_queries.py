@@ -28,10 +28,11 @@ async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = Non
     grow, which would shift the offsets at which clients resume reading.
     """
     rows = await snapshot.rows(_SOURCES, (run_id,))
-    reused = [source for source, decided in rows if decided is not None]
-    has_ended = bool(reused) and await snapshot.row(_ENDED, (run_id, task)) is not None
-    retried = [source for source, decided in rows if decided is None]
-    return [*retried, run_id, *reused] if has_ended else [*retried, run_id]
+    retried = [source for source, first_reuse in rows if first_reuse is None]
+    reused = [source for source, first_reuse in rows if first_reuse is not None]
+    if reused and await snapshot.row(_ENDED, (run_id, task)) is not None:
+        return [*retried, run_id, *reused]
+    return [*retried, run_id]
 
 
 # The earlier runs that supplied tasks. `decided` is the Raft log index of the first reuse, or NULL for a run whose
@@ -40,8 +41,10 @@ _SOURCES: Final = """
 SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key USING (run_id, position)
 WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
 """
+# Selects the position of the task named ?2 in the run ?1, but only if that task has finished.
 _IF_FINISHED: Final = "SELECT position FROM task WHERE run_id = ?1 AND name = ?2 AND finished_at IS NOT NULL"
-# Selects a row if the run ?1 has finished, or if its task ?2 has finished and it or a part of it reused a result.
+# Selects a row in two cases: the run ?1 has finished, or its task ?2 has finished with a reused result. That result may
+# belong to the task itself, to a task within it if it is a call (`WITH_MEMBERS`), or to one of its matrix jobs.
 _ENDED: Final = f"""
 SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
   SELECT 1 FROM task WHERE run_id = ?1 AND reuse_state = 'hit'
@@ -76,7 +79,7 @@ async def attempts_with_output(snapshot: Snapshot, run_id: str) -> dict[str, Att
     callers = await callers_in(snapshot, run_id) if any(row["call_of"] is not None for row in rows) else {}
     return {
         attempt_id: AttemptOrigin(task, number, matrix, tuple(calls_around(task, callers)))
-        for attempt_id, task, number, matrix, _ in rows
+        for attempt_id, task, number, matrix, _call_of in rows
     }
 
 
@@ -96,6 +99,7 @@ async def output_dropped(snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str
     return {row["id"]: (row["at"], row["reason"]) for row in await snapshot.rows(DROPPED, (ids, ids))}
 
 
+#: Both parameters are the same JSON list of run ids: once for runs that exist, and once for runs that were deleted.
 DROPPED = """
 SELECT run.id, run.output_dropped_at AS at, run.output_dropped_reason AS reason
 FROM json_each(?) AS asked JOIN run ON run.id = asked.value WHERE run.output_dropped_at IS NOT NULL
@@ -109,8 +113,8 @@ FROM json_each(?) AS asked JOIN removed_run ON removed_run.id = asked.value
 async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
     """Return a run's finished steps with the sizes of their logs. The result is empty if the run's logs were deleted.
 
-    In each row, `row[2]` is the size of stdout and `row[3]` is how many of its bytes are missing. `row[4]` and `row[5]`
-    are the same for stderr.
+    Each row is (attempt id, step id, stdout bytes, missing stdout bytes, stderr bytes, missing stderr bytes, finish
+    time).
     """
     return await snapshot.rows(_ENDS, (run_id,))
 
@@ -154,8 +158,8 @@ async def runs_to_search(
 
     A filter that is None matches everything.
     """
-    equal = {"project": project, "state": state, "name": name}
-    filters = {column: value for column, value in equal.items() if value is not None}
+    requested = {"project": project, "state": state, "name": name}
+    filters = {column: value for column, value in requested.items() if value is not None}
     conditions = [f"{column} = ?" for column in filters]
     if hides_remote:
         conditions.append(f"NOT {IS_REMOTE}")
@@ -163,6 +167,8 @@ async def runs_to_search(
     return await snapshot.rows(sql, (*filters.values(), before, until, since, count))
 
 
+# `{}` takes the filters. A run was active in the period if it was created before `until` and did not finish before
+# `since`, so the parameters come in that order.
 _TO_SEARCH: Final = """
 SELECT id, name, number FROM run
 WHERE {} AND id < ? AND started_at IS NOT NULL AND output_dropped_at IS NULL
@@ -173,14 +179,18 @@ ORDER BY id DESC LIMIT ?
 
 async def ended_among(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[str]:
     """Return the ids of the given attempts that have finished."""
-    return [row[0] for row in await snapshot.rows(_ENDED_AMONG, (json.dumps(attempt_ids),))]
+    return [attempt_id for (attempt_id,) in await snapshot.rows(_ENDED_AMONG, (json.dumps(attempt_ids),))]
 
 
 async def end_of_probing_run(snapshot: Snapshot, run_id: str) -> int | None:
-    """Return when a run finished, if it has the logs of probes whose attempts were deleted."""
+    """Return when a run finished, if it has the logs of deleted probes. Return None for any other or unfinished run.
+
+    A probe is one attempt of a task that polls for a condition. Old probes are deleted from the state, but their logs
+    remain.
+    """
     sql = "SELECT finished_at FROM run WHERE id = ? AND probe_log_bytes IS NOT NULL AND output_dropped_at IS NULL"
     row = await snapshot.row(sql, (run_id,))
-    return None if row is None else row[0]
+    return None if row is None else row["finished_at"]
 
 
 async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
@@ -193,7 +203,7 @@ async def reported_streams(snapshot: Snapshot, attempt_ids: Sequence[str]) -> li
 @reads_details
 async def attempts_with_logs(snapshot: Snapshot, run_id: str) -> set[str]:
     """Return the ids of a run's attempts for which the agent reported any log output."""
-    return {row[0] for row in await snapshot.rows(_PRINTED, (run_id,))}
+    return {attempt_id for (attempt_id,) in await snapshot.rows(_PRINTED, (run_id,))}
 
 
 async def archivable(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
@@ -232,6 +242,7 @@ JOIN run ON run.id = attempt.run_id AND run.output_dropped_at IS NULL
 LEFT JOIN step ON step.attempt_id = attempt.id
 ORDER BY attempt.id, step.id
 """
+# A stream's size includes its missing bytes, so a stream whose bytes are all missing does not count.
 _PRINTED: Final = """
 SELECT DISTINCT attempt.id FROM attempt JOIN step ON step.attempt_id = attempt.id
 WHERE attempt.run_id = ? AND (
@@ -242,6 +253,7 @@ SELECT run.id, run.finished_at, COALESCE(archived.url, '') AS url, COALESCE(arch
 FROM json_each(?) AS asked JOIN run ON run.id = asked.value LEFT JOIN archived ON archived.run_id = run.id
 WHERE run.finished_at IS NOT NULL AND run.output_dropped_at IS NULL ORDER BY run.id
 """
+# The expression in parentheses is true if the run or its logs were deleted. It must equal the parameter `is_dropped`.
 _ARCHIVED: Final = """
 SELECT archived.run_id, archived.url, archived.place FROM archived LEFT JOIN run ON run.id = archived.run_id
 WHERE (run.id IS NULL OR run.output_dropped_at IS NOT NULL) = ? AND archived.run_id > ? ORDER BY archived.run_id LIMIT ?

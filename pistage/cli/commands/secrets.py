@@ -59,25 +59,38 @@ def scope_text(secret: Any) -> str:
 
     An example is "deployments to production, by runs of shop on os=linux, if approved by alice".
     """
+    runs = _runs_text(secret)
+    environments = secret.get("environments")
+    if not environments:
+        text = runs
+    else:
+        text = f"deployments to {' or '.join(environments)}"
+        if secret.get("repositories") or secret["actions"]:
+            text += f", by {runs}"
+    if secret["agents"]:
+        text += f" on {', '.join(secret['agents'])}"
+    if secret.get("approved_by"):
+        text += f", if approved by {' or '.join(secret['approved_by'])}"
+    if secret["untrusted"]:
+        text += ", untrusted ones too"
+    for suspension in secret.get("suspended", ()):
+        text += f"; suspended for {suspension['repository']}: {suspension['reason']}"
+    return text
+
+
+def _runs_text(secret: Any) -> str:
+    """Describe a secret's actions and repositories, as in "every run", "runs of shop" or "action deploy in shop"."""
     runs = f"action {' or '.join(secret['actions'])}" if secret["actions"] else "every run"
     if secret.get("reach") == "no_repository":
         prefix = f"{runs} in " if secret["actions"] else ""
         runs = f"{prefix}runs without a repository (the project is strict)"
     repositories = secret.get("repositories")
-    if repositories:
-        refs = refs_text(secret["branches"], secret["tags"])
-        subject = f"{runs} in" if secret["actions"] else "runs of"
-        runs = f"{subject} {' or '.join(repositories)}"
-        if refs:
-            runs += f" ({refs})"
-    environments = secret.get("environments")
-    if environments:
-        deployments = f"deployments to {' or '.join(environments)}"
-        runs = f"{deployments}, by {runs}" if repositories or secret["actions"] else deployments
-    agents = f" on {', '.join(secret['agents'])}" if secret["agents"] else ""
-    approved = f", if approved by {' or '.join(secret['approved_by'])}" if secret.get("approved_by") else ""
-    suspended = "".join(f"; suspended for {one['repository']}: {one['reason']}" for one in secret.get("suspended", ()))
-    return f"{runs}{agents}{approved}{', untrusted ones too' if secret['untrusted'] else ''}{suspended}"
+    if not repositories:
+        return runs
+    subject = f"{runs} in" if secret["actions"] else "runs of"
+    text = f"{subject} {' or '.join(repositories)}"
+    refs = refs_text(secret["branches"], secret["tags"])
+    return f"{text} ({refs})" if refs else text
 
 
 @secret_verb.command(
@@ -176,6 +189,7 @@ def set_secret(
         raise click.UsageError("--no-environment cannot be used with --environment")
     if source is not None and file is not None:
         raise click.UsageError("--from cannot be used with --file")
+    # A key that is missing from the body keeps its setting, and an empty list clears it.
     body: dict[str, Any] = {} if untrusted is None else {"untrusted": untrusted}
     for key, given, is_cleared in (
         ("actions", actions, everywhere),
@@ -186,14 +200,16 @@ def set_secret(
         if given or is_cleared:
             body[key] = list(given)
     body |= _rule_of_repositories(**of_repositories)
-    value = None if source is not None else _value(name, file, is_needed=is_new or not body)
-    may_prompt = value is None and source is None and sys.stdin.isatty()
-    if may_prompt and _selects_value(config, name, body):
-        value = _prompted(name, may_keep=True) or None
+    value: str | None = None  # stays None if the secret keeps its value or has an external source
     if source is not None:
         body["source"] = source
-    if value is not None:
-        body["value"] = value
+    else:
+        # Without any restriction to change, the command can only be meant to set a value.
+        value = _value(name, file, is_needed=is_new or not body)
+        if value is None and sys.stdin.isatty() and _selects_value(config, name, body):
+            value = _prompted(name, may_keep=True) or None
+        if value is not None:
+            body["value"] = value
 
     try:
         secret = call_cluster(config, lambda client: client.put_secret(name, body, is_new=is_new), may_found=True)
@@ -265,7 +281,7 @@ def _value(name: str, file: Path | None, *, is_needed: bool) -> str | None:
         raise PistageError(
             Code.INVALID, f"{display_name(file or _STDIN)} contains a NUL byte, so it is not text", hint=_NO_TEXT
         )
-    if value.count("\n") == 1:
+    if value.count("\n") == 1:  # a single line loses its line ending, whereas a longer file stays as it is
         value = value.removesuffix("\n").removesuffix("\r")
     if not value and (is_needed or file is not None):
         raise PistageError(Code.USAGE, "the value is empty", hint="write it to standard input, or name a --file")
@@ -281,13 +297,14 @@ def _selects_value(config: Config[ClientConfig], name: str, body: dict[str, Any]
     if not (body.get("environments") or body.get("repositories")):
         return False
     secrets = call_cluster(config, lambda client: all_items(client.fetch_secrets), may_found=True)
-    values = [one for one in secrets if one["name"] == name]
+    values = [one for one in secrets if one["name"] == name]  # the list has an item for each value of a secret
     if any(one.get("environments") for one in values):
         return bool(body.get("environments"))
-    return len(values) > 1
+    return len(values) > 1  # the repositories have their own values
 
 
 def _prompted(name: str, *, may_keep: bool = False) -> str:
+    """Ask for the value at a hidden prompt. With `may_keep`, the answer may be "", which keeps the current value."""
     import getpass
 
     value = getpass.getpass(f"{name}{' (empty to change only the restrictions)' if may_keep else ''}: ")
@@ -324,7 +341,7 @@ async def remove_secrets(
     owner = environment or repository
     for name in dict.fromkeys(names):  # `ls -o name` prints a name for each value
         await client.delete_secret(name, environment=environment, repository=repository)
-        stdio.print_message(f"{name}: removed{f' from {owner}' if owner else ''}")
+        stdio.print_message(f"{name}: removed from {owner}" if owner else f"{name}: removed")
     stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 

@@ -65,7 +65,7 @@ class AgentFileAccess:
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
         self._replica = replica
         self.blocks = blocks
-        self._key = (token or "").encode("utf-8", "surrogateescape")
+        self._key = (token or "").encode("utf-8", "surrogateescape")  # for the keyed hash in `layer_scope`
         self._receipts = UploadReceipts(blocks, token)
         self._readable: OrderedDict[str, _Readable] = OrderedDict()  # by attempt id, most recently used last
 
@@ -126,6 +126,7 @@ class AgentFileAccess:
 
     async def _may_read(self, agent: InvitedAgent, digest: bytes) -> bool:
         attempts = await self._running(agent)
+        # Try the cached permissions first. Then load the attempts' bundles one by one, until one has the block.
         if any(self._is_readable(attempt["id"], digest) for attempt in attempts):
             return True
         for attempt in attempts:
@@ -155,7 +156,7 @@ class AgentFileAccess:
                 bundles.append(checkout)
             with suppress(PistageError):  # a finished attempt, or missing files, must not block other attempts
                 bundles += await _caches_of(snapshot, attempt, task)
-                named = replace(task, name=attempt["name"])
+                named = replace(task, name=attempt["name"])  # a matrix job needs its own name, not that of its matrix
                 bundles += [one.bundle for one in await file_queries.files_at_start(snapshot, attempt["run_id"], named)]
         return bundles
 
@@ -189,7 +190,7 @@ class AgentFileAccess:
             if not task:
                 continue
             stores_files = task.artifacts or task.has_build or _cache_keys(task)
-            if stores_files or await self._checkout_of(attempt, task):
+            if stores_files or await self._checkout_name_of(attempt, task):
                 return True
         return False
 
@@ -207,7 +208,8 @@ class AgentFileAccess:
         what others have stored.
         """
         sent = await self._receipts.issued(agent.credential, digests)
-        # An image build stores layers again that it may already download. It gets their receipts without an upload.
+        # An image build stores all its layers, including those that it restored from the cache. It may download those
+        # blocks anyway, so it gets receipts for them without uploading them.
         for attempt in await self._running(agent):
             readable = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
             task = await self._task_of(attempt["id"]) if readable else None
@@ -242,7 +244,7 @@ class AgentFileAccess:
             return event
         log.warning("agent=%s attempt=%s reported files that it has not uploaded", agent.agent_id, event.attempt_id)
         if isinstance(event, CacheStored) or event.name.startswith(STORED_CHECKOUT):
-            return None
+            return None  # the attempt can succeed without its cache or stored checkout
         async with self._replica.reader.single() as snapshot:
             # After a restart, an agent repeats its events, including checkpoints whose receipts were deleted long ago.
             if await file_queries.is_recorded(snapshot, attempt["run_id"], event):
@@ -259,8 +261,9 @@ class AgentFileAccess:
         async with self._replica.reader.single() as snapshot:
             credential = await invitation_queries.credential(snapshot, agent.credential)
         granted_from = None if credential is None else credential["granted_from"]
-        # `granted_from` and `fence` are Raft log indexes. An attempt that was assigned before `granted_from` may have
-        # uploaded its files to masters of an older version, which stored no upload receipts.
+        # This is for attempts that span an upgrade. Receipts are required for this credential from the Raft log index
+        # `granted_from` on, and not at all while it is None. An attempt that was assigned earlier (at index `fence`)
+        # may have uploaded its files to masters of an older version, which stored no receipts.
         if granted_from is None or attempt["fence"] < granted_from:
             return True
         digests = await self._digests_in(event.bundle)
@@ -273,11 +276,11 @@ class AgentFileAccess:
     async def _is_declared(self, attempt: Row, task: Task, event: ArtifactStored | CacheStored) -> bool:
         """Return whether the task is meant to store a cache with the event's key, or an artifact with its name."""
         if isinstance(event, CacheStored):
-            if event.files_hash.startswith(LAYERS_KEY):
+            if event.files_hash.startswith(LAYERS_KEY):  # the layers of an image build, under the task's own prefix
                 return task.has_build and event.key == LAYERS_KEY and event.files_hash.startswith(layers_prefix(task))
             return event.key in _cache_keys(task)
         if event.name.startswith(STORED_CHECKOUT):
-            return event.name == await self._checkout_of(attempt, task)
+            return event.name == await self._checkout_name_of(attempt, task)
         is_image = task.has_build and event.name.startswith(IMAGE_ARTIFACT)
         return is_image or any(artifact.name == event.name for artifact in task.artifacts)
 
@@ -291,7 +294,8 @@ class AgentFileAccess:
         async with self._replica.reader.single() as snapshot:
             return await assignment_queries.task_of_attempt(snapshot, attempt_id)
 
-    async def _checkout_of(self, attempt: Row, task: Task | None) -> str:
+    async def _checkout_name_of(self, attempt: Row, task: Task | None) -> str:
+        """Return the artifact name under which the attempt stores its checkout, or "" if it stores none."""
         async with self._replica.reader.single() as snapshot:
             return await checkout_queries.name_to_store(snapshot, attempt["id"], task)
 
@@ -327,7 +331,8 @@ def _cache_keys(task: Task | None) -> set[str]:
 
 async def _caches_of(snapshot: Snapshot, attempt: Row, task: Task) -> list[str]:
     """Return the digests of all stored caches that an attempt's steps could restore, newest first."""
-    storing = await file_queries.storing_attempt(snapshot, attempt["id"], attempt["fence"], None)
+    # The attempt is one of the requesting agent's own, so the query need not check the agent.
+    storing = await file_queries.storing_attempt(snapshot, attempt["id"], attempt["fence"], agent_id=None)
     found = [
         await file_queries.best_cache(snapshot, storing, key, files_hash)
         for key in sorted(_cache_keys(task))

@@ -66,8 +66,8 @@ class PodPlacement:
         self._template = template
         self._name = specs.pod_name(assign)
         self._containers = specs.containers_of(assign.task, site.settings)
-        self._auths: list[tuple[str, RegistryAuth]] = []
-        self._made_logins: set[str] = set()
+        self._auths: list[tuple[str, RegistryAuth]] = []  # each login, after the registry or repository that it is for
+        self._made_logins: set[str] = set()  # the names of the image pull Secrets that have been created
         self._throttled: set[str] = set()  # containers whose image pull is throttled
         self._tell: ReportWaiting | None = None
         self._tell_progress: ReportWaiting | None = None
@@ -113,7 +113,7 @@ class PodPlacement:
         """Report a new reason for the wait, at a limited rate. `is_stuck` marks a problem, as opposed to progress."""
         now = asyncio.get_running_loop().time()
         is_within_rate = self._report_count < _REASONS_OFTEN or now - self._last_reported_at > _EVENTS_MAX_S
-        is_due = is_within_rate or is_stuck != self._is_stuck
+        is_due = is_within_rate or is_stuck != self._is_stuck  # getting stuck or unstuck is always reported
         tell = self._tell if is_stuck else self._tell_progress
         if tell is not None and reason != self._last_reason and is_due:
             self._last_reason = reason
@@ -147,12 +147,15 @@ class PodPlacement:
             except KubernetesGoneError as gone:
                 await self._report_waiting(f"Kubernetes does not answer: {gone}")
             except KubernetesError as error:
-                if not error.is_passing and _BEING_REMOVED not in error.message:
+                is_temporary = error.is_passing or _BEING_REMOVED in error.message
+                if not is_temporary:
                     reason = f"Kubernetes rejected its pod: {error.message}"
                     if " per PersistentVolumeClaim " in reason:
                         reason += "; set kubernetes_volume_size within the namespace's LimitRange"
                     raise ExecutionError(FailureClass.REFUSED, reason) from None
-                message = error.message.partition(" is forbidden: ")[2] or error.message
+                # Of `pods "NAME" is forbidden: exceeded quota: …`, report only the cause.
+                _, _, cause = error.message.partition(" is forbidden: ")
+                message = cause or error.message
                 await self._report_waiting(f"Kubernetes has not accepted its pod yet: {message}")
             await asyncio.sleep(backoff.take())
 
@@ -163,7 +166,7 @@ class PodPlacement:
         if (owner := namespace.anchor.owner) is None:
             raise KubernetesGoneError("the agent has not created its owner Job yet")
         logins = self._login_names(len(self._auths))
-        for volume in assign.used_volumes or ():
+        for volume in assign.used_volumes or ():  # earlier tasks have used these volumes, so their claims must exist
             name = specs.claims_of(assign, owner.agent_id)[volume]
             found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
             if not found or "deletionTimestamp" in found[0]["metadata"]:
@@ -177,7 +180,7 @@ class PodPlacement:
         if namespace.watch.follow(self._name).state is not None:
             return  # an earlier try created the pod, and a quota would count it twice
         made = await namespace.admission.create(assign, self._template, owner, logins=logins)
-        made = made or await self._api.fetch("pods", self._name)
+        made = made or await self._api.fetch("pods", self._name)  # `create` returns None if the pod already exists
         if made is None:
             raise KubernetesGoneError("its pod has disappeared")
         namespace.watch.note_created(made)
@@ -188,7 +191,7 @@ class PodPlacement:
         Existence is checked first, because a full quota rejects a creation before Kubernetes notices the duplicate
         name.
         """
-        known = self._namespace.claims.setdefault(self._assign.run_id, {})
+        known = self._namespace.claims.setdefault(self._assign.run_id, {})  # name -> whether its creation is confirmed
         was_made = known.setdefault(name, False)
         found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
         if not found or "deletionTimestamp" in found[0]["metadata"]:
@@ -228,34 +231,34 @@ class PodPlacement:
         """
         watched = self._namespace.watch.follow(self._name)
         now = asyncio.get_running_loop().time
-        most_s = self._namespace.settings.pull_timeout
+        timeout_s = self._namespace.settings.pull_timeout
         backoff = BackoffDelay(_EVENTS_MIN_S, _EVENTS_MAX_S)
-        since = looked_at = now()
+        scheduled_at = events_read_at = now()
         while True:
             state = watched.state
             assert state is not None, "it was created"
             self._raise_failure(state)
             if all(one.name in state.containers and state.containers[one.name].is_running for one in self._containers):
                 return state
-            if not state.node:
-                since = looked_at = now()
+            if not state.node:  # not scheduled yet, so both timers restart
+                scheduled_at = events_read_at = now()
                 if state.unscheduled:
                     await self._report_waiting(f"no node can take its pod: {state.unscheduled}")
-            elif not state.containers and now() - since > self._namespace.settings.kubernetes_lease:
+            elif not state.containers and now() - scheduled_at > self._namespace.settings.kubernetes_lease:
                 raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
-            elif now() - since > most_s:
-                reason = f"its pod did not start within the pull_timeout of {most_s:g} s: {self._last_reason}"
+            elif now() - scheduled_at > timeout_s:
+                reason = f"its pod did not start within the pull_timeout of {timeout_s:g} s: {self._last_reason}"
                 raise ExecutionError(FailureClass.PULL, reason)
-            elif now() - looked_at >= backoff.delay_s:
+            elif now() - events_read_at >= backoff.delay_s:
                 reason, phase = await self._reason_in_events(state)
                 pull.close()
                 if phase is Phase.PULL:
                     pull.enter_context(timed(phase))
                 await self._report_waiting(reason, is_stuck=phase is Phase.CAPACITY)
-                looked_at = now()
+                events_read_at = now()
                 backoff.increase()
-            if state is watched.state:
-                wake_at = min(looked_at + backoff.delay_s, since + most_s)
+            if state is watched.state:  # a new state that arrived during the awaits above is examined at once
+                wake_at = min(events_read_at + backoff.delay_s, scheduled_at + timeout_s)
                 await watched.wait(max(_RETRY_MIN_S, wake_at - now()))
 
     def _raise_failure(self, state: PodState) -> None:
@@ -298,13 +301,14 @@ class PodPlacement:
             raise ExecutionError(FailureClass.PULL, f"{blocked}: image {known.image} could not be pulled: {message}")
         if _cannot_start(known) or _lacks_user(known):
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which could not be started: {known.message}")
-        # A restart that is still running may succeed, so it does not count yet. Running does not excuse the earlier
-        # ones, because a sidecar that its startup probe keeps killing may appear as running in every status update.
+        # A restart that is still running may succeed, so it does not count yet. The earlier restarts count even then,
+        # because a sidecar that its startup probe keeps killing may appear as running in every status update.
         failed_restarts = known.restarts - 1 if known.is_running else known.restarts
         if failed_restarts >= _INIT_RESTARTS_MAX:
             raise ExecutionError(FailureClass.LOST, f"{blocked}, which keeps exiting: {known.ending}")
 
     def _pull_error(self, name: str, known: ContainerState) -> str:
+        """Return why a container's image could not be pulled, with passwords masked, or "" if no pull has failed."""
         if known.waits not in _NOT_PULLED or self._is_throttled(name, known):
             return ""
         message = known.message or known.waits
@@ -332,8 +336,9 @@ class PodPlacement:
         starting = f"its pod is starting on the node {state.node}"
         awaited = {one.name: state.containers.get(one.name, ContainerState()) for one in self._containers}
         if state.blocker is not None:
-            starting += f", and waits for the init container {state.blocker[0]}"
-            awaited = dict([state.blocker])
+            blocker_name, blocker_state = state.blocker
+            starting += f", and waits for the init container {blocker_name}"
+            awaited = {blocker_name: blocker_state}
         if delayed := next(filter(_is_delayed, awaited.values()), None):
             return f"{starting}: {delayed.message}", Phase.CAPACITY
         try:
@@ -348,8 +353,9 @@ class PodPlacement:
         name = last["involvedObject"].get("fieldPath", "").partition("{")[2].removesuffix("}")
         about = f"container {name}: " if name and name not in awaited else ""
         reason = f"{starting}: {about}{last.get('message', '')}"
-        progress = Phase.PULL if last["reason"] == "Pulling" else Phase.CONTAINER
-        return reason, Phase.CAPACITY if last.get("type") == "Warning" else progress
+        if last.get("type") == "Warning":
+            return reason, Phase.CAPACITY
+        return reason, Phase.PULL if last["reason"] == "Pulling" else Phase.CONTAINER
 
 
 def _cannot_start(container: ContainerState) -> bool:

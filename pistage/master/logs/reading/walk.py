@@ -11,7 +11,6 @@ import heapq
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from functools import partial
-from itertools import count, takewhile
 from pathlib import Path
 from typing import Protocol
 
@@ -23,6 +22,8 @@ from pistage.master.logs.run_index import FrameRecord, StreamKey
 from pistage.value import Frozen, Mutable, replace
 
 _RECORDS_AT_ONCE = 512
+# Notices of lost output have no records in the index. They get numbers far above all real ones, so that they come last.
+_FIRST_LOST_NUMBER = SOURCE_RECORDS_MAX // 2
 _SORTED_AT_ONCE = 1 << 16  # records buffered for sorting; about 30 MB
 
 
@@ -119,12 +120,13 @@ class RecordWalk(Mutable, kw_only=False):
     async def batches(self, start: OutputPosition) -> AsyncGenerator[PieceBatch, None]:
         """Yield the selected logs in batches of chunks, from position `start`.
 
-        If the reader follows the logs live (`is_followed`), wait for new output until the run finishes.
+        Each source yields any notices of logs that retention has deleted, then its records, then any notices of lost
+        output. If the reader follows the logs live (`is_followed`), wait for new output until the run finishes.
         """
         lines = start.lines
-        # The list of sources can grow during the loop, so its length is checked before each pass.
-        for source in takewhile(lambda one: one < len(self.selection.sources), count(start.source)):
-            skipped = start if source == start.source else OutputPosition()
+        source = start.source
+        while source < len(self.selection.sources):  # the list of sources can grow during the loop
+            skipped = start if source == start.source else OutputPosition()  # later sources are read from their start
             at = skipped.record
             dropped = _gap_pieces(source, 0, await self.live.dropped(self.selection, source), lines)
             dropped = [piece for piece in dropped if piece.number >= at]
@@ -134,19 +136,20 @@ class RecordWalk(Mutable, kw_only=False):
                 async for number, records in pages:
                     await self._update_attempts(source, records)
                     batch, lines = self._select(source, number, records, lines, skipped)
-                    skipped = OutputPosition()
+                    skipped = OutputPosition()  # only the first page can start inside a record
                     if batch:
                         yield batch
             if self.is_followed and self.selection.is_growing(source):
                 await self.live.update_sources(self.selection)
             lost = await self.live.lost(self.selection, source)
-            # These notices have no records in the index. They get numbers far above all real ones, so they come last.
-            lost_pieces = _gap_pieces(source, SOURCE_RECORDS_MAX // 2, lost, lines)
+            lost_pieces = _gap_pieces(source, _FIRST_LOST_NUMBER, lost, lines)
             lost_pieces = [piece for piece in lost_pieces if piece.number >= at]
             if lost_pieces:
                 yield lost_pieces
+            source += 1
 
     async def _update_attempts(self, source: int, records: Sequence[FrameRecord]) -> None:
+        """Reload the selected run's attempts if its records mention one that the selection does not know yet."""
         known = self.selection.attempts
         if self.selection.sources[source] != self.selection.run_id:
             return
@@ -157,6 +160,7 @@ class RecordWalk(Mutable, kw_only=False):
         """Yield pages of a run's index from record `at` on, each with the number of its first record."""
         run_id = self.selection.sources[source]
         if not self.is_followed or not self.selection.is_growing(source):
+            # A source that was added during the walk has no entry in `ends`.
             end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
             while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, end - at)):
                 yield at, records
@@ -188,19 +192,22 @@ class RecordWalk(Mutable, kw_only=False):
         batch: PieceBatch = []
         query = self.selection.query
         is_timed = query.is_timed and not self.has_all_times
-        skip = skipped.skip
-        inner = skipped.inner
+        skipped_bytes = skipped.skip
+        skipped_lines = skipped.inner
         for here, record in enumerate(records, number):
             if not record.is_barrier and self.selection.includes(source, record.key):
                 if not is_timed or query.includes_time(record.at):
-                    kept = max(0, record.kept - skip)
-                    batch.append(OutputPiece(source, here, record, lines + inner, skip, kept, missing_of(record)))
+                    kept = max(0, record.kept - skipped_bytes)
+                    lines_before = lines + skipped_lines
+                    piece = OutputPiece(source, here, record, lines_before, skipped_bytes, kept, missing_of(record))
+                    batch.append(piece)
                 lines += record.lines
-            skip = inner = 0
+            skipped_bytes = skipped_lines = 0  # only the first record is cut
         return batch, lines
 
 
 def _gap_pieces(source: int, number: int, gaps: Sequence[tuple[FrameRecord, MissingOutput]], lines: int) -> PieceBatch:
+    """Convert notices of missing output to chunks without data, numbered from `number` on."""
     return [
         OutputPiece(source, here, record, lines, missing=missing) for here, (record, missing) in enumerate(gaps, number)
     ]
@@ -217,16 +224,20 @@ async def sorted_by_time(batches: AsyncIterator[PieceBatch]) -> AsyncGenerator[P
         ready: PieceBatch = []
         for piece in batch:
             # A clock may have been set back, but a chunk must never be sorted before an earlier one of the same stream.
-            at = latest[piece.record.key] = max(piece.record.at, latest.get(piece.record.key, 0))
+            stream = piece.record.key
+            at = max(piece.record.at, latest.get(stream, 0))
+            latest[stream] = at
             entry = (at, piece.id, piece)
             if len(held) < _SORTED_AT_ONCE:
                 heapq.heappush(held, entry)
             else:
-                ready.append(heapq.heappushpop(held, entry)[2])
+                _, _, oldest = heapq.heappushpop(held, entry)
+                ready.append(oldest)
         if ready:
             yield ready
     while held:
-        yield [heapq.heappop(held)[2] for _ in range(min(len(held), _RECORDS_AT_ONCE))]
+        entries = [heapq.heappop(held) for _ in range(min(len(held), _RECORDS_AT_ONCE))]
+        yield [piece for _, _, piece in entries]
 
 
 async def limit_batches(
@@ -235,22 +246,22 @@ async def limit_batches(
     """Apply a client's offset and limit to batches of log chunks.
 
     If `unit` is bytes, the first `skip_bytes` bytes are dropped. The output stops after `limit` bytes or chunks,
-    depending on `unit`.
+    depending on `unit`. Lines are not counted here.
     """
     async for batch in batches:
         kept: PieceBatch = []
         for piece in batch:
             if limit <= 0:
                 break
-            if skip_bytes and unit is OutputUnit.BYTE:
-                passed = min(skip_bytes, piece.kept)
-                skip_bytes -= passed
-                piece = replace(piece, skip=piece.skip + passed, kept=piece.kept - passed)  # noqa: PLW2901
-                if not piece.kept:
-                    continue
             if unit is OutputUnit.PIECE:
                 limit -= 1
             elif unit is OutputUnit.BYTE:
+                if skip_bytes:
+                    passed = min(skip_bytes, piece.kept)
+                    skip_bytes -= passed
+                    piece = replace(piece, skip=piece.skip + passed, kept=piece.kept - passed)  # noqa: PLW2901
+                    if not piece.kept:
+                        continue
                 if piece.kept > limit:
                     piece = replace(piece, kept=limit)  # noqa: PLW2901
                 limit -= piece.kept
@@ -270,7 +281,7 @@ async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> Asy
         yield [
             replace(piece, skip=piece.skip + at, kept=min(bytes_max, piece.kept - at))
             for piece in batch
-            for at in range(0, max(1, piece.kept), bytes_max)
+            for at in range(0, max(1, piece.kept), bytes_max)  # a chunk without data still yields one part
         ]
 
 

@@ -28,7 +28,9 @@ _COMMENT: Final = """
 SELECT ref, commit_id, pull_request, files, skips, fence, at, problem FROM pull_comment
 WHERE repository_id = ? AND ref = ? AND is_final = 0
 """
-# `is_deploying` ignores previews (`review/*`). A unary `+` only keeps SQLite from using an index on that column.
+# `is_asking` means that the run waits for an approval. `is_deploying` means that it has a deployment other than a
+# preview (`review/*`). A skipped deployment counts only if it is protected: started from the default branch, or allowed
+# by the environment's rule. A unary `+` only keeps SQLite from using an index on that column.
 _RUN: Final = f"""
 SELECT number, reason, git_ref, git_commit, is_untrusted, finished_at,
   {run_queries.HAS_PRIVATE_FILES} AS has_private_files,
@@ -64,7 +66,7 @@ class CommentedRun(Frozen):
     is_waiting: bool  # for an approval
     is_debugged: bool
     is_untrusted: bool
-    is_of_other_commit: bool  # `paths` relies on its result
+    is_of_other_commit: bool  # it ran for an earlier commit, and `paths` skipped the file for the latest one
     has_details: bool  # the comment shows what its steps reported
     finished_at: int | None
 
@@ -74,8 +76,8 @@ class OpenComment(Frozen):
 
     pull_request: PullRequest
     commit: str
-    fence: int
-    at: int
+    fence: int  # the Raft log index of the pull request's last new commit or run
+    at: int  # the time of that change
     state: State | None
     runs: tuple[CommentedRun, ...]
 
@@ -116,10 +118,12 @@ async def open_comment(snapshot: Snapshot, repository: StoredRepository, ref: st
     if head is None:
         return None
     about: PullRequest = codec.from_json(PullRequest, head["pull_request"])
-    row = await head_queries.repository(snapshot, repository.project, repository.name)
-    assert row is not None  # the comment is deleted with its repository
-    runs = await head_queries.runs_of_head(snapshot, row, head)
-    # The result of an older commit must neither be shown nor fail this one. It only proves that the file needs a run.
+    repository_row = await head_queries.repository(snapshot, repository.project, repository.name)
+    assert repository_row is not None  # the comment is deleted with its repository
+    # The comment's row has a copy of the columns of `head`, so it can stand in for that row.
+    runs = await head_queries.runs_of_head(snapshot, repository_row, head)
+    # A run that is not current, such as one for an older commit, is not shown. It still tells `head_state_of` that its
+    # file needs a run. It is passed as succeeded, so that an old failure does not fail the latest commit.
     counted = [run if run.is_current else replace(run, state=State.SUCCEEDED) for run in runs]
     state = head_state_of(counted, head_queries.due_files(head)).state
     current = dict.fromkeys(run for run in runs if run.is_current)
@@ -139,17 +143,18 @@ async def run_details(
 ) -> RunDetails:
     """Load what a run reported, with its coverage compared to a passing run of `merge_base` on the branch `base`."""
     coverage = await _coverage(snapshot, run.id)
-    place = (repository.project, merge_base, BRANCHES + base, run.file, repository.id)
-    base_runs = await snapshot.rows(_OF_BASE, place) if coverage and merge_base else []
+    parameters = (repository.project, merge_base, BRANCHES + base, run.file, repository.id)
+    base_runs = await snapshot.rows(_OF_BASE, parameters) if coverage and merge_base else []
     for row in base_runs:
         if await head_queries.state_of_check(snapshot, row) is not State.SUCCEEDED:
             continue
-        for task, known in (await _coverage(snapshot, row["id"])).items():
+        base_coverage = await _coverage(snapshot, row["id"])
+        for task, of_base in base_coverage.items():
             own = coverage.get(task)
-            if not own or own.base is not None:
+            if not own or own.base is not None:  # the task has no coverage, or a newer run has supplied its base
                 continue
-            if not own.is_partial and not known.is_partial:
-                coverage[task] = replace(own, base=known.percent)
+            if not own.is_partial and not of_base.is_partial:
+                coverage[task] = replace(own, base=of_base.percent)
     reuse = await reuse_queries.of_run(snapshot, run.id)
     return RunDetails(
         problems=await run_problems(snapshot, run.id),
@@ -179,10 +184,11 @@ async def _commented(
     state = _coarse(run.state)
     is_untrusted = row["is_untrusted"] is not None
     ref = row["git_ref"]
-    # Any reader can open a pull request from an existing branch. That must not publish what its deployments report.
+    # Anyone who can read the repository can open a pull request from an existing branch, such as a release branch. The
+    # comment must not then publish what that branch's deployments reported.
     is_of_branch = not about.is_fork and ref == BRANCHES + about.branch
-    is_topic = is_of_branch and about.branch != repository.default_branch and not row["is_deploying"]
-    is_of_pull_request = row["git_commit"] == commit and (ref == about.ref or is_topic)
+    is_of_topic_branch = is_of_branch and about.branch != repository.default_branch and not row["is_deploying"]
+    is_of_pull_request = row["git_commit"] == commit and (ref == about.ref or is_of_topic_branch)
     # Private files come from another repository that the pipeline calls, which the comment's readers may not see.
     may_publish = is_of_pull_request and not is_untrusted and not row["has_private_files"]
     return CommentedRun(

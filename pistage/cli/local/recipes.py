@@ -48,6 +48,7 @@ class Recipe:
 
 
 def pip(read: Read, *, is_package: bool = True) -> Recipe:
+    """Return a recipe that installs with pip. If `is_package`, the project itself is installed too."""
     declared = declared_for_tests(read)
     files = declared.files
     if not is_package or read("requirements.txt"):
@@ -62,14 +63,14 @@ def pip(read: Read, *, is_package: bool = True) -> Recipe:
     install = ["pip install 'pip>=25.1'  # for --group"] if declared.groups else []
     install += [f"pip install -r {file}" for file in hashed]
     install += [" ".join(["pip install", *words, *declared.packages, "pytest"])]
-    return _python(read, install, "", "~/.cache/pip", ("pyproject.toml", "setup.cfg", *files))
+    return _python(read, install, runner="", cached="~/.cache/pip", locks=("pyproject.toml", "setup.cfg", *files))
 
 
 def uv(read: Read) -> Recipe:
     declared = declared_for_tests(read)
     chosen = [*(f"--extra {one}" for one in declared.extras), *(f"--group {one}" for one in declared.groups)]
     install = ["pip install uv", " ".join(["uv sync --locked", *chosen]), f"uv pip install {declared.rest}"]
-    return _python(read, install, "uv run --no-sync ", "~/.cache/pip, ~/.cache/uv")
+    return _python(read, install, runner="uv run --no-sync ", cached="~/.cache/pip, ~/.cache/uv")
 
 
 def poetry(read: Read) -> Recipe:
@@ -77,7 +78,7 @@ def poetry(read: Read) -> Recipe:
     chosen = [*(f"--extras {one}" for one in declared.extras), *(f"--with {one}" for one in declared.groups)]
     install = ["pip install poetry", " ".join(["poetry install", *chosen]), f"poetry run pip install {declared.rest}"]
     # Do not cache Poetry's virtual environments: a package would remain there after the project dropped it.
-    return _python(read, install, "poetry run ", "~/.cache/pip, ~/.cache/pypoetry/artifacts")
+    return _python(read, install, runner="poetry run ", cached="~/.cache/pip, ~/.cache/pypoetry/artifacts")
 
 
 def node(read: Read, *, tool: str = "npm") -> Recipe:
@@ -97,7 +98,8 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
     install, cached = install_and_cache_by_tool[tool]
     if tool == "yarn" and version < 14:
         # These versions have no Corepack. Their images include Yarn, but another installation of Node.js may not.
-        install = ("command -v yarn || npm install --global yarn@1", *install[1:])
+        _corepack, *without_corepack = install
+        install = ("command -v yarn || npm install --global yarn@1", *without_corepack)
     build = (f"{tool} run build",) if "build" in scripts else ()
     recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)
     if is_bun:
@@ -108,18 +110,24 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
     if "no test specified" in script:  # the placeholder that `npm init` writes
         return recipe
     test = f"{tool} run test"
-    with_options = f"{test} --" if tool == "npm" else test
-    # Options that are appended to the npm script reach only its last command. Add none if the script sets its own
-    # reporter, since they could conflict.
-    last = "" if "reporter" in script else re.split(r"[;&|]", script)[-1]
+    if "reporter" not in script:  # a reporter of the script's own could conflict with another
+        has_jest_junit = "jest-junit" in table_at(package, "devDependencies")
+        test = _with_junit_reporter(test, script, tool=tool, version=version, has_jest_junit=has_jest_junit)
+    return replace(recipe, test=(test,), reports=_REPORT if "junit" in test else "")
+
+
+def _with_junit_reporter(test: str, script: str, *, tool: str, version: int, has_jest_junit: bool) -> str:
+    """Make `test`, the command that runs the npm script `script`, write junit.xml if its test runner can."""
+    with_options = f"{test} --" if tool == "npm" else test  # npm passes on only the options after `--`
+    last = re.split(r"[;&|]", script)[-1]  # appended options reach only the script's last command
     # The command may follow variable assignments, as in `CI=1 vitest run`.
     if re.match(r"\s*(\w+=\S* +)*vitest(\s|$)", last):
-        test = f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
-    elif re.match(r"\s*(\w+=\S* +)*jest(\s|$)", last) and "jest-junit" in table_at(package, "devDependencies"):
-        test = f"JEST_JUNIT_OUTPUT_FILE=junit.xml {with_options} --reporters=default --reporters=jest-junit"
-    elif re.match(r"\s*node .*--test(\s|$)", last) and version >= 20:  # it has a JUnit reporter
-        test = f"NODE_OPTIONS='{_NODE_SPEC} {_NODE_JUNIT}' {test}"
-    return replace(recipe, test=(test,), reports=_REPORT if "junit" in test else "")
+        return f"{with_options} --reporter=default --reporter=junit --outputFile=junit.xml"
+    if re.match(r"\s*(\w+=\S* +)*jest(\s|$)", last) and has_jest_junit:
+        return f"JEST_JUNIT_OUTPUT_FILE=junit.xml {with_options} --reporters=default --reporters=jest-junit"
+    if re.match(r"\s*node .*--test(\s|$)", last) and version >= 20:  # Node.js 20 has a JUnit reporter
+        return f"NODE_OPTIONS='{_NODE_SPEC} {_NODE_JUNIT}' {test}"
+    return test
 
 
 def go(read: Read) -> Recipe:
@@ -171,6 +179,8 @@ def composer(read: Read) -> Recipe:
     has_pest = "pestphp/pest" in table_at(package, "require-dev")
     extensions = ", ".join(one for one in table_at(package, "require") if re.fullmatch(r"ext-[\w-]{1,40}", one))
     is_configured = any(read(f"phpunit.{ending}") for ending in ("xml", "xml.dist", "dist.xml"))
+    runner = "pest" if has_pest else "phpunit"
+    directory = "" if is_configured else " tests"  # without a configuration, the runner must be told where to look
     note = ""
     if extensions:
         note = f"the project requires {extensions}; if composer:2 lacks one, name an image that has it"
@@ -180,9 +190,7 @@ def composer(read: Read) -> Recipe:
         install=("composer install --no-interaction",),
         install_cache="/tmp/cache",
         locks=("composer.lock",),
-        test=(
-            f"vendor/bin/{'pest' if has_pest else 'phpunit'} --log-junit junit.xml{'' if is_configured else ' tests'}",
-        ),
+        test=(f"vendor/bin/{runner} --log-junit junit.xml{directory}",),
         reports=_REPORT,
     )
     return replace(recipe, test=("composer test",), reports="") if "test" in table_at(package, "scripts") else recipe
@@ -193,7 +201,7 @@ def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
     every = (recipe, *others)
     tools = []
     for other in others:
-        name, _, version = other.image.partition(":")
+        name, _, version = other.image.partition(":")  # the image `node:22` becomes the tool `node` in version 22
         tools.append((name, version))
     tools += [tool for one in every for tool in one.tools]
     if recipe.image.startswith(("eclipse-temurin:", "maven:")):  # these images lack Make
@@ -202,10 +210,10 @@ def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
     return replace(
         recipe,
         tools=tuple(tools),
-        install=tuple(command for command in install if command != _GO_REPORTER),
+        install=tuple(command for command in install if command != _GO_REPORTER),  # there are no reports
         install_cache=", ".join(one.install_cache for one in every if one.install_cache),
         locks=tuple(lock for one in every for lock in one.locks),
-        build=tuple(command for one in reversed(every) for command in one.build),
+        build=tuple(command for one in reversed(every) for command in one.build),  # the main language builds last
         test=(f"{''.join(one.runner for one in every)}make {target}",),
         reports="",
     )

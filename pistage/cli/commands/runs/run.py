@@ -6,7 +6,8 @@
 2. The target is omitted or is a file in .pistage/, so files of the working tree run, locally or with `--remote`.
 3. Any other file, or a registered action, is submitted as it is. This may register triggers instead of starting a run.
 
-On each path, `more` holds the keys of the request that come from options, such as `with` and `only`.
+On each path, `more` holds the keys of the request that come from options, such as `with` and `only`. `ref` collects
+the options `--branch`, `--tag` and `--commit`. `choice.run` is the earlier run that `--like` reproduces, if any.
 """
 
 from __future__ import annotations
@@ -126,10 +127,7 @@ def run_verb(
     fmt: str = "table",
     **ref: str | None,
 ) -> int:
-    if verbose:
-        from pistage.cli.process.diagnostics import start_logging
-
-        start_logging(verbose, quiet=True)
+    _log_if_verbose(verbose)
     inputs = pipeline_files.parameters(pairs, with_files)
     follow = follow.in_format(fmt)
     more = pipeline_files.inputs_of(inputs, start_node, mounts) | _run_options(hold_s, is_fresh or bool(like), only)
@@ -153,14 +151,23 @@ def run_verb(
 
             start = partial(run_remotely, files, more, repository=repository)
         else:
+            top, _file = tree
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
-            start = partial(_run_tree, tree[0], files, more, must_ask=bool(event or like) and not is_confirmed)
+            start = partial(_run_tree, top, files, more, must_ask=bool(event or like) and not is_confirmed)
+        # `follow.report` is set for JSON or YAML output. Without a target, several files may run, so that is a list.
         return _as_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
     assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
     again = _at_once(target, pairs, with_files, start_node, mounts)
-    is_now = any((is_now, is_untrusted, is_fresh, hold_s, only))
+    is_now = any((is_now, is_untrusted, is_fresh, hold_s, only))  # these options cannot be stored with a trigger
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
+
+
+def _log_if_verbose(verbose: int) -> None:
+    if verbose:
+        from pistage.cli.process.diagnostics import start_logging
+
+        start_logging(verbose, quiet=True)
 
 
 def _run_options(hold_s: int | None, is_fresh: bool, only: Sequence[str]) -> dict[str, Any]:
@@ -203,6 +210,7 @@ def _choose_files(
     has_options: bool,
     is_remote: bool,
 ) -> TreeFiles:
+    """Choose the pipeline files to run. `tree` is the working tree's root, and the named file in it or None."""
     from pistage.cli.working_tree_runs import chosen_files
 
     if not is_remote:
@@ -266,28 +274,35 @@ async def _run(
                     _refuse_triggers(target, body, again)
                 connection.meanwhile(_load_screen)
                 client = connection.client
-                run = await (client.submit_run(body) if is_now else _submit(client, body, run_now_hint))
+                result = await (client.submit_run(body) if is_now else _submit(client, body, run_now_hint))
         except PistageError as refusal:
-            run = await _start_instead(connection.client, body, refusal)
-        if run is None:
+            result = await _start_instead(connection.client, body, refusal)
+        if result is None:  # the user declined to replace the existing triggers
             stdio.print_message(f"nothing changed, and nothing ran; to run it now: {run_now_hint}")
             return _DECLINED
-        warnings = run.warnings if isinstance(run, Triggers) else run.get("warnings") or []
+        warnings = result.warnings if isinstance(result, Triggers) else result.get("warnings") or []
         for finding in warnings:
             stdio.print_message(findings.line(finding, target), fg="yellow")
-        if isinstance(run, Triggers):
-            from pistage.cli.commands.triggers import afters, schedules
-            from pistage.cli.screen.trigger_changes import print_changes
-
-            print_changes(run.changes)
-            # Print the hint only once. The target "-" with an empty `again` suppresses it.
-            afters.print_registered(run.after, "-", again="" if run.schedules else run_now_hint, fmt=fmt)
-            schedules.print_registered(run.schedules, again=run_now_hint, fmt=fmt)
-            stdio.print_result({"schedules": list(run.schedules), "after": run.after, "changes": run.changes}, fmt=fmt)
+        if isinstance(result, Triggers):
+            _print_triggers(result, run_now_hint, fmt)
             return 0
         from pistage.cli.foreground import follow_or_detach
 
-        return await follow_or_detach(connection, run, follow)
+        return await follow_or_detach(connection, result, follow)
+
+
+def _print_triggers(triggers: Triggers, run_now_hint: str, fmt: str) -> None:
+    from pistage.cli.commands.triggers import afters, schedules
+    from pistage.cli.screen.trigger_changes import print_changes
+
+    print_changes(triggers.changes)
+    # Both calls can print the hint, so leave it to the second if there are schedules. The first prints none if it gets
+    # an empty `again` and the target "-".
+    afters.print_registered(triggers.after, "-", again="" if triggers.schedules else run_now_hint, fmt=fmt)
+    schedules.print_registered(triggers.schedules, again=run_now_hint, fmt=fmt)
+    stdio.print_result(
+        {"schedules": list(triggers.schedules), "after": triggers.after, "changes": triggers.changes}, fmt=fmt
+    )
 
 
 async def _start_instead(client: Client, body: dict[str, Any], refusal: PistageError) -> Run:
@@ -319,7 +334,7 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
     """
     if not terminal.is_interactive():
         return await client.submit(body)
-    try:
+    try:  # this first request is refused, with a list of the changes, if it would replace any trigger
         return await client.submit(body, may_replace=False)
     except PistageError as refusal:
         changes = cast("list[TriggerChange] | None", refusal.details.get("changes"))
@@ -336,7 +351,10 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
 
 
 async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: FollowOptions, *, must_ask: bool) -> int:
-    """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0."""
+    """Run the pipeline files in sequence, continuing after failures. Return the first nonzero exit code, or 0.
+
+    `top` is the root of the working tree. With `must_ask`, the user must first confirm deployments and use of secrets.
+    """
     from pistage.cli.foreground import follow_or_detach
     from pistage.cli.local.working_tree import body_of, with_name
     from pistage.cli.working_tree_runs import check_reproduction, print_failed_files

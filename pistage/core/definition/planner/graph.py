@@ -25,7 +25,8 @@ def checked_needs(
 
     `asked` maps each task to the dependencies written in the file. An unknown dependency is reported and omitted. A
     cycle is reported too, and all dependencies are then omitted. `invalid` names the tasks that exist but could
-    not be parsed. They have errors of their own, so a dependency on one is omitted without a report.
+    not be parsed. They have errors of their own, so a dependency on one is omitted without a report. `what` is the
+    word that the messages use for a task.
     """
     needs: dict[str, tuple[str, ...]] = {}
     for name, nodes in asked.items():
@@ -46,7 +47,8 @@ def checked_needs(
     cycle = _find_cycle(needs)
     if not cycle:
         return needs
-    at = next(node for node in asked[cycle[0]] if node.text == cycle[1])
+    dependent, dependency = cycle[:2]  # the error points at the first edge of the cycle
+    at = next(node for node in asked[dependent] if node.text == dependency)
     chain = " -> ".join(shortened(name, 40) for name in cycle)
     report.error(at, "needs-cycle", f"{what}s have a circular dependency: {chain}", "remove one of the dependencies")
     return dict.fromkeys(needs, ())
@@ -59,7 +61,7 @@ def _find_cycle(needs: Needs) -> list[str] | None:
     """
     done: set[str] = set()
     for start in needs:
-        path: dict[str, list[str]] = {}  # an ordered set of the tasks from `start` to here; the values are unused
+        path: dict[str, None] = {}  # an ordered set of the tasks from `start` to here
         # Each task is pushed twice: to enter it, and to leave it after all its dependencies have been visited.
         pending: list[tuple[str, bool]] = [(start, False)]
         while pending:
@@ -71,7 +73,7 @@ def _find_cycle(needs: Needs) -> list[str] | None:
                 names = list(path)
                 return [*names[names.index(name) :], name]
             elif name not in done:
-                path[name] = []
+                path[name] = None
                 pending.append((name, True))
                 pending += [(need, False) for need in reversed(needs[name])]
     return None
@@ -116,13 +118,14 @@ def with_needs_past_skipped(tasks: Sequence[Task]) -> tuple[Task, ...]:
     For example, if C needs B, B needs A, and B is skipped, then C also needs A. A skipped task does not wait for its
     dependencies, so C could otherwise start before A finishes.
     """
+    # The dependencies of each skipped task.
     skipped = {task.name: task.needs for task in tasks if task.skip_reason is not None}
     if not skipped:
         return tuple(tasks)
     made = []
     for task in tasks:
         needs = dict.fromkeys(task.needs)
-        pending = [need for need in needs if need in skipped]
+        pending = [need for need in needs if need in skipped]  # the skipped tasks that are still to be looked past
         seen = set(pending)
         while pending:
             beyond = skipped[pending.pop()]
@@ -151,10 +154,12 @@ def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
     first_user: dict[tuple[str, str], str] = {}
     for task in tasks:
         for shared in _networks_and_volumes_of(task):
-            parent[root(task.name)] = root(first_user.setdefault(shared, task.name))
+            first_root = root(first_user.setdefault(shared, task.name))
+            parent[root(task.name)] = first_root
     members: dict[str, list[str]] = {}
     for task in tasks:
         members.setdefault(root(task.name), []).append(task.name)
+    # A single task forms a group too if it stands for several jobs, or copies of a template, that share something.
     with_jobs = (task for task in tasks if task.matrix is not None or task.is_template)
     with_sharing_jobs = {task.name for task in with_jobs if _networks_and_volumes_of(task)}
     together = [names for names in members.values() if len(names) > 1 or with_sharing_jobs.intersection(names)]

@@ -28,7 +28,7 @@ from pistage.value import Frozen, field, replace
 
 _KINDS: Final = (GitEvent.PUSH, GitEvent.TAG, GitEvent.PULL_REQUEST, GitEvent.PULL_REQUEST_CLOSED, GitEvent.MANUAL)
 _REFS: Final = schemas.any_of(schemas.boolean(), patterns_schema())
-#: The nested filters of GitHub Actions that have an exact equivalent, with its key in `on`.
+#: The nested filters of GitHub Actions that have an exact equivalent: `push: {tags: v*}` means `tag: v*`.
 _NESTED: Final = {"push": {"branches": "push", "tags": "tag"}, "pull_request": {"branches": "pull_request"}}
 _REFS_OR_NESTED: Final = {
     event: schemas.any_of(_REFS, schemas.map_of(_REFS, names="|".join(equivalents), least=1))
@@ -131,10 +131,13 @@ class Events(Frozen):
         """
         if commit.git.remote is None:
             return None
-        filters = [self.changed.get(one) for one in (GitEvent.PUSH, GitEvent.PULL_REQUEST) if one in self.filters]
+        events = [one for one in (GitEvent.PUSH, GitEvent.PULL_REQUEST) if one in self.filters]
+        changed_filters = [self.changed[one] for one in events if one in self.changed]
         matcher = PushMatcher(commit)
-        unmatched = [files for files in filters if files is not None and matcher.matches(files) is False]
-        return matcher.reason_to_skip(unmatched[0]) if unmatched and len(unmatched) == len(filters) else None
+        unmatched = [files for files in changed_filters if matcher.matches(files) is False]
+        if not events or len(unmatched) < len(events):
+            return None
+        return matcher.reason_to_skip(unmatched[0])
 
 
 def skip_ci_marker(git: GitFacts) -> str | None:
@@ -149,6 +152,7 @@ def skip_ci_marker(git: GitFacts) -> str | None:
 
 
 def events_schema(*, is_of_step_too: bool = False) -> Schema:
+    """Return the JSON Schema of `on`. With `is_of_step_too`, it also allows failure hooks; see `parts_of_on`."""
     level = level_of("on", *EVENTS.declared, *ON.declared) if is_of_step_too else EVENTS
     kind: Schema = {"type": "string", "pattern": f"^(?:{'|'.join(_KINDS)})$"}
     return schemas.any_of(kind, schemas.list_of(kind, least=1), schemas.mapping(level))
@@ -161,7 +165,8 @@ def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
     to run after a failure. A file that consists of a single step can use both.
     """
     node = root.get("on")
-    if root.get("uses") is not None or tasks_key_of(root) == "tasks" or not isinstance(node, MapNode):
+    has_steps_or_tasks = root.get("uses") is not None or tasks_key_of(root) == "tasks"  # so it is no single step
+    if has_steps_or_tasks or not isinstance(node, MapNode):
         return _flattened(node), None
     other_keys = node.entries.keys() - ON.keys  # `ON` declares the failure hooks
     if not any(map(_is_of_events, other_keys)):
@@ -189,15 +194,19 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
         )
     if not unknown and mapping.entries.keys().isdisjoint(_KINDS):
         report.slip(node, "no-event", "'on' names no event", _EXAMPLE)
-    asked = {kind: _filter_of(report, kind, mapping) for kind in _KINDS if kind in mapping.entries}
+    # Each event that `on` names, with its filter, or with None if the event is off or its filter is invalid.
+    named = {kind: _filter_of(report, kind, mapping) for kind in _KINDS if kind in mapping.entries}
     paths = paths_field(report, mapping.get("paths"), "on.paths")
-    filters = {kind: one for kind, one in asked.items() if one is not None}
+    filters = {kind: one for kind, one in named.items() if one is not None}
     changed = changed_by_event_field(report, mapping.get("changed"))
-    return Events(filters=filters, paths=paths, changed=changed) if asked else None
+    return Events(filters=filters, paths=paths, changed=changed) if named else None
 
 
 def _flattened(on: Node | None) -> Node | None:
-    """Rewrite `push: {branches: A, tags: B}` of GitHub Actions as `push: A, tag: B`, and `pull_request` likewise."""
+    """Rewrite `push: {branches: A, tags: B}` of GitHub Actions as `push: A, tag: B`, and `pull_request` likewise.
+
+    An event is left as it is unless the rewrite is exact. `_filter_of` then reports it.
+    """
     if not isinstance(on, MapNode):
         return on
     for event, equivalents in _NESTED.items():
@@ -224,7 +233,9 @@ def _name_of(git: GitFacts) -> str:
 
 def _is_of_events(key: str) -> bool:
     """Return whether a key of `on` is meant as a trigger, even if it is misspelled or comes from another tool."""
-    return key in {*EVENTS.keys, *_FOREIGN, *_IGNORING} or closest_match(key, EVENTS.keys | ON.keys) in EVENTS.keys
+    if key in {*EVENTS.keys, *_FOREIGN, *_IGNORING}:
+        return True
+    return closest_match(key, EVENTS.keys | ON.keys) in EVENTS.keys  # it resembles a trigger more than a failure hook
 
 
 def _only(node: MapNode, keys: frozenset[str] | set[str]) -> MapNode:
@@ -271,7 +282,7 @@ def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
         yield f"tag: {tags or 'true'}"
     elif "'closed'" in _listed(node, "types"):
         yield f"{GitEvent.PULL_REQUEST_CLOSED}: {branches or 'true'}"
-    elif branches or not tags:
+    elif branches or not tags:  # on GitHub, a filter with only tags excludes all branches
         yield f"{kind}: {branches or 'true'}"
     if tags and kind is not GitEvent.TAG:
         yield f"tag: {tags}"

@@ -1,7 +1,10 @@
 """Seeks to a byte, line, chunk or time in a run's logs, without reading the log data before it.
 
-The log index has a precomputed summary for each group of records. A seek adds up those summaries to find the right
-group, then adds up that group's records, and finally reads a single chunk of log data.
+The log index has a precomputed summary for each group of records, which is called a "block". A seek adds up those
+summaries to find the right block, then adds up that block's records, and finally reads a single chunk of log data.
+
+A reader may combine the logs of several runs. `source` is always the index of one run among them. `record.kept` is the
+number of bytes that are stored for a record.
 """
 
 from __future__ import annotations
@@ -78,8 +81,8 @@ class SelectionLayout:
         self._directories = directories
         #: The size in bytes of each selected stream, by source.
         self.sizes: list[Counter[StreamKey]] = [Counter() for _ in directories]
-        self.counts: list[int] = []  # readable records, by source
-        self._sums: list[list[_BlockSum]] = []
+        self.counts: list[int] = []  # readable records, by source; `_blocks` fills this
+        self._sums: list[list[_BlockSum]] = []  # by source, then by block; `_sum_up` also fills `sizes`
         for source, count in enumerate(readable):
             self._sums.append([self._sum_up(source, block) for block in self._blocks(source, count)])
         self._open_lines: dict[tuple[int, StreamKey], LineStart] | None = None
@@ -92,7 +95,7 @@ class SelectionLayout:
     @property
     def end(self) -> OutputPosition:
         """Return the position after all readable log data."""
-        return OutputPosition(len(self.counts) - 1, self.counts[-1], 0, self.lines)
+        return OutputPosition(source=len(self.counts) - 1, record=self.counts[-1], lines=self.lines)
 
     # --- positions ----------------------------------------------------------------------------------------------
 
@@ -120,11 +123,18 @@ class SelectionLayout:
             return position, position.line
         total = 0
         for source, sums in enumerate(self._sums):
-            total += sum(self._amount(unit, source, number) for number in range(len(sums)))
+            total += sum(self._amount(unit, source, block) for block in range(len(sums)))
         if unit is OutputUnit.BYTE:
             position = self._find_unit(unit, total - count, is_timed=True) if count < total else OutputPosition()
             return position, position.line
-        # `total` counts newlines. A stream's last line also counts if it has none yet, and such lines come last.
+        return self._find_lines_from_end(count, newlines=total)
+
+    def _find_lines_from_end(self, count: int, *, newlines: int) -> tuple[OutputPosition, int]:
+        """Return the position and line number at which the last `count` lines start.
+
+        `newlines` counts the complete lines in the query's time range. A stream's last line also counts if it has no
+        newline yet. Such unfinished lines are numbered after all the complete ones.
+        """
         unfinished = [
             line_start
             for line_start in self.open_lines().values()
@@ -132,8 +142,8 @@ class SelectionLayout:
         ]
         if count <= len(unfinished):
             return self.end, self.lines + len(unfinished) - count
-        skipped = total + len(unfinished) - count
-        position = self._find_unit(unit, skipped, is_timed=True) if skipped > 0 else OutputPosition()
+        skipped = newlines + len(unfinished) - count
+        position = self._find_unit(OutputUnit.LINE, skipped, is_timed=True) if skipped > 0 else OutputPosition()
         return position, position.line
 
     def find_first_in_time(self) -> OutputPosition:
@@ -141,14 +151,14 @@ class SelectionLayout:
         since = self._selection.query.since
         lines = 0
         for source, sums in enumerate(self._sums):
-            for number, part in enumerate(sums):
-                if part.at_max >= since:
-                    for record_number, record in self._records(source, number):
-                        if record.at >= since and not record.is_barrier:
-                            return OutputPosition(source, record_number, 0, lines)
-                        lines += record.lines if self._includes(source, record) else 0
-                else:
+            for block, part in enumerate(sums):
+                if part.at_max < since:
                     lines += part.lines
+                    continue
+                for number, record in self._records(source, block):
+                    if record.at >= since and not record.is_barrier:
+                        return OutputPosition(source, number, lines=lines)
+                    lines += record.lines if self._includes(source, record) else 0
         return self.end
 
     def end_in_time(self, source: int) -> int:
@@ -160,10 +170,10 @@ class SelectionLayout:
         until = self._selection.query.until
         if until == FOREVER:
             return self.counts[source]
-        number = len(self._sums[source])
-        while number and self._sums[source][number - 1].at_min >= until:
-            number -= 1
-        return min(number * BLOCK_RECORDS, self.counts[source])
+        blocks = len(self._sums[source])
+        while blocks and self._sums[source][blocks - 1].at_min >= until:  # drop the last block if it is all too late
+            blocks -= 1
+        return min(blocks * BLOCK_RECORDS, self.counts[source])
 
     def open_lines(self) -> dict[tuple[int, StreamKey], LineStart]:
         """Find each log stream's last line, if it has no newline yet.
@@ -208,21 +218,17 @@ class SelectionLayout:
                 self.sizes[source][key] += amount.size
         return _BlockSum(size, lines, block.at_min, block.at_max)
 
-    def _amount(self, unit: OutputUnit, source: int, number: int) -> int:
-        """Count the bytes or lines that the client's query selects within one group of log index records.
-
-        The query's time range is applied too. `source` is the run's position among the runs being read, and `number` is
-        the group's position in that run's log index.
-        """
-        part = self._sums[source][number]
+    def _amount(self, unit: OutputUnit, source: int, block: int) -> int:
+        """Count the bytes or lines of a block that are in the selected streams and in the query's time range."""
+        part = self._sums[source][block]
         query = self._selection.query
-        if part.at_max < query.since or part.at_min >= query.until:
+        if part.at_max < query.since or part.at_min >= query.until:  # entirely outside the range
             return 0
-        if part.at_min >= query.since and part.at_max < query.until:
+        if part.at_min >= query.since and part.at_max < query.until:  # entirely inside it
             return part.size if unit is OutputUnit.BYTE else part.lines
         return sum(
             _amount_in(unit, record)
-            for _, record in self._records(source, number)
+            for _, record in self._records(source, block)
             if self._includes(source, record) and self._selection.query.includes_time(record.at)
         )
 
@@ -231,7 +237,8 @@ class SelectionLayout:
 
         `unit` selects bytes or lines. If `is_timed` is set, only logs in the query's time range are counted.
         """
-        # `left` counts the bytes or newlines still to pass. Line N starts after newline N - 1, both counted from 0.
+        # `left` is the index, from 0, of the byte or newline to find, and shrinks with each block that is passed. For a
+        # line, that is the newline before it: line 1, the second line, starts after newline 0.
         left = number if unit is OutputUnit.BYTE else number - 1
         lines = 0
         for source, sums in enumerate(self._sums):
@@ -259,9 +266,9 @@ class SelectionLayout:
             if left < amount:
                 data = read_whole(self._directories[source], record.key, record.place, record.kept)
                 skip = left if unit is OutputUnit.BYTE else _after_newline(data, left)
-                if skip == record.kept:
-                    return OutputPosition(source, number + 1, 0, lines + record.lines)
-                return OutputPosition(source, number, skip, lines, data.count(b"\n", 0, skip))
+                if skip == record.kept:  # the newline ends this record, so the line starts in a later one
+                    return OutputPosition(source, number + 1, lines=lines + record.lines)
+                return OutputPosition(source, number, skip, lines=lines, inner=data.count(b"\n", 0, skip))
             left -= amount
             lines += record.lines
         return self.end
@@ -269,19 +276,18 @@ class SelectionLayout:
     def _find_record(self, source: int, record: int) -> OutputPosition:
         """Convert a log index record number into a read position, including the line number there.
 
-        A reader may combine the logs of several runs. `source` is the list position of the run that holds the record.
         The record does not have to exist yet.
         """
         if source >= len(self.counts):
             return self.end
         lines = sum(part.lines for sums in self._sums[:source] for part in sums)
         if record >= self.counts[source]:
-            return OutputPosition(source, record, 0, lines + sum(part.lines for part in self._sums[source]))
+            return OutputPosition(source, record, lines=lines + sum(part.lines for part in self._sums[source]))
         lines += sum(part.lines for part in self._sums[source][: record // BLOCK_RECORDS])
         for number, one in self._records(source, record // BLOCK_RECORDS):
             if number < record and self._includes(source, one):
                 lines += one.lines
-        return OutputPosition(source, record, 0, lines)
+        return OutputPosition(source, record, lines=lines)
 
     def _find_piece_from_end(self, count: int) -> OutputPosition:
         for source in reversed(range(len(self.counts))):
@@ -297,6 +303,7 @@ class SelectionLayout:
         return not record.is_barrier and self._selection.includes(source, record.key)
 
     def _records(self, source: int, block: int) -> list[tuple[int, FrameRecord]]:
+        """Read the records of a block, each with its number in the run's index."""
         start = block * BLOCK_RECORDS
         return list(enumerate(self._read(source, start, min(BLOCK_RECORDS, self.counts[source] - start)), start))
 
@@ -310,5 +317,5 @@ def _amount_in(unit: OutputUnit, record: FrameRecord) -> int:
 
 def _after_newline(data: bytes, number: int) -> int:
     """Return the offset just after newline `number` in `data`, counting from 0."""
-    parts = data.split(b"\n", number + 1)
-    return len(data) - len(parts[number + 1])
+    rest = data.split(b"\n", number + 1)[number + 1]
+    return len(data) - len(rest)

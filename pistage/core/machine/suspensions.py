@@ -4,10 +4,12 @@ A branch that was deleted and created again may belong to someone else. A suspen
 of secrets, environments and cloud providers that name it exactly. A branch pattern is meant to cover all matching
 branches, including new ones.
 
-A branch that was once protected is suspended while it is not, also for patterns. Command version 6 instead suspends a
-branch whose move the Git provider's history does not explain.
+A branch is also suspended if it was once protected at the Git provider and no longer is. That kind of suspension
+applies to rules with patterns too.
 
-Earlier command versions suspend each bound secret instead, in the table `suspension`.
+Two older mechanisms remain for earlier command versions. Version 6 does not track protection, and instead suspends a
+branch whose move the Git provider's history does not explain (`note_move`). Still earlier versions suspend each bound
+secret instead of the branch, in the table `suspension`.
 
 A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is "" for the whole repository. Its
 `former_id`, which is the parameter `:before` in the SQL, tells the cause:
@@ -33,7 +35,8 @@ from pistage.core.plans.secrets import name_of_value
 from pistage.core.repositories.pushes import RefSpan
 from pistage.errors import Code, PistageError
 
-#: SQL condition: whether `rule`, of a secret or an environment, depends on `repository_id` and `branch` by name.
+#: SQL condition: whether `rule`, of a secret or an environment, lists the repository `repository_id` and the exact name
+#: `branch`. The branch "", which is the whole repository, always counts as listed. An unreadable rule lists nothing.
 NAMES_BRANCH: Final = """
 repository_id IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.repository_ids'))
 AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.branches'))
@@ -41,7 +44,8 @@ AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(ru
 #: SQL table and condition that find the unconfirmed moves of the repository ?1, without reading its deletions.
 MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
-#: SQL condition: whether a suspension is for a missing protection, or a missing answer about it.
+#: SQL condition: whether a suspension is for a missing protection, or a missing answer about it. The `*` matches the
+#: suffix that `_ARCHIVE` adds.
 LACKS_PROTECTION: Final = "(former_id GLOB 'unprotected*' OR former_id GLOB 'unanswered*')"
 # For earlier command versions: suspends each secret whose rule names the repository and the branch.
 _SUSPEND: Final = """
@@ -63,11 +67,13 @@ _ARCHIVE: Final = f"""
 UPDATE branch_suspension SET former_id = former_id || ' ' || :index
 WHERE {_OF_BRANCH} AND former_id = :before AND renewed_at IS NOT NULL
 """
+# Forgets that the branch was ever protected, if it is currently suspended for having lost its protection.
 _UNPROTECT: Final = f"""
 DELETE FROM protected_branch WHERE {_OF_BRANCH}
 AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND former_id = 'unprotected')
 """
-# Selects the secrets that are currently suspended for a branch, by either table.
+# Selects the secrets that are currently suspended for a branch: those with a row in the older table `suspension`, and
+# those whose rule names the branch while it is suspended for a deletion.
 _SUSPENDED: Final = f"""
 SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
 UNION SELECT project, name FROM secret, branch_suspension
@@ -80,12 +86,13 @@ SELECT branch IN ('', default_branch) OR EXISTS (
   WHERE one.project = repository.project AND {NAMES_BRANCH})
 FROM repository JOIN (SELECT :id AS repository_id, :branch AS branch) ON id = repository_id
 """
-# Opens a suspension, or reopens one with the same cause. Trust ends at the earliest of :until, the time of the branch's
-# recorded head, and the end that the row already has.
+# Opens a suspension, or reopens one with the same cause. `trusted_until` becomes the earliest of :until, the time of
+# the branch's recorded head if it has one, and the row's old value. Once `is_named` is true, it stays true.
 _SUSPEND_BRANCH: Final = f"""
 INSERT INTO branch_suspension (repository_id, branch, former_id, commit_id, reason, trusted_until, is_named, at)
-VALUES (:id, :branch, :before, :after, :reason, MIN(:until, COALESCE(
-  (SELECT at FROM head WHERE repository_id = :id AND ref = 'refs/heads/' || :branch), :until)), ({_IS_NAMED}), :at)
+VALUES (:id, :branch, :before, :after, :reason,
+  MIN(:until, COALESCE((SELECT at FROM head WHERE repository_id = :id AND ref = 'refs/heads/' || :branch), :until)),
+  ({_IS_NAMED}), :at)
 ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :after, reason = :reason,
   trusted_until = MIN(trusted_until, excluded.trusted_until), is_named = MAX(is_named, excluded.is_named),
   at = :at, renewed_at = NULL
@@ -101,6 +108,7 @@ WITH RECURSIVE earlier (id) AS (
   UNION SELECT former_id FROM earlier JOIN push ON repository_id = ?1 AND ref = ?2 AND commit_id = earlier.id)
 SELECT id FROM earlier
 """
+# The query of `branches_of`. `NOT MAX(…)` means that none of the branch's open suspensions is for a missing protection.
 _OF_SECRET: Final = f"""
 SELECT repository_id, branch FROM secret, branch_suspension
 WHERE project = ? AND name = ? AND renewed_at IS NULL AND {NAMES_BRANCH}
@@ -112,25 +120,26 @@ _RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secr
 def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_until: int = 0) -> None:
     """Suspend the branch `ref`, or the whole repository if `ref` is "", because its name may have been reused.
 
-    Commits that arrived up to the time `trusted_until` are known to belong to the original branch. Each affected secret
-    gets an audit log entry.
+    Commits that arrived up to the time `trusted_until` are known to belong to the original branch; with 0, none are.
+    Each affected secret gets an audit log entry. Tags and pull requests are ignored.
     """
     if not ref or ref.startswith(BRANCHES):
         parameters = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
-        before = set(tx.db.execute(_SUSPENDED, parameters))
+        already_suspended = set(tx.db.execute(_SUSPENDED, parameters))
         if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
             tx.db.execute(
                 _SUSPEND_BRANCH, parameters | {"before": "", "after": "", "until": trusted_until, "at": tx.at}
             )
         else:
             tx.db.execute(_SUSPEND, parameters)
-        for project, key in sorted(set(tx.db.execute(_SUSPENDED, parameters)) - before):
+        newly_suspended = set(tx.db.execute(_SUSPENDED, parameters)) - already_suspended
+        for project, key in sorted(newly_suspended):
             secret = name_of_value(key)
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
 
 
 def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_protected: bool | None) -> None:
-    """Suspend a branch that was once protected unless it still is, and end that suspension when it is again.
+    """Record whether a branch is protected. Losing the protection suspends the branch, and regaining it ends that.
 
     `is_protected` is None if the Git provider has not answered.
     """
@@ -142,11 +151,12 @@ def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_prot
         tx.db.execute(_PROTECT, parameters)
         tx.db.execute(_RESUME, parameters)
     elif tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", parameters).fetchone():
-        kind = "unprotected"
-        reason = f"branch {branch} lost its protection at the Git provider"
         if is_protected is None:
             kind = "unanswered"
             reason = f"the Git provider has not confirmed that branch {branch} is still protected"
+        else:
+            kind = "unprotected"
+            reason = f"branch {branch} lost its protection at the Git provider"
         tx.db.execute(_ARCHIVE, parameters | {"before": kind, "index": tx.index})
         tx.db.execute(_SUSPEND_BRANCH, parameters | {"before": kind, "reason": reason})
 
@@ -164,8 +174,11 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_defau
     earlier = _earlier_commits(tx, repository_id, branch, move.after)
     was_created = "" in earlier
     is_explained = move.before in earlier or (stays_default and not was_created)
+    if is_explained:
+        return
     # If the branch has an open suspension that is not for a deletion, extend that one instead of adding another.
-    if not is_explained and not tx.db.execute(_EXTEND, parameters).rowcount:
+    was_extended = tx.db.execute(_EXTEND, parameters).rowcount > 0
+    if not was_extended:
         reason = f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}"
         tx.db.execute(_SUSPEND_BRANCH, parameters | {"reason": reason, "until": tx.at - 1, "at": tx.at})
 

@@ -43,7 +43,7 @@ _WITH_HEAD: Final = """
 SELECT repository_id, head.commit_id FROM run JOIN head USING (repository_id)
 WHERE run.id = ? AND head.ref = run.git_ref
 """
-# Selects the tasks whose record is neither from the run :retry_of nor from another retry of it.
+# Selects the tasks that have a record from an unrelated run: one that is not :retry_of, and not a retry of it either.
 _OF_OTHER_RUNS: Final = """
 SELECT task FROM task_result JOIN run ON run.id = run_id
 WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file) AND key = ''
@@ -57,9 +57,14 @@ _REUSES_MERGED: Final = """
 (SELECT json_extract(spec, '$.reuses_merged') FROM repository WHERE repository.id = result.repository_id)
 """
 _HOME: Final = home_repository_sql("reader")
-#: SQL expression: whether the run `reader` may reuse `result`, which the run `source` stored. The result must be from
-#: the reader's own ref or from the default branch. The source must also be older than the reader, or two runs could
-#: block each other's deletion forever.
+#: SQL expression: whether the run `reader` may reuse `result`, which the run `source` stored. In order, it checks that:
+#:
+#: - The result is one for `reuse`, and nobody had a debug shell in the source.
+#: - The source is in the same project, and is older than the reader. Otherwise two runs could block each other's
+#:   deletion forever.
+#: - The result belongs to the reader's repository, `_HOME`. Without a repository, `repository_id` and `ref` are "".
+#: - The result is for the reader's own ref or for the default branch.
+#: - A result that `accept_merged` has copied from another ref counts only while the repository has `reuses_merged`.
 IS_READABLE: Final = f"""
 result.key != '' AND source.debugged IS NULL AND source.project = reader.project AND source.id < reader.id
 AND result.repository_id = COALESCE({_HOME}, '')
@@ -84,6 +89,7 @@ AND reader.git_ref = '{BRANCHES}' || repository.default_branch AND reader.is_unt
 AND (result.repository_id, result.ref) = (repository.id, '{IF_MERGED}' || source.git_ref)
 AND source.debugged IS NULL AND result.run_id < reader.id
 """
+# The start of a statement that copies the row `result` to the ref that the SQL expression `{ref}` gives.
 _COPY: Final = """
 INSERT OR REPLACE INTO task_result
   (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key, finished_at,
@@ -92,10 +98,13 @@ SELECT result.repository_id, {ref}, result.file, result.task, result.key, result
   '', '[]', result.files_key, result.finished_at, result.agent_id
 """
 _ACCEPT: Final = f"{_COPY.format(ref='reader.git_ref')} {IF_MERGED_RESULTS} AND result.run_id = ?4"
-# Copies the result with the key ?3 of the task at ?1 and ?2 to the `IF_MERGED` pseudo-ref. The task must have no
-# artifacts or outputs, so that only the fact that it passed is handed on. A task with a cache is excluded if its ref
-# may have caches of its own: they may come from a commit that is never merged, and may since have been replaced or
-# deleted. The same applies if the run is older than its ref, because it may have restored a cache of the former ref.
+# Copies the result with the key ?3 of the task at ?1 and ?2 to the `IF_MERGED` pseudo-ref. The conditions are:
+#
+# - The repository has `reuses_merged`, and the run is for a push or pull request outside the default branch.
+# - The task has no artifacts and no outputs, so that only the fact that it passed is handed on.
+# - If a step has a `cache`, the task cannot have restored it from this ref. Such a cache may come from a commit that is
+#   never merged, and may since have been replaced or deleted. A restore is possible if the ref `may_have_caches`, or if
+#   the run is older than the ref, and so belongs to a former ref of that name.
 _OFFER: Final = f"""{_COPY.format(ref=f"'{IF_MERGED}' || result.ref")}
 FROM task JOIN run ON run.id = task.run_id JOIN repository ON repository.id = run.repository_id
 JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
@@ -111,9 +120,14 @@ AND NOT ((head.may_have_caches OR run.created_at < head.created_at) AND EXISTS (
 """
 #: SQL expression: whether a step of `task` failed, even if the task itself passed.
 HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"
-# A task that was paused for debugging stores no result, because its files may have been edited. Neither does a run in
-# which a debug shell was opened; that is checked again whenever a result is reused. Neither does a run whose ref was
-# deleted. The sixth column combines these conditions; `note_end` names all columns. ?1 and ?2 identify the task.
+# Describes the task at ?1 and ?2, if it has a reuse key and its run is trusted. The columns are:
+#
+# - The reuse key, and the digest of the files that the agent must confirm.
+# - The repository and the ref, both "" without a repository, and the pipeline's name.
+# - `may_leave`: whether the task may store a result. It may not if a debug shell was opened in the run or the task was
+#   paused for debugging, because its files may have been edited. Nor may it if the run's ref was deleted.
+# - `for_s`: how long the result stays valid.
+# - Whether a step failed.
 _KEYED: Final = f"""
 SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
   run.name, run.debugged IS NULL AND NOT EXISTS (SELECT 1 FROM hold WHERE run_id = ?1 AND hold.task = task.name)
@@ -136,7 +150,8 @@ VALUES (?, ?, ?, ?, ?, ?, ?7, ?8, '', '[]', (SELECT files_key FROM task_key WHER
 _EXPIRED: Final = """
 DELETE FROM task_result WHERE (repository_id, ref, file, task) = (?, ?, ?, ?) AND key != '' AND until <= ?
 """
-# Only the newest result is needed to explain misses, and the inputs of a working tree are large.
+# Clears the input digests of a task's newest stored result, just before a newer one is stored. Only the newest result
+# is needed to explain misses, and the inputs of a working tree are large.
 _SUPERSEDED: Final = """
 UPDATE task_key SET inputs = '{}' WHERE (run_id, position) = (
   SELECT run_id, position FROM task_result AS result INDEXED BY task_result_by_age CROSS JOIN run ON run.id = run_id
@@ -158,6 +173,7 @@ DELETE FROM task_result INDEXED BY task_result_by_name
 WHERE key != '' AND file = ?2 AND repository_id = ?3 AND task = ?4
 AND (SELECT project FROM run WHERE id = run_id) = ?1
 """
+# Deletes the reusable results of one task of a run, or of all its tasks if the position is NULL.
 _LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
 # Replaces the expected digest of the task's files with a value that no agent reports. A task that is still running will
 # then store no reusable result.
@@ -171,12 +187,15 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     A later run can skip a task whose files have not changed since the baseline. The baseline is recorded for each task
     that the new run does not skip. Nothing is recorded for a deleted ref.
 
-    Two kinds of run never let a later run skip a task. The retry of an older run must not hide a later failure, and may
-    have undone a later deployment. A manual run has inputs that differ from those of a push. Their tasks are
-    `unproven`, and are recorded without `definitions`, so that no later task matches the record.
+    Some tasks must never let a later run skip them. These `unproven` tasks are recorded without `definitions`, so that
+    no later task matches the record. They are:
+
+    - All tasks of a manual run, whose inputs differ from those of a push.
+    - In a retry, the tasks that another run has recorded since. The retry must not hide that run's failure, and may
+      have undone its deployment.
 
     A task with `changed` uses the record to find out whether it last failed. If such a task is unproven and the run is
-    not for the ref's latest commit, the record is therefore not replaced at all.
+    not for the ref's latest commit, the existing record is therefore kept.
     """
     if plan.git is None or not plan.fingerprints:
         return
@@ -189,7 +208,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     repository_id, head_commit = head
     positions = dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": repository_id, "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
-    templates = {task.name for task in plan.head.tasks}
+    templates = {task.name for task in plan.head.tasks}  # the tasks with `is_template`, which never run themselves
+    # A skipped task `relies_on` the earlier run in which it passed.
     running = [one for one in plan.fingerprints if not one.relies_on and one.task not in templates]
     unproven = set()
     if git.event is GitEvent.MANUAL:
@@ -232,7 +252,9 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
     if state is State.FAILED or has_failed_step or is_unobserved:
         if files_key:
             tx.db.execute(_WITH_FILES, (files_key,))
-        elif has_failed_step:  # require a failed step: any branch without the secrets can get an attempt rejected
+        elif has_failed_step:
+            # A failed attempt alone is not enough here. Any branch can cause one by requesting a secret that it may not
+            # have, and could then delete the results of all refs.
             tx.db.execute(_OF_TASK, (project, pipeline, repository_id, task.name))
         tx.db.execute(_INCOMPLETE, task.id)
 
@@ -265,7 +287,8 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     place = (repository_id, ref, pipeline, task.name)
     tx.db.execute(_SUPERSEDED, (*place, task.run_id))
     tx.db.execute(_EXPIRED, (*place, tx.at))
-    tx.db.execute(_PASSED, (*place, key, min(tx.at + round(for_s * 1000), INSTANT_MAX), *task.id, tx.at))
+    until = min(tx.at + round(for_s * 1000), INSTANT_MAX)
+    tx.db.execute(_PASSED, (*place, key, until, *task.id, tx.at))
     tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
     tx.db.execute(_EXPIRED, (repository_id, IF_MERGED + ref, pipeline, task.name, tx.at))
     tx.db.execute(_OFFER, (*task.id, key))

@@ -107,18 +107,18 @@ def plan_pipeline(
     budget = of_caller or PlanBudget(may_share=renderer.may_share)
     planner = _Pipeline(report, given, renderer, budget, gets_files)
     outputs = {name: outputs_field(report, node.get("outputs")) for name, node in nodes.items()}
-    tasks = []
     artifacts = {name: names_of_artifacts(node.get("artifacts")) for name, node in nodes.items()}
+    tasks = []
     for name, node in nodes.items():
-        needed = {need: outputs[need] for need in needs[name]}
-        with_legs = [need for need in needed if nodes[need].get("matrix") is not None]
-        late = names_of_group(needed, with_legs, names_in_matrix(node.get("matrix")))
-        # Without outputs or a matrix, braces are literal.
-        has_late = any(needed.values()) or late.with_legs or late.matrix
-        readable = late if has_late else None
-        made = planner.task(name, node, needs[name], far, readable)
+        needed_outputs = {need: outputs[need] for need in needs[name]}
+        needed_matrices = [need for need in needed_outputs if nodes[need].get("matrix") is not None]
+        readable = names_of_group(needed_outputs, needed_matrices, names_in_matrix(node.get("matrix")))
+        # If the task has no outputs or matrix values to read, braces in its strings are literal text.
+        has_late = any(needed_outputs.values()) or readable.with_legs or readable.matrix
+        late = readable if has_late else None
+        made = planner.task(name, node, needs[name], far, late)
         needed_artifacts = {need: artifacts[need] for need in needs[name]}
-        made = planner.with_files(made, node, needed_artifacts, readable)
+        made = planner.with_files(made, node, needed_artifacts, late)
         tasks.append(replace(made, outputs=outputs[name]))
     schedule = crontab_field(root, report)
     return PlanParts(
@@ -150,7 +150,8 @@ def _task_nodes(root: MapNode, report: DocumentReport) -> dict[str, MapNode]:
     found: dict[str, MapNode] = {}
     node = root.entries["pipelineTasks"]
     items = list_field(report, node, "pipelineTasks", "a list of tasks")
-    if not items and (isinstance(node, ListNode) or root.get("pipelineTasks") is None):
+    is_null = root.get("pipelineTasks") is None
+    if not items and (isinstance(node, ListNode) or is_null):  # `list_field` has reported any other kind of value
         report.error(node, "empty", "pipelineTasks is empty", "give it a task with 'name' and 'steps'")
     for item in items:
         mapping = map_field(report, item, "a task")
@@ -171,11 +172,12 @@ def _task_nodes(root: MapNode, report: DocumentReport) -> dict[str, MapNode]:
 
 def _dependencies(node: MapNode, report: DocumentReport) -> list[ScalarNode]:
     items = list_field(report, node.get("dependencies"), "dependencies", "a list of names of tasks")
-    return [
-        normalised_reference(item)
-        for item in items
-        if text_field(report, item, "a dependency") is not None and isinstance(item, ScalarNode)
-    ]
+    names = []
+    for item in items:
+        is_text = text_field(report, item, "a dependency") is not None  # reports an error otherwise
+        if is_text and isinstance(item, ScalarNode):
+            names.append(normalised_reference(item))
+    return names
 
 
 def _start_node(root: MapNode, report: DocumentReport) -> ScalarNode | None:
@@ -185,6 +187,8 @@ def _start_node(root: MapNode, report: DocumentReport) -> ScalarNode | None:
 
 
 class _Pipeline(Frozen, kw_only=False):
+    """Plans the tasks and steps of one pipeline JSON file."""
+
     report: DocumentReport
     given: Scope
     renderer: Renderer
@@ -199,12 +203,12 @@ class _Pipeline(Frozen, kw_only=False):
         `far` holds the settings inherited from the file. `late` lists other tasks' outputs that templates may read.
         """
         report = self.report
-        matrix, lists = self._matrix(node, late)
+        matrix, late_lists = self._matrix(node, late)
         node = self._with_late_texts(node, ("agent",), late)
         own = read_settings(node, report, _TASK_SETTINGS).over(far)
         if self.gets_files:
             own = replace(own, workspace=workspace_in_call(own.workspace, node, report))
-        has_plugin = any(isinstance(step, MapNode) and step.get("settings") is not None for step in _items(node))
+        has_plugin = any(isinstance(step, MapNode) and step.get("settings") is not None for step in _steps_of(node))
         if has_plugin and not own.workspace:
             own = replace(own, workspace=Workspace.SHARED)
         own = replace(own, workspace=workspace_with_files(own.workspace, _files_of(node), report))
@@ -229,7 +233,7 @@ class _Pipeline(Frozen, kw_only=False):
             needs=needs,
             services=tuple(builder.services.values()),
             parameters=parameters,
-            late=(*lists, *builder.late),
+            late=(*late_lists, *builder.late),
             matrix=matrix,
             may_fail=boolean_field(report, node.get("mayFail"), "mayFail"),
             constraints=tuple(builder.constraints),
@@ -289,7 +293,8 @@ class _Pipeline(Frozen, kw_only=False):
         node = replace(node, entries={**node.entries, **{key: item for key, item in entries.items() if item}})
         return with_each_service(node, lambda service: self._with_late_texts(service, LATE_IN_SERVICES, late))
 
-    def _step(self, item: Node, task: SharedSettings, builder: TaskBuilder, late: RuntimeNames | None) -> Step | None:
+    def _step(self, item: Node, far: SharedSettings, builder: TaskBuilder, late: RuntimeNames | None) -> Step | None:
+        """Plan one step, which inherits its task's settings, `far`. Return None unless it is a mapping with `image`."""
         report = self.report
         mapping = map_field(report, item, "a step")
         if mapping is None:
@@ -298,7 +303,7 @@ class _Pipeline(Frozen, kw_only=False):
         check_keys(report, node, JSON_STEP)
         node = self._with_late_texts(node, ("environment", "image", "agent", "cache", "settings"), late)
         own = read_settings(node, report, SETTINGS_AT[KeyPlacement.JSON_STEP])
-        settings = own.over(task)
+        settings = own.over(far)
         builder.add_constraints(own.constraints)
         builder.add_services(settings.services, report, node)
         image = self._image(node)
@@ -308,6 +313,10 @@ class _Pipeline(Frozen, kw_only=False):
         name = name_field(report, node.get("name"), node) if node.get("name") is not None else None
         plugin = plugin_settings(node.get("settings"), report, self.renderer, self.given, has_templates=False)
         env = {**_environment(node, report), **plugin.env}
+        # The step's variables override inherited secrets of the same name.
+        secrets = without(settings.secrets, env) | dict(plugin.secrets)
+        # Steps have no `with` here, so the step's scope is the same as the file's.
+        exported = builder.exported(self.given, of_file=self.given)
         made = Step(
             id=step_id,
             name=name or f"step {step_id}",
@@ -315,12 +324,13 @@ class _Pipeline(Frozen, kw_only=False):
             entrypoint=command_line_field(report, node.get("entryPoint"), "entryPoint"),
             command=command_line_field(report, node.get("command"), "command"),
             env=env,
-            secrets=tuple((without(settings.secrets, env) | dict(plugin.secrets)).values()),
-            parameters=self.renderer.parameters(exported := builder.exported(self.given, self.given), report, node),
+            secrets=tuple(secrets.values()),
+            parameters=self.renderer.parameters(exported, report, node),
             workdir=directory_field(report, node.get("workingDir"), "workingDir") or "/workspace",
             timeout_s=own.timeout_s,
             when=_when(node, report),
             retries=own.tries or 0,
+            # Without `may_share`, the plan must be readable by the first release, which has only the default.
             retried=own.retried if builder.budget.may_share else RETRIED_DEFAULT,
             may_fail=boolean_field(report, node.get("mayFail"), "mayFail"),
             cache=self._files_reader().of_step(node.get("cache")),
@@ -329,7 +339,7 @@ class _Pipeline(Frozen, kw_only=False):
         )
         made = builder.sharing(made, made.parameters, report, node)
         made = self.renderer.hide_secrets(made, exported)
-        made = builder.add_late_values(made, ())
+        made = builder.add_late_values(made, conditions=())
         self.budget.spend_step(made, report, node)
         return made
 
@@ -343,7 +353,7 @@ class _Pipeline(Frozen, kw_only=False):
         return strip_invisible(image)
 
 
-def _items(task: MapNode) -> tuple[Node, ...]:
+def _steps_of(task: MapNode) -> tuple[Node, ...]:
     steps = task.get("steps")
     return steps.items if isinstance(steps, ListNode) else ()
 
@@ -372,9 +382,9 @@ def _environment(node: MapNode, report: DocumentReport) -> dict[str, str]:
     found: dict[str, str] = {}
     for item in list_field(report, node.get("environmentString"), "environmentString", "a list of NAME=value"):
         text = text_field(report, item, "an item of environmentString")
-        name, equals, value = (text or "").partition("=")
         if text is None:
             continue
+        name, equals, value = text.partition("=")
         if not equals:
             wrong_kind(report, item, "an item of environmentString", "NAME=value", "put a '=' after the name")
         elif is_variable(report, item, name):
@@ -387,28 +397,29 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
 
     Diagnostics never quote the values.
     """
-    mapping = node if isinstance(node, MapNode) else None
-    if node is not None and mapping is None:
+    if node is None:
+        return None
+    if not isinstance(node, MapNode):
         report.error(node, "wrong-kind", "authConfig must be a mapping", "give it username, password and serveraddress")
-    if mapping is None or not mapping.entries:
         return None
     known = {"username": "", "password": "", "serveraddress": ""}
-    for key, item in mapping.entries.items():
+    for key, item in node.entries.items():
         name = key.replace("_", "").lower()
         if name not in known:
-            # A probable mistake is an error in a new file. Any other unknown key is only a warning.
-            is_slip = name in WORK | GUARDS or closest_match(name, known) or find_work(report, mapping.keys[key], item)
+            # A "slip" is a probable mistake: a command or guard such as `when`, at any depth, or a misspelling.
+            # It is an error in a new file. Any other unknown key is only a warning.
+            is_slip = name in WORK | GUARDS or closest_match(name, known) or find_work(report, node.keys[key], item)
             note = report.slip if is_slip else report.warn
             note(
-                mapping,
+                node,
                 "unknown-key",
                 "a key of authConfig is not recognized",
                 f"the valid keys are {', '.join(known)}",
             )
         elif isinstance(item, ScalarNode):
-            known[name] = "" if mapping.get(key) is None else item.text
+            known[name] = "" if node.get(key) is None else item.text
         else:
-            report.error(mapping, "wrong-kind", f"authConfig.{name} must be a string", "write it in quotes")
+            report.error(node, "wrong-kind", f"authConfig.{name} must be a string", "write it in quotes")
     if not any(known.values()):
         return None
     return RegistryAuth(username=known["username"], password=known["password"], server_address=known["serveraddress"])

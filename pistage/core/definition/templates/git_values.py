@@ -58,19 +58,26 @@ def unknown_git_fields(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
     for path in (path for one in expressions_in(segments) for path in paths_of({GIT}, one.tree)):
-        known: Value = _ALL_FIELDS
-        for count, name in enumerate(path[1:], 1):
-            if isinstance(known, list) and name.isdigit():
-                break
-            names = list(known) if isinstance(known, dict) else []
-            if not isinstance(known, dict) or name not in known:
-                above = "." + ".".join(path[:count])
-                near = closest_match(name, names)
-                listed = f"{above} has {', '.join(names)}" if names else f"{above} has no fields"
-                spelled = shortened("." + ".".join(path))
-                yield f"there is no '{spelled}'", f"did you mean {above}.{near}?" if near else listed
-                break
+        if problem := _problem_of_path(path):
+            yield problem
+
+
+def _problem_of_path(path: tuple[str, ...]) -> tuple[str, str] | None:
+    """Follow a path such as ("git", "branch") through `_ALL_FIELDS`. Return a message and a hint if it breaks off."""
+    known: Value = _ALL_FIELDS
+    for depth, name in enumerate(path[1:], 1):
+        if isinstance(known, list) and name.isdigit():  # any index of a list is accepted
+            return None
+        if isinstance(known, dict) and name in known:
             known = known[name]
+            continue
+        names = list(known) if isinstance(known, dict) else []
+        above = "." + ".".join(path[:depth])
+        near = closest_match(name, names)
+        listed = f"{above} has {', '.join(names)}" if names else f"{above} has no fields"
+        spelled = shortened("." + ".".join(path))
+        return f"there is no '{spelled}'", f"did you mean {above}.{near}?" if near else listed
+    return None
 
 
 def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
@@ -88,11 +95,13 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
         return facts
     names_read = {path[0] for path in paths}
     read = {name: value for name, value in facts.items() if name in names_read}
-    # Of a pull request, also drop the unread fields that an edit can change. Keep them if the template uses
-    # `.git.pull_request` as a whole, other than to test whether there is one.
-    printed = {id(one.tree) for one in printed_in(segments)}
+    # Of a pull request, also drop the unread fields that an edit can change. All fields are kept if the template uses
+    # the whole value, as `{{ .git.pull_request }}` does. A mere test, `{% if .git.pull_request %}`, does not count.
+    printed = {id(one.tree) for one in printed_in(segments)}  # every other expression is the condition of an `if`
     tested = [path[1:] for tree in trees for path in _tested_by(tree, is_tested=id(tree) not in printed)]
-    is_whole = paths.count((_PULL_REQUEST,)) > tested.count((_PULL_REQUEST,))
+    bare_references = paths.count((_PULL_REQUEST,))
+    bare_tests = tested.count((_PULL_REQUEST,))
+    is_whole = bare_references > bare_tests
     pull = read.get(_PULL_REQUEST)
     if isinstance(pull, dict) and not is_whole:
         unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
@@ -106,7 +115,7 @@ def free_texts_in(
     """Yield the paths of the values that a template prints and that the commit's author controls.
 
     These are free-text fields of `.git`, such as the commit message, and parameters derived from them. Values that are
-    only compared are ignored.
+    only compared are ignored. With `trusts_quoting`, so is an expression that ends in a shell-quoting filter.
     """
     for one in printed_in(segments):
         if not (trusts_quoting and _is_quoted(one.tree)):
@@ -133,10 +142,12 @@ def how_scripts_read_text(path: tuple[str, ...]) -> str:
 
     `path` is the value's name in templates, split at its dots.
     """
-    if path[0] == GIT and path[1:] and path[1:3] not in _WITHOUT_VARIABLES:
+    is_git_field = path[0] == GIT and len(path) > 1
+    if is_git_field and path[1:3] not in _WITHOUT_VARIABLES:
         return f'write "$PISTAGE_{"_".join(path).upper()}"'
     path = path[:3] if path[0] == GIT else path  # for `.git.pull_request.labels[0]`, suggest the whole list
     variable = shortened(path[-1], 40).upper()
+    # For example: write env: {URL: '{{ .git.pull_request.url }}'}, and read "$URL"
     return f"write env: {{{variable}: '{{{{ .{shortened('.'.join(path))} }}}}'}}, and read \"${variable}\""
 
 
@@ -168,7 +179,8 @@ def _values_of_pull(about: PullRequest, event: GitEvent) -> dict[str, Value]:
     is_push = event is GitEvent.PUSH
     labels: list[Value] = [] if is_push else [one.replace("\0", "") for one in about.labels]
     values |= {"is_draft": about.is_draft and not is_push, "labels": labels}
-    # An unknown base commit has no value: with "", `git diff` would find no change, and the check would pass.
+    # An unknown base commit is omitted, so that a template that reads it fails. If it were "", a step that runs
+    # `git diff` against it would find no change, and would pass without checking anything.
     is_known = about.base_commit or event is GitEvent.PULL_REQUEST_CLOSED
     return values | {"base_commit": about.base_commit} if is_known else values
 
@@ -223,7 +235,7 @@ def _tested_by(tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]
         if is_tested:
             yield from paths_of({GIT}, tree)
         return
-    test = None
+    test = None  # the operand that is only tested: `a` in `a and b`, and in `b if a else c`
     if isinstance(tree, nodes.And):
         test = tree.left
     elif isinstance(tree, nodes.CondExpr):
@@ -253,7 +265,7 @@ def _printed_by(tree: nodes.Node) -> Iterator[tuple[str, ...]]:
             root_names = {one.name for one in (tree, *tree.find_all(nodes.Name)) if isinstance(one, nodes.Name)}
             yield from paths_of(root_names, tree)
             return
-        case nodes.Getitem():
+        case nodes.Getitem():  # in `a[b]`, `b` only selects an item
             parts = [tree.node]
         case _:
             parts = list(tree.iter_child_nodes())

@@ -77,9 +77,9 @@ def names_of_group(
     `needed` maps each dependency of the task to the outputs that the dependency declares. `matrix` holds the names of
     the task's matrix variables.
     """
-    outputs = {name: frozenset(one.name for one in outputs) for name, outputs in needed.items()}
+    output_names = {name: frozenset(one.name for one in outputs) for name, outputs in needed.items()}
     return RuntimeNames(
-        needs=outputs, with_legs=frozenset(with_legs), may_have_legs=frozenset(may_have_legs), matrix=matrix
+        needs=output_names, with_legs=frozenset(with_legs), may_have_legs=frozenset(may_have_legs), matrix=matrix
     )
 
 
@@ -105,7 +105,10 @@ def runtime_structure(value: Value) -> RuntimeString | None:
 def problems_of(template: Template, names: RuntimeNames) -> Iterator[tuple[str, str]]:
     """Yield a message and a hint for each invalid reference to `.needs` or `.matrix` in a template."""
     for path in paths_in(template.segments):
-        yield from _problems_of_need(path, names) if path[0] == NEEDS else _problems_of_matrix(path, names)
+        if path[0] == NEEDS:
+            yield from _problems_of_need(path, names)
+        else:
+            yield from _problems_of_matrix(path, names)
 
 
 def how_scripts_read(template: Template) -> str:
@@ -117,14 +120,18 @@ def how_scripts_read(template: Template) -> str:
     if len(path) > 1 and path[0] == MATRIX:
         return f"a script reads ${matrix_variable_of(path[1])}"
     if len(path) > 3 and path[2] == "outputs" and re.fullmatch(r"\w+", path[3]):
-        variable = path[3].upper()
+        variable = path[3].upper()  # the output's name, from `.needs.TASK.outputs.NAME`
+        # For example: for a script write env: {TAG: '{{ .needs.build.outputs.tag }}'}, and read $TAG
         return f"for a script write env: {{{variable}: '{{{{ .{'.'.join(path)} }}}}'}}, and read ${variable}"
     return "a script reads them from its environment"
 
 
 def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
     """Yield each reference to `.needs` or `.matrix` in a template that is evaluated during the run, as a tuple such as
-    ("needs", "build", "outputs", "x"). A task has the name that it has in the run.
+    ("needs", "build", "outputs", "x").
+
+    In a called pipeline, a template names a task by its name in that file. The result has the task's full name in the
+    run instead, which includes the call.
     """
     if late.is_structure:
         return
@@ -154,45 +161,60 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
         .needs.TASK.legs                           for a matrix
         .needs.TASK.runs.PIPELINE.run, or .tasks   for a task with `wait.runs`
 
-    So `path[1]` is the task, and `path[3]` is an output or an awaited pipeline. The path may end at any point.
+    A template may write a shorter path than these, or a longer one.
     """
     spelled = shortened("." + ".".join(path), 60)
+    if names.needs is None:
+        yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
+        return
+    names_no_output = (f"'{spelled}' does not name an output", "write .needs.TASK.outputs.NAME")
+    if len(path) < 2:  # a bare `.needs`
+        yield names_no_output
+        return
+    task = path[1]
     below_task = path[2:]
     attribute = below_task[0] if below_task else None
     is_result = below_task in _RESULTS
-    is_output = attribute == "outputs" and len(path) >= 4
-    meant = _tasks_with_hyphen(path, names)
-    if names.needs is None:
-        yield f"'{spelled}' has a value only in a task", "move it into a task that lists the other task in 'needs'"
-    elif meant:
+    is_output = attribute == "outputs" and len(below_task) >= 2
+    if meant := _tasks_with_hyphen(path, names):
         yield f"'{spelled}' does not name an output", f"'-' subtracts: write .needs['{shortened(meant[0], 40)}']"
-    elif below_task == ("exit_code",) and path[1] in names.with_legs | names.calls:
-        yield "a matrix or a call has no exit code", f"read .needs.{shortened(path[1], 40)}.state"
-    elif is_result and path[1] in names.needs:
-        return
-    elif len(path) > 1 and path[1] in names.with_legs:
+    elif below_task == ("exit_code",) and task in names.with_legs | names.calls:
+        yield "a matrix or a call has no exit code", f"read .needs.{shortened(task, 40)}.state"
+    elif is_result and task in names.needs:
+        return  # valid
+    elif task in names.with_legs:
         if attribute != "legs":
-            name = shortened(path[1], 40)
+            name = shortened(task, 40)
             yield (
                 f"each matrix job of '{name}' has outputs of its own",
                 f"write .needs.{name}.legs, a list with all of them",
             )
-    elif attribute == "runs" and path[1] in names.with_runs:
-        if len(path) > 4 and path[4] not in {"run", "tasks"}:
-            yield f"there is no '{spelled}'", "an awaited pipeline has 'run' and 'tasks'"
-    elif attribute == "legs" and path[1] in names.may_have_legs:
-        return
+    elif attribute == "runs" and task in names.with_runs:
+        yield from _problems_of_awaited(below_task[2:], spelled)
+    elif attribute == "legs" and task in names.may_have_legs:
+        return  # cannot be checked yet
     elif not is_result and not is_output:
-        yield f"'{spelled}' does not name an output", "write .needs.TASK.outputs.NAME"
-    elif path[1] not in names.needs:
+        yield names_no_output
+    elif task not in names.needs:
         known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"
         yield (
-            f"this task's 'needs' does not list '{shortened(path[1], 40)}'",
+            f"this task's 'needs' does not list '{shortened(task, 40)}'",
             f"it needs {known}: add the task to 'needs'",
         )
-    elif path[3] not in names.needs[path[1]] and path[1] not in names.unknown_calls:
-        known = ", ".join(sorted(names.needs[path[1]])[:20]) or "none"
-        message = f"the task '{shortened(path[1], 40)}' declares no output '{shortened(path[3], 40)}'"
+    elif task not in names.unknown_calls:  # only `.needs.TASK.outputs.NAME` is left
+        yield from _problems_of_output(task, below_task[1], names.needs[task])
+
+
+def _problems_of_awaited(below_pipeline: tuple[str, ...], spelled: str) -> Iterator[tuple[str, str]]:
+    """Check the part of a path that follows `.needs.TASK.runs.PIPELINE`. `spelled` is the whole path, for messages."""
+    if below_pipeline and below_pipeline[0] not in {"run", "tasks"}:
+        yield f"there is no '{spelled}'", "an awaited pipeline has 'run' and 'tasks'"
+
+
+def _problems_of_output(task: str, output: str, declared: frozenset[str]) -> Iterator[tuple[str, str]]:
+    if output not in declared:
+        known = ", ".join(sorted(declared)[:20]) or "none"
+        message = f"the task '{shortened(task, 40)}' declares no output '{shortened(output, 40)}'"
         yield message, f"its outputs are {known}: add it to 'outputs' there"
 
 

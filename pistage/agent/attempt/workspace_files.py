@@ -46,7 +46,7 @@ class WorkspaceFiles:
     it produces.
 
     The callback `report` sends an event to the masters. `grace_s` is the time allowed for uploads after the attempt was
-    requested to end early.
+    requested to end early. `brake` signals such a stop, and `remarks` collects the attempt's warnings.
     """
 
     def __init__(
@@ -92,6 +92,7 @@ class WorkspaceFiles:
         await received.restore(is_on_host=is_on_host, mounted=mounted)
         if not self._assign.files:
             return
+        # Record the file sizes of restored checkpoints, which `in_checkpoint` compares the next ones with.
         for artifact in self._assign.task.artifacts:
             if artifact.is_resumed and artifact.every_s is not None:
                 tree = await self._executor.workspace()
@@ -127,15 +128,17 @@ class WorkspaceFiles:
         if result.state is State.SUCCEEDED:
             due = [artifact for artifact in self._unstored() if artifact.when is not KeepWhen.FAILURE]
             try:
-                async with self._stops.scope() if due else _nothing():
-                    for artifact in due:
-                        await self._store(artifact, is_last=True)
+                if due:  # without uploads, a stop that arrives now must not change the result
+                    async with self._stops.scope():
+                        for artifact in due:
+                            await self._store(artifact, is_last=True)
                 return result
             except ExecutionError as error:
                 return results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
             except StoppedError as stopped:
                 assert stopped.stop is not None, "there is no deadline"
                 result = stopped.stop.result()
+        # The attempt has not succeeded, or was stopped during the uploads above.
         if any(isinstance(event, StepStarted) for event in self._entry.events):
             await self._store_after_failure(result)
         return result
@@ -143,13 +146,14 @@ class WorkspaceFiles:
     async def store_at_step(self, step_id: str, result: Result, cases: Cases) -> Result:
         """Store the artifacts that name a step which has ended, and return the step's result.
 
-        A failed upload fails a successful step. Raises StoppedError if the attempt is stopped meanwhile.
+        A failed upload fails a successful step. Raises StoppedError if the attempt is stopped meanwhile. `cases` are
+        the step's `when` conditions, which decide whether the upload gets the extra time of a cleanup step.
         """
         outcome = {State.SUCCEEDED: KeepWhen.SUCCESS, State.FAILED: KeepWhen.FAILURE}.get(result.state)
         if outcome is None:
             return result
         if result.state is State.FAILED:
-            cases = cases | {When.FAILURE}  # also after the task's timeout
+            cases = cases | {When.FAILURE}  # the upload counts as cleanup, so it also runs after the task's timeout
         for artifact in self._unstored(step_id):
             if artifact.when not in {outcome, KeepWhen.ALWAYS}:
                 continue
@@ -185,7 +189,7 @@ class WorkspaceFiles:
         if stop is not None and stop.state is result.state:  # the stop caused the result
             was_stopped = stop.is_ordered or not is_lost
         if not was_stopped:
-            left_s = None
+            left_s = None  # no time limit
         elif is_lost:
             left_s = self._grace_s
         else:
@@ -221,7 +225,7 @@ class WorkspaceFiles:
         `is_last` marks the final version, which must be complete. A checkpoint may be empty or omit changing files.
         """
         tree = LinkedTree(await self._executor.workspace())
-        top = ""
+        top = ""  # the artifact's root directory, which each call of `find` updates for `store`
 
         async def find() -> list[BundleEntry]:
             nonlocal top
@@ -237,6 +241,7 @@ class WorkspaceFiles:
                 patterns = abbreviate_names([display_path(path) for path in artifact.paths])
                 raise ExecutionError(FailureClass.FAILURE, f"no file was found at {patterns} in the workspace")
 
+        # For a file that keeps changing, the final version uses `never_omit`, and a checkpoint uses `in_checkpoint`.
         def never_omit(file: BundleEntry, _sizes: Sequence[int]) -> BundleEntry | None:
             return file
 
@@ -373,8 +378,3 @@ def _clean(path: str) -> str:
     """Normalize a workspace-relative path. The workspace itself becomes ""."""
     clean = posixpath.normpath(path)
     return "" if clean == "." else clean
-
-
-@asynccontextmanager
-async def _nothing() -> AsyncIterator[None]:
-    yield

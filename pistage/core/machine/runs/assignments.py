@@ -32,6 +32,7 @@ SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus
   run.is_untrusted OR run.is_backfill, task.has_volumes, {SLOT}
 FROM task JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
+# The `_Amounts` that an agent's unfinished attempts occupy.
 _USED = """
 SELECT COALESCE(SUM(task.cpus_milli), 0), COALESCE(SUM(task.memory_bytes), 0), COALESCE(SUM(task.gpus), 0), COUNT(*)
 FROM attempt JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
@@ -44,8 +45,10 @@ SELECT (SELECT projects FROM agent_projects WHERE agent_id = ?1),
        (SELECT {one_task_agents.ONCE} FROM agent WHERE id = ?1)
 """
 _IN_GROUP = "SELECT COUNT(*) FROM run WHERE concurrency = ? AND state = 'running'"
-# Counts the running runs of a queue. The second parameter is a project, or NULL for all. The third says whether the new
-# run is untrusted or part of a backfill. Such runs count against each other, but do not hold back an ordinary run.
+# Counts the running runs of a queue, without the parked ones.
+# - `COALESCE(project = ?, 1)` selects one project, or all if the parameter is NULL.
+# - The last parameter says whether the new run is untrusted or part of a backfill. For such a run, all runs count. For
+#   an ordinary run, only other ordinary runs count.
 _IN_QUEUE = f"""
 SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND is_parked IS NULL AND COALESCE(project = ?, 1)
 AND (? OR NOT {IS_COUNTED_SEPARATELY})
@@ -97,7 +100,16 @@ class _TaskRow(NamedTuple):
     concurrency_limit: int
     is_counted_separately: int | None  # the run is untrusted or part of a backfill
     has_volumes: int
-    slot: str | None
+    slot: str | None  # JSON for `slot_in`, if the task has a concurrency group; unrelated to an agent's `slots`
+
+
+class _Amounts(NamedTuple):
+    """Amounts of an agent's resources. Each task takes one of its `slots`."""
+
+    cpus_milli: int
+    memory_bytes: int
+    gpus: int
+    slots: int
 
 
 class _AgentRow(NamedTuple):
@@ -132,7 +144,7 @@ class _Room:
         row = db.execute(_AGENT, (agent_id,)).fetchone()
         self._agent = None if row is None else _AgentRow(*row)
         self.is_draining = bool(self._agent and self._agent.is_draining)
-        self._used = list(db.execute(_USED, (agent_id,)).fetchone())  # millicores, memory, GPUs and task slots
+        self._used = _Amounts(*db.execute(_USED, (agent_id,)).fetchone())
         projects, self.once = db.execute(_GRANTED, (agent_id,)).fetchone()
         self.given_to: list[str] | None = None if projects is None else json.loads(projects)
 
@@ -146,15 +158,23 @@ class _Room:
         agent = self._agent
         if agent is None or agent.epoch != epoch or agent.state != "up" or agent.is_past_drain:
             raise PistageError(Code.CONFLICT, f"agent {self._agent_id} takes no work in epoch {epoch}")
-        capacity = (agent.cpus_milli, agent.memory_bytes, agent.gpus, agent.slots)
-        if any(used + want > whole for used, want, whole in zip(self._used, (*wanted, 1), capacity, strict=True)):
+        capacity = _Amounts(agent.cpus_milli, agent.memory_bytes, agent.gpus, agent.slots)
+        if any(needed > whole for needed, whole in zip(self._used_with(wanted), capacity, strict=True)):
             raise PistageError(Code.CONFLICT, f"agent {self._agent_id} has no room")
 
     def take(self, wanted: tuple[int, int, int]) -> None:
-        self._used = [used + want for used, want in zip(self._used, (*wanted, 1), strict=True)]
+        self._used = self._used_with(wanted)
         if self.once == "fresh":
             self.once = "spent"
             one_task_agents.spend(self._db, self._agent_id)
+
+    def _used_with(self, wanted: tuple[int, int, int]) -> _Amounts:
+        """Return what would be in use with one more task, which requests `wanted`."""
+        cpus_milli, memory_bytes, gpus = wanted
+        used = self._used
+        return _Amounts(
+            used.cpus_milli + cpus_milli, used.memory_bytes + memory_bytes, used.gpus + gpus, used.slots + 1
+        )
 
 
 def _assign(
@@ -166,9 +186,9 @@ def _assign(
     *,
     slots: FreeSlots,
 ) -> None:
+    """Carry out one assignment, or raise PistageError. `gangs` and `projects` are caches for the whole command."""
     run_id = assignment.run_id
     position = assignment.position
-    attempt_id = assignment.attempt_id
     row = tx.db.execute(_TASK, (run_id, position)).fetchone()
     task = None if row is None else _TaskRow._make(row)
     if task is None or task.state != State.QUEUED or task.ready_at > tx.at:
@@ -177,11 +197,11 @@ def _assign(
     wanted = (task.cpus_milli, task.memory_bytes, task.gpus)
     starts_run = task.run_state == State.QUEUED
     room.refuse_unless_free(assignment.agent_epoch, wanted)
-    project = projects.get(task.project)
-    if project is None:
-        project = projects[task.project] = RemainingQuota(tx.db, task.project)
-    is_untrusted = bool(task.is_counted_separately)
-    project.refuse_unless_free(room.given_to, wanted, is_first=starts_run, is_untrusted=is_untrusted)
+    quota = projects.get(task.project)
+    if quota is None:
+        quota = projects[task.project] = RemainingQuota(tx.db, task.project)
+    # Quotas treat a run of a backfill like an untrusted run.
+    quota.refuse_unless_free(room.given_to, wanted, is_first=starts_run, is_untrusted=bool(task.is_counted_separately))
     if gang is not None:
         _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
     is_pinned = gang is not None and gangs.get((run_id, gang)) is not None
@@ -194,13 +214,13 @@ def _assign(
     if (slot := slot_in(task.slot)) is not None:
         slots.take((run_id, position), slot)
     room.take(wanted)
-    project.take(wanted)
+    quota.take(wanted)
     if gang is not None:
         gangs[run_id, gang] = assignment.agent_id
     _store_attempt(tx, assignment, task.name, task.attempts + 1)
     tx.changes.append(
         AttemptPlaced(
-            attempt_id=attempt_id,
+            attempt_id=assignment.attempt_id,
             agent_id=assignment.agent_id,
             run_id=run_id,
             position=position,
@@ -216,7 +236,7 @@ def _assign(
     )
     if starts_run:
         states.start(tx, run_id)
-    tx.effects.append(SendAssignment(attempt_id=attempt_id, agent_id=assignment.agent_id))
+    tx.effects.append(SendAssignment(attempt_id=assignment.attempt_id, agent_id=assignment.agent_id))
 
 
 def _store_attempt(tx: Transaction, assignment: c.Assignment, name: str, number: int) -> None:

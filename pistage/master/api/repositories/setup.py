@@ -4,7 +4,8 @@ When a repository is added, its webhook is tested. Until a delivery arrives, the
 therefore works immediately, even if the Git provider cannot reach the masters.
 
 In this module, `known` is the repository that is already stored under the requested name. A repository's "marks" are
-the lists and flags that keep their stored values if a request omits them, such as `untrusted_branches`.
+the lists and flags that keep their stored values if a request omits them, such as `untrusted_branches`. `sent` is the
+request's body. `known.is_lost` means that the repository has disappeared from its stored URL.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from itertools import filterfalse
 from typing import Any, Final
 
 from aiohttp import web
@@ -93,7 +93,7 @@ class RepositoryAddition(Frozen):
         """
         if self.known is None or not is_same_server(url, self.known.settings.url):
             return False
-        return self.known.forge_id not in {"", self.forge_id}
+        return self.known.forge_id not in {"", self.forge_id}  # "" means that no id is stored
 
     def is_move_to(self, settings: Repository) -> bool:
         """Return whether `settings` give an already stored repository a new URL.
@@ -299,17 +299,19 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             warnings += await self._delete_replaced(known, is_asked_for=bool(sent.move), has_new_url=is_move)
             addition = replace(addition, known=None)
             known = None
-        hook = None
-        if sent.poll_s is None and forge.settings.hook_url:
+        uses_app_hook = sent.poll_s is None and bool(forge.settings.hook_url)
+        needs_own_hook = not uses_app_hook and settings.poll_s is None
+        if needs_own_hook:
+            if known is not None and is_move and not known.is_lost:  # remove the webhook at the old URL
+                warnings += await self._hooks.remove(known)
+            own_hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
+            return {"hook": own_hook, "warnings": warnings}
+        hook = None  # stays None for a polled repository
+        if uses_app_hook:
             settings = self._hooks.with_app_hook(settings, forge.settings, known)
             hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
-        elif settings.poll_s is None:
-            if known is not None and is_move and not known.is_lost:
-                warnings += await self._hooks.remove(known)
-            hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
-            return {"hook": hook, "warnings": warnings}
         await self._store(addition, settings, RepositoryCredentials())
-        if known is not None:
+        if known is not None:  # a webhook of its own is no longer needed
             warnings += await self._hooks.remove(known)
         return {"hook": hook, "warnings": warnings}
 
@@ -335,12 +337,13 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         """Create the repository's own webhook with a new secret, store the repository, and test the webhook."""
         # If the repository moves to a new URL, ignore its stored webhook id, which would refer to an unrelated webhook
         # there.
-        same = None if addition.is_move_to(settings) else addition.known
+        known_at_url = None if addition.is_move_to(settings) else addition.known
         hooks = self._hooks
-        hook = hooks.hook_of(at_forge, addition.project, addition.name, same)
+        hook = hooks.hook_of(at_forge, addition.project, addition.name, known_at_url)
         secret = secrets.token_urlsafe(32)
-        if same is not None and same.settings.forge == settings.forge:
-            await hooks.note_due(same)
+        if known_at_url is not None and known_at_url.settings.forge == settings.forge:
+            # Its webhook is about to be replaced. If that fails halfway, the masters poll and retry.
+            await hooks.note_due(known_at_url)
         async with _calling_provider(at_forge):
             hook_id, shown = await hook.make(secret)
         credentials = RepositoryCredentials(hook_secret=secret)
@@ -457,9 +460,11 @@ def _status_name_warnings(repository: StoredRepository) -> list[str]:
 def refuse_bad_marks(sent: RepositoryBody) -> None:
     """Raise PistageError `invalid` for a bad pattern or permission, or a setting that needs a Git provider."""
     for key in _REF_PATTERN_KEYS:
-        for pattern in filterfalse(is_ref_pattern, getattr(sent, key) or ()):
-            raise PistageError(Code.INVALID, f"{key}: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS)
-    for name in set(sent.token_write or ()) - set(TOKEN_PERMISSIONS):
+        for pattern in getattr(sent, key) or ():
+            if not is_ref_pattern(pattern):
+                raise PistageError(Code.INVALID, f"{key}: {pattern[:100]!r} is not a valid pattern", hint=REF_PATTERNS)
+    if unknown_permissions := set(sent.token_write or ()) - set(TOKEN_PERMISSIONS):
+        name = next(iter(unknown_permissions))
         hint = f"the permissions are {', '.join(TOKEN_PERMISSIONS)}"
         raise PistageError(Code.INVALID, f"token_write: there is no permission {name[:100]!r}", hint=hint)
     if sent.reuse_merged and not sent.forge:

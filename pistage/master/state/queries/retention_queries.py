@@ -21,7 +21,7 @@ _HAS_PENDING_NOTICE: Final = (
     "EXISTS (SELECT 1 FROM delivery WHERE delivery.run_id = run.id AND delivery.state = 'waiting')"
 )
 # SQL expression: whether an unfinished direct or indirect retry may resume from the checkpoints of `run`; see
-# `files_at_start`.
+# `files_at_start`. `tried` collects the runs that unfinished runs retry, the runs that those retried, and so on.
 _IS_RESUMED: Final = """
 (EXISTS (SELECT 1 FROM artifact WHERE artifact.run_id = run.id) AND run.id IN (
   WITH RECURSIVE tried (id) AS (
@@ -49,8 +49,9 @@ class RetentionSettings(Frozen, kw_only=False):
         The pipeline's own policy takes precedence. A pipeline from a local working tree, such as `shop/CI`, falls back
         to the policy for its short name, `CI`. After that come the project's policy and the built-in default.
         """
-        of_all = (pipeline[0], ALL_PIPELINES)
-        of_all_trees = (pipeline[0], self.short_names.get(pipeline, ALL_PIPELINES))
+        project, _ = pipeline
+        of_all = (project, ALL_PIPELINES)
+        of_all_trees = (project, self.short_names.get(pipeline, ALL_PIPELINES))
         return self.bounds.get(pipeline) or self.bounds.get(of_all_trees) or self.bounds.get(of_all) or Retention()
 
 
@@ -93,6 +94,7 @@ async def exceeding(
             continue
         is_too_old = limits.age_ms is not None and oldest + limits.age_ms <= now
         has_too_many = limits.runs_max is not None and runs > limits.runs_max
+        # A single run is never too large, so its logs remain.
         is_too_large = limits.bytes_max is not None and output_bytes > limits.bytes_max and runs > 1
         if is_too_old or has_too_many or is_too_large:
             found.append(((project, name), bool(is_untrusted)))
@@ -138,8 +140,11 @@ KEPT_OF_ALL: Final = f"{_COUNTED} WHERE project = ?"
 async def oldest(
     snapshot: Snapshot, pipeline: Pipeline, after: EndedRun | None, limit: int, *, is_untrusted: bool | None = None
 ) -> list[EndedRun]:
-    """Return up to `limit` of a pipeline's oldest finished runs that have logs and are not pinned."""
-    begin = (-1, "") if after is None else (after.finished_at, after.run_id)
+    """Return up to `limit` of a pipeline's oldest finished runs that have logs and are not pinned.
+
+    `after` is the last run of the previous page, or None for the first page.
+    """
+    begin = (-1, "") if after is None else (after.finished_at, after.run_id)  # (-1, "") sorts before every run
     return [
         EndedRun(
             run_id=row["id"],
@@ -175,6 +180,8 @@ async def oldest_runs(
 ) -> list[EndedRun]:
     """Return up to `limit` of a pipeline's finished, unpinned runs that were created after the run `after`, oldest
     first.
+
+    Here, `is_read` means that the run is still needed and must not be deleted.
     """
     return [
         EndedRun(run_id=row["id"], finished_at=row["finished_at"], output_bytes=0, is_read=bool(row["is_needed"]))
@@ -182,6 +189,9 @@ async def oldest_runs(
     ]
 
 
+#: `is_needed` is true in any of these cases, in the order of the SQL: a later run shows tasks of this run, an `after`
+#: trigger is still due, a notification or the final commit status is still to be sent, a retry may resume from its
+#: checkpoints, it is a release of an environment, or one of its artifacts is to be kept beyond the time given first.
 OLDEST_RUNS: Final = f"""
 SELECT run.id, run.finished_at,
   {IS_SHOWN} OR {IS_FOLLOWED} OR {_HAS_PENDING_NOTICE} OR {IS_UNPOSTED} OR {_IS_RESUMED} OR {IS_RELEASE}

@@ -1,6 +1,10 @@
 """Explains why a task is still queued, overall and for each agent, as shown by `pistage why`.
 
 An explanation never names the runs, users or agents of another project.
+
+A `Band` is the queued tasks of one project, user, queue and priority. A `Shape` is those with the same project and
+requirements, and its `pin` is the agent that has their volumes or networks, if any. A `WaitingLine` is the tasks of one
+band and shape that are also in the same concurrency group (its `gate`).
 """
 
 from __future__ import annotations
@@ -111,7 +115,7 @@ class Explainer:
         # The results of `_obstacles_on_agents`, by shape. A task for which an agent is reserved has its own entry.
         self._obstacles: dict[tuple[Shape, TaskId | None], tuple[tuple[Obstacles, ...], bool]] = {}
         # Keyed by `id(band)`; the value keeps the band alive, so that the id stays unique.
-        self._standings: dict[int, tuple[Band, tuple[int, float, int]]] = {}
+        self._standings: dict[int, tuple[Band, _Standing]] = {}
 
     def explain(self, task: TaskId) -> Explanation | None:
         """Return why `task` is still queued, or None if it is not queued."""
@@ -119,10 +123,10 @@ class Explainer:
         if entry is None:
             return None
         shape = self._view.shape_of(entry.task)
-        is_kept_for = task in self._view.fleet.kept
-        key = (shape, task if is_kept_for else None)
+        reserving_task = task if task in self._view.fleet.kept else None  # None unless an agent is reserved for it
+        key = (shape, reserving_task)
         if key not in self._obstacles:
-            self._obstacles[key] = self._obstacles_on_agents(shape, task if is_kept_for else None)
+            self._obstacles[key] = self._obstacles_on_agents(shape, reserving_task)
         agents, is_placeable = self._obstacles[key]
         others = len(self._view.fleet.agents) - len(agents)
         return Explanation(
@@ -173,7 +177,7 @@ class Explainer:
         holds = [] if self._view.gates.is_open(line.band, line.gate) else self._reached_limits(task, line)
         shape = line.shape
         project = line.shape.project
-        if not self._view.held.fits(shape):
+        if not self._view.held.fits(shape):  # the project's quota blocks the task
             lacking = list(lacking_resources(project, shape.demand.resources))
             holds += lacking or [describe_reserved_quota(project)]
         pinned = self._view.fleet.agents.get(shape.pin or "")
@@ -184,10 +188,12 @@ class Explainer:
         return holds
 
     def _reached_limits(self, task: WaitingTask, line: WaitingLine) -> list[str]:
+        """Describe each limit that blocks a task: its own concurrency group, then the limits on starting its run."""
         gates = self._view.gates
         queue = line.band.queue
         project = line.band.project
         holds = []
+        # A group's stored name is "NAMESPACE/NAME". The messages show only NAME.
         slot = task.slot
         if slot is not None and not gates.slots.count_free(slot.group, slot.limit):
             holders = {one.holder for one in gates.slots.groups[slot.group].values()}
@@ -213,33 +219,38 @@ class Explainer:
     def _turn(self, entry: QueuedTask) -> QueuePosition | None:
         """Estimate a task's position in the queue.
 
-        Ahead of it are the earlier tasks of its own band (`before`), and all tasks of more urgent bands. A band of the
-        same urgency takes turns with its own, so it adds `before` tasks, and one more if that band goes first.
+        Ahead of it are the earlier tasks of its own band, and all tasks of more urgent bands. Bands of the same urgency
+        take turns. For example, if 3 tasks are before it in its own band, another such band also starts up to 3 tasks
+        before it, or 4 if that band goes first.
         """
         line = entry.line
         if line is None:
             return None
         own = line.band
-        ahead = Counter[str]()
+        ahead = Counter[str]()  # the tasks of other bands that are ahead, by their owner
         total = 0
         level, share, _ = self._standing_of(own)
         place = entry.place
-        before = sum(other.count_before(place) for other in own.all_lines())
+        before = sum(other.count_before(place) for other in own.all_lines())  # ahead in its own band
         for band in self._view.bands.values():
             other_level, other_share, length = self._standing_of(band)
             total += length
             if band is own:
                 continue
             whose = band.owner if band.project is own.project else _OTHER_PROJECTS
-            is_first = other_share < share
             if band.project is not own.project and self._view.gates.are_queues_by_project:
+                # With equal shares, the band that was served longer ago goes first.
                 is_first = (other_share, band.served_at) <= (share, own.served_at)
-                other_level += own.priority - band.priority  # see `Band.level_among_projects`
+                # The priorities of runs do not count between projects, so give the other band this one's priority.
+                # See `Band.level_among_projects`.
+                other_level += own.priority - band.priority
+            else:
+                is_first = other_share < share
             if other_level > level:
                 ahead[whose] += length
             elif other_level == level:  # bands of one level take turns
                 ahead[whose] += min(length, before + 1 if is_first else before)
-        behind = own.owner if before else None
+        behind = own.owner if before else None  # who has the most tasks ahead
         if ahead:
             [(whose, count)] = ahead.most_common(1)
             if count > before:
@@ -248,18 +259,21 @@ class Explainer:
         # The task may have been queued after the counts were cached.
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)
 
-    def _standing_of(self, band: Band) -> tuple[int, float, int]:
-        """Return the priority, usage and size of a group of tasks, to estimate a task's position in the queue.
-
-        `band` is the group: the queued tasks of one project, user, queue and priority. The three values are the group's
-        effective priority, the fraction of the cluster that the user has reserved, and the number of tasks.
-        """
-        known = self._standings.get(id(band))
-        if known is None:
+    def _standing_of(self, band: Band) -> _Standing:
+        if id(band) not in self._standings:
             share = self._view.fleet.share_of(band.owner)
             count = sum(map(len, band.all_lines()))
-            known = self._standings[id(band)] = band, (band.level(self._now), share, count)
-        return known[1]
+            self._standings[id(band)] = band, _Standing(band.level(self._now), share, count)
+        _, standing = self._standings[id(band)]
+        return standing
+
+
+class _Standing(NamedTuple):
+    """What determines a band's position among the other bands."""
+
+    level: int  # its effective priority
+    share: float  # the fraction of the cluster that its user has reserved
+    length: int  # the number of its tasks
 
 
 def _named(runs: set[str]) -> str:

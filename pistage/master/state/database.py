@@ -97,6 +97,7 @@ class StateDatabase:
         if damage_marker.exists():
             raise damaged(path, damage_marker.read_text(encoding="utf-8").strip())
         try:
+            # The state must be at least as recent as its last checkpoint, if it has had one.
             checkpointed_index = self._sums.verify()
             if checkpointed_index:
                 with closing(open_read_only(path)) as db:
@@ -119,13 +120,13 @@ class StateDatabase:
         except sqlite3.DatabaseError as error:
             raise open_error(path, error) from None
         self._budget = StepBudget(self._db)
-        self._prepared: _OpenBatch | None = None
+        self._prepared: _OpenBatch | None = None  # the transaction that `prepare` has left open for `apply`
         self.durable_index = 0  # Raft log entries up to this index are not needed for recovery
         if not self.position.membership:
             self.position = replace(self.position, membership=membership)
         self.command_version = machine.command_version(self._db)
         self.log_forgotten_to = machine.log_forgotten_to(self._db)  # older Raft log entries must be deleted
-        # The next checkpoint is due at this size of the WAL, or at this Raft log index.
+        # The next checkpoint is due at this size of the WAL (`_sums.log_bytes`), or at this Raft log index.
         self._checkpoint_at_bytes = 0
         self._checkpoint_at_index = 0
         self._is_vacuuming = False
@@ -169,7 +170,7 @@ class StateDatabase:
             if self._prepared is None:
                 self._prepared = self._begin(undo_in="MEMORY")
             batch = self._prepared
-            for entry in entries[len(batch.outcomes) :]:
+            for entry in entries[len(batch.outcomes) :]:  # continue after the entries of earlier calls
                 with self._budget.enforced():
                     self._add(batch, entry)
                 if time.monotonic() > until_s and entry is not entries[-1]:
@@ -219,7 +220,7 @@ class StateDatabase:
                 batch.settings = self._finish(batch)
             self._db.execute("COMMIT")
         finally:
-            self._roll_back()
+            self._roll_back()  # after the commit, this only resets `_prepared`
         self.position = batch.position
         self.command_version, self.log_forgotten_to = batch.settings
         return AppliedBatch(batch.outcomes, tuple(batch.digests))
@@ -243,6 +244,7 @@ class StateDatabase:
         batch.digests.append(batch.position.digest)
 
     def _finish(self, batch: _OpenBatch) -> tuple[int, int]:
+        """Store the batch's position in the Raft log, and return its `settings`."""
         machine.set_position(self._db, batch.position)
         return machine.command_version(self._db), machine.log_forgotten_to(self._db)
 
@@ -260,6 +262,7 @@ class StateDatabase:
             case raft.EntryKind.NORMAL:
                 command, audited = _command_in(entry)
                 outcome = machine.apply(self._db, entry.index, command, audited)
+                # `at` is the log's clock, which only `TurnBack` moves backwards.
                 at = command.at if isinstance(command, TurnBack) else max(at, command.at)
             case raft.EntryKind.CONFIG:
                 membership = entry.payload.decode()
@@ -267,11 +270,9 @@ class StateDatabase:
                 machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
             case raft.EntryKind.NOOP:
                 pass
-        # Before `REASON_CODES_SINCE`, the digest covers the wording of messages, as older masters compute it. The check
-        # for text only spares most entries the query for the version.
-        message_fields = (one for key, one in outcome.value.items() if key in _MESSAGE_FIELDS)
-        has_text = outcome.error is not None or any(_without_wording(one) != one for one in message_fields)
-        has_message = has_text and machine.command_version(self._db) < REASON_CODES_SINCE
+        # Before `REASON_CODES_SINCE`, the digest covers the wording of messages, as older masters compute it. Most
+        # outcomes have no text, so check that first, which avoids the query for the version.
+        has_message = _has_text(outcome) and machine.command_version(self._db) < REASON_CODES_SINCE
         digest = _digest(position.digest, entry, outcome, has_message=has_message)
         position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)
         return position, outcome
@@ -308,7 +309,8 @@ class StateDatabase:
         mode, pages, free, _ = read_layout(self._db)
         if mode != INCREMENTAL:
             return VacuumResult.NEEDS_REBUILD if free >= max(_FREE_PAGES_MIN, pages // 2) else VacuumResult.DONE
-        # A few free pages are left alone, because new rows will soon fill them.
+        # A few free pages are left alone, because new rows will soon fill them. Once there are enough, the vacuum
+        # continues over several calls until none is left.
         self._is_vacuuming = self._is_vacuuming or free >= max(_FREE_PAGES_MIN, pages // 20)
         if not self._is_vacuuming:
             return VacuumResult.DONE
@@ -395,6 +397,12 @@ def _digest(before: bytes, entry: raft.Entry, outcome: Outcome, *, has_message: 
     return blake2b(b"".join((before, head, entry.payload, encoded)), digest_size=16).digest()
 
 
+def _has_text(outcome: Outcome) -> bool:
+    """Return whether an outcome has an error, or a string in one of its `_MESSAGE_FIELDS`."""
+    message_fields = (one for key, one in outcome.value.items() if key in _MESSAGE_FIELDS)
+    return outcome.error is not None or any(_without_wording(one) != one for one in message_fields)
+
+
 def _without_wording(value: object) -> object:
     """Replace each string in a JSON value, except the keys, with whether it has any text."""
     if isinstance(value, dict):
@@ -468,7 +476,10 @@ class Snapshot:
         return view
 
     def note_unfinished(self, run_id: str) -> None:
-        """Spare `of_runs` its query for a run that this snapshot shows as unfinished. Nothing it reads is compacted."""
+        """Record that a run is unfinished in this snapshot, so that `of_runs` can skip its query for that run.
+
+        Neither an unfinished run nor the runs whose tasks it reused are compacted.
+        """
         self._scopes[run_id,] = ()
 
     async def rows(self, sql: str, parameters: Sequence[object] = ()) -> list[sqlite3.Row]:
@@ -504,7 +515,7 @@ class Reader:
         self.path = path
         # The most recently used connection has a warm cache.
         self._free: asyncio.LifoQueue[ReadConnection] = asyncio.LifoQueue()
-        self._open = 0
+        self._open = 0  # the number of open connections, whether free or in use
         self._turn = LoopTurn()
         self._moving = asyncio.Lock()
 

@@ -143,7 +143,7 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
         current = next((one for one in agents if one["id"] == agent["id"]), None)
         if current is None:
             return
-        count = current["used"]["slots"]
+        count = current["used"]["slots"]  # the number of its running tasks
         if current.get("is_idle", not count):  # if the master omits `is_idle`, an agent without tasks is idle
             return
         work = _tasks(count) if count else "volumes or networks of unfinished tasks"
@@ -187,7 +187,7 @@ async def resume_agent(client: Client, *, name: str, fmt: str = "table") -> None
 def assign_agent(
     *, name: str, projects: Sequence[str], is_shared: bool, config: Config[ClientConfig], fmt: str = "table"
 ) -> None:
-    if is_shared == bool(projects):
+    if is_shared == bool(projects):  # both are given, or neither
         raise click.UsageError("give either projects or --shared")
 
     async def assign(client: Client) -> Agent:
@@ -273,7 +273,7 @@ def make_token(
             agents=agents, age_s=age_s, name=name, labels=labels_in(labels), projects=projects, is_once=is_once
         ),
     )
-    stdio.print_result(made, fmt=fmt, text=made["line"])
+    stdio.print_result(made, fmt=fmt, text=made["line"])  # the API calls the join token a "line"
     who = "one agent" if agents == 1 else f"{agents} agents"
     stdio.print_message(f"for {who}, until {made['expires_at']}")
 
@@ -336,12 +336,13 @@ def projects_of(item: Any) -> str:
 
 
 def _state(agent: Any) -> str:
+    """Format an agent's state with its qualifiers, such as "up, one task, draining"."""
     state = str(agent.get("state") or ("connected" if agent.get("is_connected") else "gone"))
     if state == "up" and agent.get("is_connected") is False:
         state = "up, not connected"
     elif agent.get("refusal"):
         state = f"{state}, takes no work"
-    if agent.get("once"):
+    if agent.get("once"):  # it joined with a token from `agent token --once`
         state = f"{state}, one task"
     if not agent.get("is_draining"):
         return state
@@ -356,8 +357,8 @@ def _tasks(count: int) -> str:
     return f"{count} task{'' if count == 1 else 's'}"
 
 
-def _usage_of(agent: Any, key: str, text: Any = str) -> str:
+def _usage_of(agent: Any, key: str, to_text: Any = str) -> str:
     """Format the usage and capacity of one of an agent's resources, such as "2/8"."""
     capacity = agent.get("capacity") or {}
     used = agent.get("used") or {}
-    return f"{text(used.get(key, 0))}/{text(capacity[key])}" if key in capacity else "-"
+    return f"{to_text(used.get(key, 0))}/{to_text(capacity[key])}" if key in capacity else "-"

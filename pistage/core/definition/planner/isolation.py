@@ -43,17 +43,22 @@ def with_isolation_checked(
 
     `declared_in` maps each declared volume and network to the chain of actions that declared it.
     """
-    # Each variant of a task (see `core.plans.variants`) is checked as a task of its own, under a temporary name: the
-    # task's name, a NUL and the variant's index. The index is None for a task without variants.
-    jobs = {f"{task.name}\0{index}": one for task in tasks for index, one in _jobs_of(task)}
-    of_jobs = (replace(use, task=f"{use.task}\0{use.variant}") for use in uses)
-    calls = [use for use in of_jobs if use.task in jobs]
-    checked = {one.name: one for one in _checked([replace(jobs[key], name=key) for key in jobs], calls, declared_in)}
-    made = []
+    # Each variant of a task (see `core.plans.variants`) is checked as a task of its own, under a temporary name.
+    jobs = {_job_name(task.name, index): job for task in tasks for index, job in _jobs_of(task)}
+    renamed_jobs = [replace(job, name=name) for name, job in jobs.items()]
+    renamed_uses = (replace(use, task=_job_name(use.task, use.variant)) for use in uses)
+    uses_in_jobs = [use for use in renamed_uses if use.task in jobs]
+    checked = {job.name: job for job in _checked(renamed_jobs, uses_in_jobs, declared_in)}
+    result = []
     for task in tasks:
-        own = tuple(replace(checked[f"{task.name}\0{index}"], name=task.name) for index, _ in _jobs_of(task))
-        made.append(replace(task, variants=own) if task.variants else own[0])
-    return tuple(made)
+        restored = tuple(replace(checked[_job_name(task.name, index)], name=task.name) for index, _ in _jobs_of(task))
+        result.append(replace(task, variants=restored) if task.variants else restored[0])
+    return tuple(result)
+
+
+def _job_name(task: str, variant: int | None) -> str:
+    """Return a unique temporary name for a variant of a task. `variant` is None for a task without variants."""
+    return f"{task}\0{variant}"
 
 
 def _jobs_of(task: Task) -> Sequence[tuple[int | None, Task]]:
@@ -66,15 +71,17 @@ def _jobs_of(task: Task) -> Sequence[tuple[int | None, Task]]:
 def _checked(
     tasks: Sequence[Task], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
-    # Why a step is not isolated, keyed by task, then by (step, action).
+    """Withhold each action's secrets from the steps of its calls that are not isolated. `tasks` have no variants."""
+    # Why a step is not isolated, keyed by task, then by (step, action). A step's id is its number as a string.
     shared: dict[str, dict[tuple[str, str], str]] = {}
     steps = (step for task in tasks for step in task.steps())
-    asking = {secret.action for step in steps for secret in step.secrets}
-    for action in asking - {""}:  # "" labels a secret that no action requests
-        own = [use for use in uses if use.action == action]
-        others = _Others(tasks, own, {storage for storage, chain in declared_in.items() if action not in chain})
-        for use in own:
-            what = f"gets {use.given} from its caller" if use.given else others.shared_with(use)
+    requesting_actions = {secret.action for step in steps for secret in step.secrets}
+    for action in requesting_actions - {""}:  # "" labels a secret that no action requests
+        calls = [use for use in uses if use.action == action]
+        declared_outside = {storage for storage, chain in declared_in.items() if action not in chain}
+        outside = _Others(tasks, calls, declared_outside)
+        for use in calls:
+            what = f"gets {use.given} from its caller" if use.given else outside.shared_with(use)
             if what:
                 reason = f"{shortened(action, 40)} {what}"
                 shared.setdefault(use.task, {}).update({(str(number), action): reason for number in use.steps})
@@ -87,7 +94,8 @@ def _checked(
 def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
     """Describe what the tasks of a `call` get from their caller besides parameters, or return "" for nothing.
 
-    Only a task that requests a secret of the action has caches of its own; see `core.machine.runs.cache_owners`.
+    Only a task that requests a secret of the action has caches of its own; see `core.machine.runs.cache_owners`. Any
+    other task that uses a cache therefore shares it with the caller.
     """
     for task in tasks:
         if task.skip_reason is not None:
@@ -120,21 +128,23 @@ class _Others:
     """
 
     def __init__(self, tasks: Sequence[Task], uses: Sequence[ActionUse], declared: set[Storage]) -> None:
-        own = {(use.task, str(number)) for use in uses if not use.given for number in use.steps}
+        """`uses` are the action's calls, and `declared` is the storage that is declared outside the action."""
+        inside_steps = {(use.task, str(number)) for use in uses if not use.given for number in use.steps}
         self._tasks = {task.name: task for task in tasks}
         self._steps = {task.name: {step.id: step for step in task.steps()} for task in tasks}
         self._contexts = {task.name: {context.id: context for context in task.contexts} for task in tasks}
-        self._entered: dict[str, set[str]] = {task.name: set() for task in tasks}  # containers used by other steps
-        self._caching: set[str] = set()  # tasks in which another step has a cache
+        # By task, the ids of the containers in which outside steps run.
+        self._outside_contexts: dict[str, set[str]] = {task.name: set() for task in tasks}
+        self._tasks_with_outside_cache: set[str] = set()
         self._storage = set(declared)
         for name, steps in self._steps.items():
             for step in steps.values():
-                if (name, step.id) in own:
+                if (name, step.id) in inside_steps:
                     continue
-                self._entered[name].add(step.context)
+                self._outside_contexts[name].add(step.context)
                 if step.cache or step.tools:
-                    self._caching.add(name)
-            self._storage.update(self._storage_in(name, self._entered[name]))
+                    self._tasks_with_outside_cache.add(name)
+            self._storage.update(self._storage_in(name, self._outside_contexts[name]))
 
     def shared_with(self, use: ActionUse) -> str:
         """Describe what a call of the action shares with the rest of the plan, or return "" if it is isolated.
@@ -144,22 +154,27 @@ class _Others:
         step_of = self._steps[use.task]
         steps = [step_of[step_id] for step_id in map(str, use.steps) if step_id in step_of]
         contexts = {step.context for step in steps}
-        if contexts & self._entered[use.task]:
+        if contexts & self._outside_contexts[use.task]:
             return "shares its container with a step of its caller"
-        if self._tasks[use.task].services and self._entered[use.task]:
+        task = self._tasks[use.task]
+        has_outside_steps = bool(self._outside_contexts[use.task])
+        if task.services and has_outside_steps:
             return "shares the services of its task with a step of its caller"
-        if self._tasks[use.task].needs_engine and self._entered[use.task]:
+        if task.needs_engine and has_outside_steps:
             return "shares the Docker engine of its task with a step of its caller"
-        if self._tasks[use.task].hands_on_variables and self._entered[use.task]:
+        if task.hands_on_variables and has_outside_steps:
             return "shares the variables in $PISTAGE_ENV with a step of its caller"
-        if use.task in self._caching and any(step.cache or step.tools for step in steps):
+        if use.task in self._tasks_with_outside_cache and any(step.cache or step.tools for step in steps):
             return "shares the caches of its task with a step of its caller"
-        kind, name = min(self._storage.intersection(self._storage_in(use.task, contexts)), default=("", ""))
+        shared_storage = self._storage.intersection(self._storage_in(use.task, contexts))
+        kind, name = min(shared_storage, default=("", ""))  # `min` always names the same one
         return f"shares the {kind} '{shortened(name, 40)}' with its caller" if kind else ""
 
     def _storage_in(self, task: str, contexts: set[str]) -> Iterator[Storage]:
-        for context in filter(None, map(self._contexts[task].get, contexts)):
-            yield from _storage_of(context)
+        """Yield the volumes and networks that a task's containers `contexts` can reach, also through its services."""
+        for context_id in contexts:
+            if context := self._contexts[task].get(context_id):
+                yield from _storage_of(context)
         if contexts:
             for service in self._tasks[task].services:
                 yield from (("volume", mount.source) for mount in service.mounts)

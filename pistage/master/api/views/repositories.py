@@ -52,7 +52,7 @@ class RepositoryView(Frozen, kw_only=False):
     """Builds the API responses that describe one repository, its refs and its event history.
 
     `row` is the repository's database row, as returned by `head_queries.repository`. `public_url` is the cluster's
-    public URL, or "" if none is configured.
+    public URL, or "" if none is configured. `is_public` means that its badges can be read without a key.
     """
 
     snapshot: Snapshot
@@ -64,7 +64,8 @@ class RepositoryView(Frozen, kw_only=False):
         """Return the repository with the state of `branch`, or of its default branch."""
         row = self.row
         settings: Repository = codec.from_json(Repository, row["spec"])
-        forge: Forge | None = row["forge_spec"] and codec.from_json(Forge, row["forge_spec"])
+        forge_spec = row["forge_spec"]  # None if the repository has no Git provider
+        forge: Forge | None = forge_spec and codec.from_json(Forge, forge_spec)
         head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
         unposted = await head_queries.unposted_statuses(self.snapshot, row["id"], _UNPOSTED_MAX)
         comments = await comment_queries.unposted_comments(self.snapshot, row["id"], _UNPOSTED_MAX)
@@ -111,20 +112,23 @@ class RepositoryView(Frozen, kw_only=False):
 
     async def heads(self, heads: Sequence[Row]) -> list[RepositoryHead]:
         """Convert refs to their API form, each with the newest run of each pipeline file."""
-        newest = [await head_queries.runs_of_head(self.snapshot, self.row, head) for head in heads]
-        shown = await runs_of(self.snapshot, [run.id for runs in newest for run in runs])
-        found = [self._head(head, runs, shown) for head, runs in zip(heads, newest, strict=True)]
-        for branch in found:
-            if branch["kind"] != "branch" or branch["runs"]:
-                continue
-            rows = await head_queries.pull_request_runs(self.snapshot, self.row, branch["commit"])
-            # Set only the summary, because a pull request's run does not determine the state of a branch.
-            failed = [row for row in rows if row["state"] in {State.FAILED, State.LOST}]
-            if failed:
-                branch["summary"] = f"{failed[0]['state']} in pull request #{failed[0]['pull_request']}"
-            elif rows:
-                branch["summary"] = f"see pull request #{rows[0]['pull_request']}"
-        return found
+        runs_by_head = [await head_queries.runs_of_head(self.snapshot, self.row, head) for head in heads]
+        run_views = await runs_of(self.snapshot, [run.id for runs in runs_by_head for run in runs])
+        views = [self._head(head, runs, run_views) for head, runs in zip(heads, runs_by_head, strict=True)]
+        for view in views:
+            if view["kind"] == "branch" and not view["runs"]:
+                await self._refer_to_pull_request(view)
+        return views
+
+    async def _refer_to_pull_request(self, branch: RepositoryHead) -> None:
+        """Make the summary of a branch without runs name a pull request that has run its commit, if there is one."""
+        rows = await head_queries.pull_request_runs(self.snapshot, self.row, branch["commit"])
+        # Set only the summary, because a pull request's run does not determine the state of a branch.
+        failed = [row for row in rows if row["state"] in {State.FAILED, State.LOST}]
+        if failed:
+            branch["summary"] = f"{failed[0]['state']} in pull request #{failed[0]['pull_request']}"
+        elif rows:
+            branch["summary"] = f"see pull request #{rows[0]['pull_request']}"
 
     async def deliveries(self, rows: Sequence[Row]) -> list[RepositoryDelivery]:
         """Convert rows of a repository's event history, such as pushes, to their API form.
@@ -134,7 +138,8 @@ class RepositoryView(Frozen, kw_only=False):
         runs = await runs_of(self.snapshot, [run_id for row in rows for run_id in json.loads(row["runs"])])
         return [_delivery(row, runs) for row in rows]
 
-    def _head(self, head: Row, runs: list[HeadRun], shown: Mapping[str, RunHead]) -> RepositoryHead:
+    def _head(self, head: Row, runs: list[HeadRun], run_views: Mapping[str, RunHead]) -> RepositoryHead:
+        """Convert one ref to its API form. `runs` are its newest runs, and `run_views` has their API forms by id."""
         kind, name = _kind_and_name(head["ref"])
         pull_json = head["pull_request"]
         found = head_state_of(runs, head_queries.due_files(head), is_lost=self.row["is_lost"])
@@ -148,7 +153,7 @@ class RepositoryView(Frozen, kw_only=False):
             "pull_request": None if pull_json is None else pull_request_view(codec.from_json(PullRequest, pull_json)),
             "state": found.state,
             "summary": found.summary,
-            "runs": [shown[run.id] for run in runs],
+            "runs": [run_views[run.id] for run in runs],
             "badge": self._badge(name) if kind == "branch" else None,
         }
 

@@ -37,6 +37,7 @@ FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
 )
 #: Parameters that also apply in a run with a Git context, because they are not properties of the commit.
 _NOT_OF_COMMIT: Final = ("deploy_to", "forge")
+#: The variables of all other rows of `FROM_PARAMETERS`. A row is identified by its first parameter.
 _OF_COMMIT_ONLY: Final = [variables for names, variables in FROM_PARAMETERS if names[0] not in _NOT_OF_COMMIT]
 #: The variables that a pipeline file cannot set in a run with a Git context.
 OF_COMMITS: Final = frozenset(
@@ -90,7 +91,8 @@ def plugin_variables(facts: PluginStepInfo, parameters: Mapping[str, str]) -> di
         details = _with_ref({name: value for name, value in parameters.items() if _is_usable(name, value)})
         details["event"] = _event(details, is_scheduled=facts.is_scheduled)
     else:
-        details = {name: parameters[name] for name in _NOT_OF_COMMIT if name in parameters} | _as_parameters(facts.git)
+        details = {name: parameters[name] for name in _NOT_OF_COMMIT if name in parameters}
+        details |= _as_parameters(facts.git)
     details.setdefault("run_url", facts.run_url)
     return dict(_of_run(facts)) | dict(_of_commit(details)) | dict(_of_repository(details))
 
@@ -107,6 +109,7 @@ def _first_value(details: Mapping[str, str], names: tuple[str, ...]) -> str:
 
 
 def _as_parameters(git: GitFacts) -> dict[str, str]:
+    """Convert a run's Git context to details, under the names of the parameters that could also supply them."""
     details = {
         "repository": f"{git.url}.git" if git.url else git.repository,
         "event": _GIT_EVENTS.get(git.event, git.event.value),
@@ -133,7 +136,7 @@ def _as_parameters(git: GitFacts) -> dict[str, str]:
 
 def _of_run(facts: PluginStepInfo) -> Iterator[tuple[str, str]]:
     status = "failure" if facts.has_failed else "success"
-    rows = (
+    rows = (  # each row has a value, and the variables that get it, separated by spaces
         ("pistage", "CI CI_SYSTEM_NAME"),
         ("true", "DRONE"),
         (str(facts.run_number), "CI_PIPELINE_NUMBER DRONE_BUILD_NUMBER"),
@@ -145,7 +148,8 @@ def _of_run(facts: PluginStepInfo) -> Iterator[tuple[str, str]]:
         # Notification plugins report the run's duration, so the step's start counts as the finish time.
         (str(facts.started_at), "CI_STEP_STARTED CI_PIPELINE_FINISHED DRONE_BUILD_FINISHED DRONE_JOB_FINISHED"),
         (status, "CI_PIPELINE_STATUS DRONE_BUILD_STATUS DRONE_STAGE_STATUS DRONE_JOB_STATUS"),
-        ("0", "PULLREQUEST_DRONE_PULL_REQUEST"),  # plugins/manifest fails without a number
+        # The image plugins/manifest fails without a number. For a pull request, `_of_commit` overrides this default.
+        ("0", "PULLREQUEST_DRONE_PULL_REQUEST"),
     )
     for value, names in rows:
         yield from ((name, value) for name in names.split())
@@ -164,16 +168,18 @@ def _with_ref(details: Mapping[str, str]) -> dict[str, str]:
     pull request.
     """
     ref = details.get("ref", "")
-    # With any other event, a `tag` parameter is more likely an image tag.
-    is_of_tag = details.get("event", "tag") in ("tag", "tag_push", "release")
+    # A `tag` parameter is a Git tag if there is no event, or an event about tags. Otherwise it is more likely the tag
+    # of a container image.
+    is_of_tag = "event" not in details or details["event"] in ("tag", "tag_push", "release")
     # Build the ref if it is missing, or is only the short name of the tag or branch.
     if is_of_tag and "tag" in details and ref in ("", details["tag"]):
         ref = _full_ref(details, "tag")
     elif "branch" in details and ref in ("", details["branch"]):
         ref = _full_ref(details, "branch")
+    # Then derive the branch, tag or pull request from the ref. Details that were given take precedence.
     derived = {kind: ref.removeprefix(prefix) for kind, prefix in _PREFIXES.items() if ref.startswith(prefix)}
     found = _PULL_REQUEST.fullmatch(ref)
-    if found and "pr" not in details:
+    if found and "pr" not in details:  # a derived `pull_request` would otherwise win over the given `pr`
         derived["pull_request"] = found[1]
     return {**derived, **details, "ref": ref}
 
@@ -200,9 +206,9 @@ def _event(details: Mapping[str, str], *, is_scheduled: bool) -> str:
     return _EVENTS.get(event, event) or "manual"
 
 
-def _of_repository(parameters: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _of_repository(details: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield the repository variables, from `owner/name` or a URL such as https://example.org/owner/name.git."""
-    text = _first_value(parameters, _REPOSITORY)
+    text = _first_value(details, _REPOSITORY)
     found = _OWNER_AND_NAME.fullmatch(text)
     if found is None:
         return
@@ -214,7 +220,8 @@ def _of_repository(parameters: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     if ":" in text:  # a URL, not just `owner/name`
         yield from ((variable, text) for variable in ("CI_REPO_CLONE_URL", "DRONE_REMOTE_URL", "DRONE_GIT_HTTP_URL"))
     if page := _PAGE.fullmatch(text):  # omit credentials, since plugins post this URL
-        yield from ((variable, "".join(page.groups())) for variable in ("CI_REPO_URL", "DRONE_REPO_LINK"))
-        yield "CI_FORGE_URL", page[1] + page[2]
+        scheme, host, path = page.groups()
+        yield from ((variable, scheme + host + path) for variable in ("CI_REPO_URL", "DRONE_REPO_LINK"))
+        yield "CI_FORGE_URL", scheme + host
     elif "@" in text or text.startswith("ssh://"):
         yield from ((variable, text) for variable in ("CI_REPO_CLONE_SSH_URL", "DRONE_GIT_SSH_URL"))

@@ -29,6 +29,7 @@ PING: Final = "ping"
 _PUSHES: Final = frozenset({"push", "tag_push"})
 #: The payload key that describes the pull request, by event: for GitHub and Gitea, and for GitLab.
 _REQUESTS: Final = {"pull_request": "pull_request", "merge_request": "object_attributes"}
+#: The payload path that a condition tests to detect a pull request from a fork.
 _FORK: Final = ("pull_request", "head", "repo", "fork")
 #: Payload paths of a pull request's source repository, target repository and branch label.
 _ORIGIN: Final = (
@@ -65,10 +66,11 @@ def parse_webhook(
             if name in parameters:
                 message = f"the input '{shortened(name)}' is both in 'inputs' and in 'with'"
                 report.error(_at("inputs", name), "same-name", message, "remove it from one of them")
-        wanted = {path: _condition_values(report, "when", path, value) for path, value in when.items()}
+        when_values = {path: _condition_values(report, "when", path, value) for path, value in when.items()}
         untrusted_values = {
             path: _condition_values(report, "untrusted", path, value) for path, value in untrusted_conditions.items()
         }
+        # `changes` has the same limit as `events`. One extra pattern is enough to tell that there are too many.
         patterns = [_pattern(report, pattern) for pattern in changes[: limits.WEBHOOK_EVENTS_MAX + 1]]
         if len(patterns) > limits.WEBHOOK_EVENTS_MAX:
             report.error(_at("changes"), "too-many", f"'changes' can have at most {limits.WEBHOOK_EVENTS_MAX} patterns")
@@ -83,7 +85,7 @@ def parse_webhook(
     return Webhook(
         inputs=dict(inputs),
         parameters=dict(parameters),
-        when=wanted,
+        when=when_values,
         events=tuple(events),
         window_ms=window_ms,
         untrusted=untrusted_values or (untrusted is True),  # the conditions, or a boolean if there are none
@@ -117,9 +119,11 @@ def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None
     for text, wanted in webhook.untrusted.items():
         expression = parse_expression(text)
         top_key = expression.path[0]
-        if event in _PUSHES and top_key in _REQUESTS.values() and top_key not in payload:
+        is_about_absent_request = top_key in _REQUESTS.values() and top_key not in payload
+        if event in _PUSHES and is_about_absent_request:
             continue
-        if not _is_other_than(find(expression, payload).value, wanted):
+        is_proven_false = _is_other_than(find(expression, payload).value, wanted)
+        if not is_proven_false:
             return True
         if expression.path == _FORK and _is_from_elsewhere(payload):
             return True
@@ -128,7 +132,8 @@ def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None
 
 def pull_request_in(payload: Mapping[str, Any], event: str | None) -> int | None:
     """Return the ID of the pull request that a webhook payload describes, or None if there is none."""
-    found = find(PathExpression((_REQUESTS.get(event or "", "pull_request"), "id")), payload).value
+    key = _REQUESTS.get(event or "", "pull_request")
+    found = find(PathExpression((key, "id")), payload).value
     return int(found) if isinstance(found, int) and 0 < found < 2**63 else None
 
 
@@ -142,7 +147,7 @@ def skips_as_deletion(webhook: Webhook, payload: bytes) -> bool:
         return False
     try:
         return _DELETION.fullmatch(prune(payload, [("after",)])) is not None
-    except ValueError:
+    except ValueError:  # the payload is invalid, which `relevant_payload` reports
         return False
 
 
@@ -231,6 +236,7 @@ def _check_expression(report: DocumentReport, at: tuple[str, ...], text: str) ->
 
 
 def _pattern(report: DocumentReport, text: str) -> str:
+    """Return a pattern of `changes` in its normal form. If it is invalid, report an error and return ""."""
     if text.startswith("!"):  # elsewhere this excludes files; here it would be a literal name that never matches
         message = f"the pattern '{shortened(text)}' excludes files"
         report.error(_at("changes"), "bad-pattern", message, "list only files to include, such as web/**")
@@ -245,6 +251,10 @@ def _pattern(report: DocumentReport, text: str) -> str:
 
 
 def _condition_values(report: DocumentReport, key: str, path: str, written: Any) -> tuple[Any, ...]:
+    """Validate one condition, such as `{"ref": "refs/heads/main"}`, and return the values that make it true.
+
+    `key` is the setting that has the condition, `when` or `untrusted`. `written` is one value or a list of values.
+    """
     _check_expression(report, (key, path), path)
     wanted = tuple(written) if isinstance(written, list) else (written,)
     if not wanted or len(wanted) > limits.INPUT_OPTIONS_MAX or not all(_is_scalar(one) for one in wanted):
@@ -272,10 +282,14 @@ def _is_other_than(value: object, wanted: Sequence[Any]) -> bool:
 
     A value that is absent, or has a different type than the wanted values, does not count as definitely different.
     """
-    if value is None or not _is_scalar(value) or any(_is_same(value, one) for one in wanted):
+    if value is None or not _is_scalar(value):
+        return False
+    if any(_is_same(value, one) for one in wanted):
         return False
     kinds = {_kind_of(one) for one in wanted if one is not None}
-    return not kinds or _kind_of(value) in kinds
+    if not kinds:  # only null is wanted, and a value of any type differs from that
+        return True
+    return _kind_of(value) in kinds
 
 
 def _is_from_elsewhere(payload: Mapping[str, Any]) -> bool:

@@ -82,9 +82,9 @@ class _Posts(Mutable, kw_only=False):
     requester: Requester
     must_run: asyncio.Event = field(default_factory=asyncio.Event)
     open_runs: frozenset[str] = frozenset()  # the runs whose progress wakes the loop
-    failures: int = 0  # rounds in a row
-    retry_at: float = 0.0
-    recheck_at: float = math.inf
+    failures: int = 0  # failed rounds in a row
+    retry_at: float = 0.0  # when the backoff ends; 0 if there is none
+    recheck_at: float = math.inf  # when to run again even if nothing changes; infinite for never
 
 
 class Watch:
@@ -113,9 +113,9 @@ class Watch:
         self._slots = slots
         self._deliveries: deque[tuple[str, str]] = deque(maxlen=limits.REPOSITORY_EVENTS_KEPT)  # (cause, sender)
         self._askers: dict[asyncio.Future[Any], Read[Any]] = {}
-        self._readers = 0
+        self._readers = 0  # calls of `read` that are in progress
         self._one_viewer = asyncio.Lock()
-        self._is_over = False
+        self._is_over = False  # `serve` has ended
         # Expiry time and result of the last poll.
         self._recent: tuple[float, CommitReader | PistageError] | None = None
         self._must_look = asyncio.Event()
@@ -125,9 +125,9 @@ class Watch:
         self._statuses = _Posts(Requester(RequestPriority.STATUS))
         self._comments = _Posts(Requester(RequestPriority.COMMENT))
         self._next_look_is_over = asyncio.Event()
-        self._is_slow = False
+        self._is_slow = False  # the latest poll took longer than `REFRESH_S`
         self._urgency = _Urgency.PERIODIC  # of the next poll
-        self._queued: asyncio.Timeout | None = None  # ends the next poll's wait for its turn
+        self._queued: asyncio.Timeout | None = None  # set while a poll waits for its turn; see `_await_turn`
         self._requester = Requester()  # of the latest poll
         self._patience_s = _PATIENCE_S  # of the latest poll
         self._hook = HookTracker(replica)
@@ -183,7 +183,8 @@ class Watch:
 
         This triggers an update of its commit statuses. If the settings have changed, it also triggers a poll.
         """
-        if repository.fence != self._repository.fence:
+        have_settings_changed = repository.fence != self._repository.fence
+        if have_settings_changed:
             self._end_backoff()
             self._request_look(_Urgency.REQUEST)
         elif poll_interval_s(repository.settings) and not poll_interval_s(self._repository.settings):
@@ -220,6 +221,7 @@ class Watch:
                 self._follow(posts, frozenset())
 
     async def _view(self, read: Read[T]) -> T:
+        """Serve a read-only request from the recent poll if that has not expired, or else from a new poll."""
         async with self._one_viewer:  # so that a push waits for at most one read-only request
             async with self._looker.mirror_lock(self._repository):
                 if self._recent is not None:
@@ -237,7 +239,8 @@ class Watch:
             posts.retry_at = 0.0
 
     def _request_look(self, urgency: _Urgency) -> None:
-        if urgency < self._urgency:
+        is_more_urgent = urgency < self._urgency
+        if is_more_urgent:
             self._urgency = urgency
             if self._queued is not None and not self._queued.expired():
                 self._queued.reschedule(0)  # interrupts `_await_turn`, which then queues with the new urgency
@@ -252,10 +255,12 @@ class Watch:
         while True:
             async with await self._await_turn():
                 self._must_look.clear()
-                urgency, self._urgency = self._urgency, _Urgency.PERIODIC
+                # This poll takes over the requests so far. Those that arrive from now on are for the next poll.
+                urgency = self._urgency
+                self._urgency = _Urgency.PERIODIC
                 if self._deliveries:
-                    cause, _ = self._deliveries[-1]
-                is_over = self._next_look_is_over
+                    cause, _sender = self._deliveries[-1]
+                this_look_is_over = self._next_look_is_over
                 self._next_look_is_over = asyncio.Event()
                 began_s = time.monotonic()
                 with self._new_requester(urgency).acting():
@@ -264,27 +269,37 @@ class Watch:
                 await problem_of(self._note_problem(problem))
             await problem_of(self._hook.review(self._repository, self._looker.pushes))
             self._is_slow = time.monotonic() - began_s > REFRESH_S
-            is_over.set()
+            this_look_is_over.set()
             must_recheck |= urgency is _Urgency.DELIVERY
             if self._requester.is_cut_short:
-                # If the API has answered a status request since the previous cut, it is slow, not down. Wait longer for
-                # it. Otherwise frequent pushes could cut every poll short, and pull requests would never be found.
-                if self._statuses.requester.answered_at_s > cut_at_s:
-                    self._patience_s = max(self._patience_s, min(2 * self._patience_s, _DOUBLED_PATIENCE_MAX_S))
+                self._extend_patience(previous_cut_at_s=cut_at_s)
                 cut_at_s = time.monotonic()
                 self._request_look(_Urgency.REQUEST)
                 continue
+            # The poll has run to its end, with or without a problem. Schedule the next one.
             self._patience_s = max(_PATIENCE_S, 2 * self._requester.slowest_s)
             cut_at_s = math.inf
             failures = 0 if problem is None else failures + 1
-            if not (failures or must_recheck or self._deliveries):
-                self._hook.expect_nothing()
-            cause = "catching up" if poll_interval_s(self._repository.settings) is None else "a poll"
+            may_have_unread_delivery = failures or must_recheck or self._deliveries
+            if not may_have_unread_delivery:
+                self._hook.expect_nothing()  # a push that a later poll finds was missed by the webhook
+            relies_on_webhook = poll_interval_s(self._repository.settings) is None
+            cause = "catching up" if relies_on_webhook else "a poll"
             if must_recheck or (urgency is _Urgency.REQUEST and self._needs_urgent_repeat(failures)):
-                self._urgency = min(self._urgency, _Urgency.REQUEST)
+                self._urgency = min(self._urgency, _Urgency.REQUEST)  # at least as urgent as a request
             wait_s = self._delay_s(failures, problem, must_recheck=must_recheck)
             must_recheck = False
             await wait_at_most(self._must_look, wait_s)
+
+    def _extend_patience(self, *, previous_cut_at_s: float) -> None:
+        """Double the patience after a poll was cut short, if the API is slow but not down.
+
+        The API counts as slow if the previous poll was cut short too, and the API has answered a status request since
+        then. Without more patience, frequent pushes could cut every poll short, and pull requests would never be found.
+        """
+        if self._statuses.requester.answered_at_s > previous_cut_at_s:
+            doubled_s = min(2 * self._patience_s, _DOUBLED_PATIENCE_MAX_S)
+            self._patience_s = max(self._patience_s, doubled_s)  # the patience may already exceed that limit
 
     def _needs_urgent_repeat(self, failures: int) -> bool:
         """Return whether a requested poll has left work undone, so that the next poll keeps its urgency."""
@@ -313,7 +328,8 @@ class Watch:
                 async with AsyncExitStack() as turn:
                     try:
                         async with asyncio.timeout(None) as self._queued:
-                            if self._urgency is _Urgency.PERIODIC:  # the poll itself reports any problem
+                            if self._urgency is _Urgency.PERIODIC:
+                                # Wait for the provider's rate limit. A problem is ignored here: the poll reports it.
                                 await problem_of(self._looker.await_share(self._repository, turn))
                             await turn.enter_async_context(self._looker.mirror_lock(self._repository))
                             await turn.enter_async_context(self._slots.by_urgency[self._urgency])
@@ -330,11 +346,12 @@ class Watch:
     async def _look(self, cause: str) -> None:
         """Poll once, for the deliveries and askers that have arrived so far, and give each asker its result."""
         deliveries = list(self._deliveries)
-        askers, self._askers = self._askers, {}
+        askers = self._askers
+        self._askers = {}
         self._deliveries.clear()
         self._recent = None
         senders = {sender for _, sender in deliveries}
-        sender = senders.pop() if len(senders) == 1 else ""
+        sender = senders.pop() if len(senders) == 1 else ""  # unknown unless all deliveries have the same sender
         try:
             has_moved = await self._look_until_fresh(cause, sender, is_read=bool(askers))
             reader = await self._looker.last_reader(self._repository) if askers else None
@@ -355,12 +372,15 @@ class Watch:
                 if reader is not None and not asker.done():
                     await _answer(asker, read(reader))
         finally:
-            _fail(askers, watch_is_gone())
+            _fail(askers, watch_is_gone())  # for those still unanswered, as when the poll is cancelled
         if deliveries and not has_moved:
             await self._note(cause=cause, reason=_UNMOVED)
 
     async def _look_until_fresh(self, cause: str, sender: str, *, is_read: bool) -> bool:
-        """Poll the repository, and repeat the poll if the repository's settings changed after it started."""
+        """Poll the repository, and return whether a ref has moved. Repeat the poll if the settings changed meanwhile.
+
+        `is_read` keeps the polled refs, so that askers can read from them afterwards.
+        """
         while True:
             try:
                 return await self._looker.look(self._repository, cause, sender, is_read=is_read)
@@ -372,8 +392,9 @@ class Watch:
     async def _note_problem(self, problem: PistageError | None) -> None:
         repository = self._repository
         text = str(problem or "")[: limits.REASON_CHARS_MAX]
+        # Older masters cannot record `is_lost`. None keeps the stored value.
         is_lost = self._looker.is_lost if self._replica.command_version >= versions.RESULTS_SINCE else None
-        has_is_lost_changed = is_lost is not None and is_lost != repository.is_lost  # None keeps the stored value
+        has_is_lost_changed = is_lost is not None and is_lost != repository.is_lost
         if text != repository.problem or has_is_lost_changed:
             log.log(
                 logging.WARNING if text else logging.INFO, "repository=%s %s", repository.name, text or "is readable"
@@ -400,9 +421,11 @@ class Watch:
 
     def _follow(self, posts: _Posts, run_ids: frozenset[str]) -> None:
         """Replace the runs whose progress is followed for `posts`."""
-        former, posts.open_runs = posts.open_runs, run_ids
+        former = posts.open_runs
+        posts.open_runs = run_ids
         if run_ids - former:  # a run may have changed while it was being loaded
             posts.must_run.set()
+        # Both loops share `_by_run`, so a run leaves it only when neither follows the run any longer.
         for run_id in former - self._statuses.open_runs - self._comments.open_runs:
             del self._by_run[run_id]
         self._by_run |= dict.fromkeys(run_ids, self)
@@ -419,13 +442,13 @@ async def _keep_posting(posts: _Posts, post: Callable[[bool], Awaitable[None]]) 
         is_retry = time.monotonic() >= posts.retry_at
         with posts.requester.acting():
             problem = await problem_of(post(is_retry))
-        if is_retry and problem is None:
+        if is_retry and problem is None:  # a round has succeeded
             posts.failures = 0
             posts.retry_at = 0.0
-        elif is_retry:
+        elif is_retry and problem is not None:  # a round has failed
             posts.failures += 1
-            posts.retry_at = math.inf  # replaced just below
-        if problem is not None and posts.failures:
+            posts.retry_at = time.monotonic() + retry_delay_s(posts.failures, problem)
+        elif problem is not None and posts.failures:  # a call during the backoff has failed
             posts.retry_at = min(posts.retry_at, time.monotonic() + retry_delay_s(posts.failures, problem))
         wake_at = min(posts.retry_at if posts.failures else math.inf, posts.recheck_at)
         await wait_at_most(posts.must_run, None if wake_at == math.inf else wake_at - time.monotonic())

@@ -6,6 +6,10 @@ have pulled that image since the agent started.
 A layer is stored under the digest of its tar, computed locally, so one image cannot alter another's layers. An image
 does not get a cached layer just by referring to it. The image's registry must have sent the whole layer before, and
 must confirm that it would send it for the current credentials. Otherwise the layer is downloaded again.
+
+A "holder" is the id of an attempt. To "hold" an image protects it from eviction for that attempt, and an image is
+"given" to the attempt once it is also authorized to use it. A "packed" image comes from an image archive or was built
+on this agent, so it needs no registry.
 """
 
 from __future__ import annotations
@@ -115,6 +119,7 @@ class ImageStore:
         self._files = ImageFiles(settings, lambda: self._platform)
         has_engines = settings.allow_build or settings.allow_docker
         self._registries = RegistryClient(settings.registry_mirrors, files=self._files if has_engines else None)
+        # One lock for each image that is being pulled, and one for each layer and source that it is fetched from.
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
         self._grants: dict[bytes, None] = {}  # the results of `_grant_of`, as a set that keeps the oldest first
@@ -180,17 +185,18 @@ class ImageStore:
                 if (image := await self._without_registry(holder, reference)) is None:
                     if not auth and find_login is not None:
                         auth = await find_login()
+                    login = auth if auth and auth.username else None  # without a user name, the pull is anonymous
                     async with self._lock_of(reference):
-                        image = await self._pulled(holder, reference, auth if auth and auth.username else None)
+                        image = await self._pulled(holder, reference, login)
                 await self._move_tag(reference)
                 return image
         except RegistryError as error:
             raise failed_pull(name, str(error), auth) from None
-        except OSError as error:
+        except OSError as error:  # this includes TimeoutError
             if deadline.expired():
                 raise failed_pull(name, "it took longer than the agent's pull_timeout", auth) from None
             if error.errno in {errno.ENOSPC, errno.EDQUOT}:
-                await self.tidy(bytes_max=0)
+                await self.tidy(bytes_max=0)  # the disk is full, so evict every layer that is not held
             why = error.strerror or f"another process keeps {self._root} locked"
             is_shortage = error.errno in SHORTAGE_ERRNOS or isinstance(error, ChildProcessError | TimeoutError)
             raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
@@ -202,8 +208,9 @@ class ImageStore:
         """
         try:
             reference = parse_reference(name)
-            if (archived := await self._find_packed(reference)) is not None:
-                return name if reference.digest else archived[0].id
+            if (packed := await self._find_packed(reference)) is not None:
+                contents, _source = packed
+                return name if reference.digest else contents.id
             record = self._record_of(reference)
             if record is None or self._assembled(record.contents) is None:
                 return ""
@@ -212,7 +219,10 @@ class ImageStore:
         return with_digest(name, record.contents.configuration.digest)
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
-        """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence."""
+        """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence.
+
+        `local` is the result of `find_local` for the same name.
+        """
         if local and await self._find_packed(parse_reference(name)) is not None:
             return local
         reference = parse_reference(name)
@@ -224,7 +234,8 @@ class ImageStore:
         """Return an image that is in an image archive or was built on this agent, and the source of its layers."""
         if digest := built_digest(str(reference)):
             blobs = self._files.built_by(built_owner(str(reference)))
-            return None if (built := await blobs.find_image(digest)) is None else (built, blobs)
+            contents = await blobs.find_image(digest)
+            return None if contents is None else (contents, blobs)
         return await self._archives.find(reference)
 
     def _record_of(self, reference: ImageReference) -> NameRecord | None:
@@ -296,12 +307,13 @@ class ImageStore:
     async def _contents_of(self, name: str) -> ImageContents | None:
         try:
             reference = parse_reference(name)
-            archived = await self._find_packed(reference)
+            packed = await self._find_packed(reference)
             record = self._directory.image(reference)
         except (RegistryError, OSError) as error:
             raise failed_pull(name, str(error), None) from None
-        if archived is not None:
-            return archived[0]
+        if packed is not None:
+            contents, _source = packed
+            return contents
         return None if record is None else record.contents
 
     async def ask_registry(self, name: str) -> None:
@@ -318,13 +330,14 @@ class ImageStore:
         now = now or time.time()
         bytes_max = self._settings.images_max if bytes_max is None else bytes_max
 
-        def survey() -> tuple[list[Path], dict[str, float]]:
+        def evict_and_list() -> tuple[list[Path], dict[str, float]]:
+            """Evict layers, then return the directories to delete and the layers to sync."""
             directory.evict(bytes_max=bytes_max, used_since=now - self._settings.images_keep)
             return directory.rubbish(), directory.unsynced(made_before=now - _SYNC_AFTER_S)
 
         try:
             async with directory.locked():
-                rubbish, unsynced = await run_in_thread(survey)
+                rubbish, unsynced = await run_in_thread(evict_and_list)
             await self._remove(rubbish)
             if unsynced:
                 await call_tool(["sync", "-f", str(self._root)], timeout_s=_TIDY_EVERY_S)
@@ -346,6 +359,7 @@ class ImageStore:
         ]
 
     async def _evict(self, key: str, needed: NeededImages) -> bool:
+        """Evict the layer `key` unless an image in `needed` has it. Return whether anything was deleted."""
         for name in needed():  # an attempt that is waiting for disk space has not protected its images yet
             with suppress(ExecutionError):
                 contents = await self._contents_of(name)
@@ -383,11 +397,12 @@ class ImageStore:
         if packed is not None:
             contents, source = packed
             # Only an archive from the agent's settings, whose origin is "", is trusted to use cached layers unchecked.
-            if not source.origin:
-                image = await self._grant_and_hold(holder, reference, contents)
-            return image or await self._fetch(holder, reference, contents, source)
+            cached = None if source.origin else await self._grant_and_hold(holder, reference, contents)
+            return cached or await self._fetch(holder, reference, contents, source)
         record = self._record_of(reference)
-        return await self._grant_and_hold(holder, reference, record.contents) if record and record.is_public else None
+        if record and record.is_public:
+            return await self._grant_and_hold(holder, reference, record.contents)
+        return None
 
     async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
         """Return the cached image if it is public or `auth` has pulled it before. Otherwise pull it."""
@@ -427,6 +442,7 @@ class ImageStore:
         records = {layer: self._directory.layer(layer) for layer in contents.layers}
         if not 0 < len(contents.layers) <= LAYERS_MAX or None in records.values():
             return None
+        # An opaque layer hides all layers below it.
         opaque = [key_of(layer) for layer, record in records.items() if record and record.hides_all]
         layers = overlay_layer_keys(contents.layers, opaque)
         directory = self._directory.layers
@@ -451,6 +467,7 @@ class ImageStore:
         if sum(layer.size for layer in layers) > left_bytes:
             raise too_large
         progress = self.progress_of(reference)
+        # An image archive has no origin. A built image has one, but does not come from a registry either.
         progress.begin(is_from_registry=bool(source.origin) and not built_digest(str(reference)))
         progress.sizes.update({layer.diff_id: layer.size for layer in layers})
 
@@ -482,11 +499,12 @@ class ImageStore:
         layer before.
         """
         known = self._directory.layer(layer)
-        sender = f"{source.origin} {layer.digest}"
+        sender = f"{source.origin} {layer.digest}"  # how a layer's record notes who has sent it
         if known is not None:
-            is_from_source = not source.origin or sender in known.sources
+            is_image_archive = not source.origin
+            is_from_source = is_image_archive or sender in known.sources
             if is_from_source and await source.offers(layer):
-                progress.sizes.pop(layer.diff_id, None)
+                progress.sizes.pop(layer.diff_id, None)  # it is not downloaded, so the progress does not count it
                 return known.disk_bytes
         async with self._directory.workplace() as files:
             order = UnpackOrder(
@@ -540,4 +558,5 @@ def _grant_of(reference: ImageReference, contents: ImageContents, auth: Registry
     Never write the hash to disk, where it would allow offline guessing of the password.
     """
     repository = (reference.registry, reference.repository)
-    return hashlib.sha256(repr((repository, contents.id, auth and (auth.username, auth.password))).encode()).digest()
+    credentials = auth and (auth.username, auth.password)
+    return hashlib.sha256(repr((repository, contents.id, credentials)).encode()).digest()

@@ -42,8 +42,8 @@ CALLED: Final = "lib"
 SECRET_LIKE: Final = re.compile(r"TOKEN|PASSW|PASS$|SECRET|(?:^|_)KEY$|CREDENTIAL|WEBHOOK", re.IGNORECASE)
 # Limit on the work of one conversion, reached after a few seconds. One unit is one value visited or 100 characters.
 _WORK_MAX: Final = 1_000_000
-#: Health checks for official images. They connect to 127.0.0.1 explicitly. Otherwise they would reach the temporary
-#: server that the image runs during initialization.
+#: Health checks for official images, by a regular expression for the image's name. They connect to 127.0.0.1
+#: explicitly. Otherwise they would reach the temporary server that the image runs during initialization.
 _HEALTH: Final = {
     "postgres|postgis|pgvector": "pg_isready -h 127.0.0.1",
     "mysql": "mysqladmin ping -h 127.0.0.1",
@@ -98,7 +98,7 @@ class Conversion(Mutable, kw_only=False):
     read: FileReader = lambda _: None
     remarks: list[ConversionRemark] = field(default_factory=list)
     secrets: dict[str, None] = field(default_factory=dict)
-    work: int = 0
+    work: int = 0  # the units spent so far; see `_WORK_MAX`
     variables: dict[str, None] = field(default_factory=dict)  # those that the user may have to give a value
     is_dropped: bool = False  # the whole file has no use here, and a remark says why
     has_idle_jobs: bool = False  # a job has work, but no agent or event for it
@@ -122,7 +122,7 @@ class Conversion(Mutable, kw_only=False):
         `message` is added to the `todo` key of `draft`, the generated pipeline, which cannot run until the key is
         resolved. The message is also added to the remarks shown to the user.
         """
-        self.spend(len(draft.get("todo", ())))
+        self.spend(len(draft.get("todo", ())))  # the cost of searching the list for a duplicate
         if message not in draft.setdefault("todo", []):
             draft["todo"].append(message)
             self.remarks.append(ConversionRemark(kind="todo", at=at, message=message))
@@ -266,8 +266,9 @@ def negated(condition: str) -> str:
     """Return the negation of a condition."""
     # A single comparison of a name with a string or a list, such as `git.branch == 'main'`, gets the opposite operator.
     if found := re.fullmatch(r"([\w.]+(?: \| lower)?) (==|!=|in|not in) ('[^']*'|\[[^]]*\])", condition):
-        opposite = {"==": "!=", "!=": "==", "in": "not in", "not in": "in"}[found[2]]
-        return f"{found[1]} {opposite} {found[3]}"
+        name, operator, value = found.groups()
+        opposite = {"==": "!=", "!=": "==", "in": "not in", "not in": "in"}[operator]
+        return f"{name} {opposite} {value}"
     if condition == "true":
         return "false"
     if condition == "false":
@@ -300,11 +301,13 @@ def has_command(script: str, names: str) -> bool:
 
     The command may follow a keyword, or a wrapper such as `sudo` or `timeout 300`.
     """
-    # A command starts a line, or follows an operator or a wrapper. Assignments (`A=1`), options and numbers may come
-    # before its program, which may be quoted or in a `bin` directory.
-    start = rf"(?:^|[;&|(`{{!]|\b(?:{_WRAPPERS})[ \t])[ \t]{{0,200}}(?:(?:\w{{1,50}}=|[-\d])\S{{0,200}} ){{0,9}}"
+    # A command starts a line, or follows an operator or a wrapper.
+    start = rf"(?:^|[;&|(`{{!]|\b(?:{_WRAPPERS})[ \t])[ \t]{{0,200}}"
+    # Up to nine assignments (`A=1`), options (`-E`) or numbers (`300`) may come before its program.
+    prefixes = r"(?:(?:\w{1,50}=|[-\d])\S{0,200} ){0,9}"
+    # The program may be quoted, or in a `bin` directory.
     program = rf"""["']?(?:/[\w/]{{0,50}}bin/)?(?:{names}){_WORD_END}"""
-    return re.search(f"(?m){start}{program}", local_commands(script)) is not None
+    return re.search(f"(?m){start}{prefixes}{program}", local_commands(script)) is not None
 
 
 def has_word(script: str, names: str) -> bool:
@@ -318,8 +321,9 @@ def has_word(script: str, names: str) -> bool:
 
 def local_commands(script: str) -> str:
     """Return a shell script without its comments, and without the arguments that start no program on this machine."""
-    script = re.sub(r"(?m)^[ \t]*#.*", "", script).replace("\\\n", " ")
-    # A here-document for `ssh` runs on the other machine.
+    script = re.sub(r"(?m)^[ \t]*#.*", "", script).replace("\\\n", " ")  # also joins continued lines
+    # A here-document for `ssh` runs on the other machine. Remove everything from `ssh host <<EOF` to the line `EOF`, or
+    # to the end of the script. The group is the delimiter.
     script = re.sub(r"""(?ms)\bssh [^\n<]{0,500}<<-? *["'\\]?(\w+).*?(?:^[ \t]*\1$|\Z)""", "ssh", script)
     return _INERT.sub(r"\1 ", script)
 
@@ -352,6 +356,7 @@ def draft_by(converter: Converter, root: MapNode, conversion: Conversion) -> Dra
         with conversion.attempt(draft, root, "the file"):
             draft = converter(root, conversion)
     except ConversionTooLargeError:
+        # Discard the partial results, and reset the budget, because `todo` spends from it too.
         conversion.remarks = []
         conversion.called = {}
         conversion.work = 0

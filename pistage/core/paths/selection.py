@@ -37,11 +37,14 @@ class Selection:
         self._wanted = _expression(_translate(pattern) for pattern in clean)
         self._unwanted = _expression(_translate(pattern) for pattern in unwanted)
         self._has_unwanted = bool(unwanted)
+        # Matches the directories on the way to a wanted file.
         self._parents = _expression((part for pattern in clean for part in _parent_expressions(pattern)), is_whole=True)
 
     def takes(self, path: str) -> bool:
         """Return whether the file or directory `path` is selected."""
-        return self._wanted.fullmatch(path) is not None and not (self._has_unwanted and self._unwanted.fullmatch(path))
+        if self._wanted.fullmatch(path) is None:
+            return False
+        return not self._has_unwanted or self._unwanted.fullmatch(path) is None
 
     def enters(self, directory: str) -> bool:
         """Return whether `directory` may contain a selected file, and so must be scanned."""
@@ -70,8 +73,8 @@ def expression_of(pattern: str, *, is_whole: bool) -> re.Pattern[str]:
 def root_of(pattern: str) -> str:
     """Return the leading components of `pattern` that have no wildcard. Every match is at or below this path."""
     parts = pattern.split("/")
-    fixed = next((at for at, part in enumerate(parts) if _SPECIAL.search(part)), len(parts))
-    return "/".join(parts[:fixed])
+    first_wildcard = next((at for at, part in enumerate(parts) if _SPECIAL.search(part)), len(parts))
+    return "/".join(parts[:first_wildcard])
 
 
 def leaves(pattern: str) -> bool:
@@ -123,7 +126,9 @@ def _translate(pattern: str) -> str:
             pieces.append("")
         else:
             pieces[-1] += f"{_translate_component(part)}/"
-    return _join_with_wildcard(pieces, "(?:[^/]+/)*") + (".+" if parts[-1] == _ANY else _translate_component(parts[-1]))
+    directories = _join_with_wildcard(pieces, "(?:[^/]+/)*")
+    last = ".+" if parts[-1] == _ANY else _translate_component(parts[-1])  # a final `**` matches files too
+    return directories + last
 
 
 def _parent_expressions(pattern: str) -> Iterable[str]:
@@ -147,10 +152,12 @@ def _translate_component(part: str) -> str:
     at = 0
     while at < len(part):
         found = _CLASS.match(part, at)
-        if found is not None and found[2]:  # a `[` without members or without its `]` is an ordinary character
-            pieces[-1] += _translate_class(found[2], is_negated=bool(found[1]))
-            at = found.end()
-            continue
+        if found is not None:
+            negation, members = found.groups()
+            if members:  # a `[` without members or without its `]` is an ordinary character
+                pieces[-1] += _translate_class(members, is_negated=bool(negation))
+                at = found.end()
+                continue
         if part[at] == "*":
             pieces.append("")
         else:
@@ -177,9 +184,9 @@ def _join_with_wildcard(pieces: Sequence[str], between: str) -> str:
 def _translate_class(members: str, *, is_negated: bool) -> str:
     """Translate a glob character class to a regular expression, negated if `is_negated`. A reversed range is empty."""
     # A single character is treated as a range from itself to itself.
-    ranges = [(found[1] or found[3], found[2] or found[3]) for found in _MEMBER.finditer(members)]
+    ranges = [(first or single, last or single) for first, last, single in _MEMBER.findall(members)]
     text = "".join(f"{re.escape(first)}-{re.escape(last)}" for first, last in ranges if first <= last)
     if not text:
-        return "[^/]" if is_negated else "(?!)"
+        return "[^/]" if is_negated else "(?!)"  # any character of a name, or nothing at all
     negation = "^" if is_negated else ""
-    return f"(?!/)[{negation}{text}]"
+    return f"(?!/)[{negation}{text}]"  # a class never matches a slash

@@ -1,5 +1,7 @@
 """Converts the caches of GitHub actions. Each is restored at the place of its action, and saved after the task
 or at the place of `actions/cache/save`.
+
+A converter returns the script that replaces its action, or "" if the action needs none.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ _ON_MISS: Final = re.compile(
     r"(?:\$\{\{)? *(?:(?:always|!cancelled)\(\) *&& *)?"
     r"(?:! *)?steps\.[\w-]+\.outputs\.cache-hit(?: *!= *'true')? *(?:\}\})?"
 )
-#: For each tool, the paths of its cache and the files that select it.
+#: For each tool, the paths of its cache and the files that select it. Both are space-separated lists.
 _CACHES: Final = {
     "pip": ("~/.cache/pip", "**/requirements*.txt pyproject.toml"),
     "pipenv": ("~/.cache/pipenv", "Pipfile.lock"),
@@ -58,8 +60,9 @@ def cache_downloads(step: ActionStep, tool: str, files_input: str = "") -> None:
             step.job.conversion.drop(step.at, f"the cache '{shortened(tool)}' of {step.name}: it only saves time")
         return
     paths, default_files = (one.split() for one in _CACHES[tool])
-    own = [step.job.name, *(f"{{{{ .matrix.{name} }}}}" for name in step.scope.rows.names[:3])]
-    key = "-".join([tool, *(own if tool in _COMPILED else ())])
+    # All jobs share a cache of downloads, such as `npm`. Compiled files get a key such as `go-test-{{ .matrix.os }}`.
+    of_job = [step.job.name, *(f"{{{{ .matrix.{name} }}}}" for name in step.scope.rows.names[:3])]
+    key = "-".join([tool, *of_job]) if tool in _COMPILED else tool
     if all(one["key"] != key for one in step.job.caches):
         paths = [_MOVED.get(one, one) for one in paths] if "rust" in step.job.toolchains else paths
         step.job.caches.append({"paths": paths, "key": key, "files": files or default_files})
@@ -87,35 +90,39 @@ def _rust_cache(step: ActionStep) -> None:
 def _cache(step: ActionStep) -> str:
     """Convert a GitHub `actions/cache` step to a Pistage `cache`, or drop the step if that is unsafe.
 
-    Pistage may restore older contents than the key asks for. That `is_safe` in a cache of downloads, or if the step
-    accepts them, as through `restore-keys`. A cache is also converted if it `has_same_hits` as on GitHub, for the later
-    steps that read `cache-hit`. The returned script then sets that output.
+    Pistage may restore older contents than the key asks for, so a cache is converted only in two cases:
+
+    - Older contents are harmless (`is_safe`). The cache holds only downloads, or the step accepts older contents
+      anyway, for example through `restore-keys`.
+    - Later steps read the output `cache-hit`, and a hit means the same as on GitHub (`has_same_hits`). The returned
+      script then sets that output.
     """
     step.ignore("save-always enablecrossosarchive upload-chunk-size")
     key = step.source("key")
     paths = step.source("path")
-    may_be_older = step.source("restore-keys")
-    is_of_run = re.search(_OF_RUN, key)
-    if is_of_run and not may_be_older:
+    has_restore_keys = bool(step.source("restore-keys"))
+    is_key_per_run = re.search(_OF_RUN, key) is not None
+    if is_key_per_run and not has_restore_keys:
         raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
-    hashed = re.findall(r"hashFiles\(([^()]*)\)", key)
-    files = [one for call in hashed for one in re.findall(r"'([^']+)'", call)]
+    hash_arguments = re.findall(r"hashFiles\(([^()]*)\)", key)  # the text between the parentheses of each call
+    files = [one for arguments in hash_arguments for one in re.findall(r"'([^']+)'", arguments)]
     try:
         cached_paths = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
         name = step.scope.template(re.sub(_VARYING, "", key)) or "cache"
     except NotConvertedError:
-        cached_paths = []
+        cached_paths = []  # the cache is then dropped below
     is_downloads = all(map(_DOWNLOADS.match, cached_paths))
     readers = _readers_of_hit(step)
-    accepts_older = bool(may_be_older) or not (files or readers)
+    # A key without hashed files does not identify the contents, so on GitHub they can be old too.
+    accepts_older = has_restore_keys or not (files or readers)
     # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
-    may_be_from_this_run = bool(is_of_run and step.job.earlier)
+    may_be_from_this_run = is_key_per_run and bool(step.job.earlier)
     is_safe = is_downloads or (accepts_older and not may_be_from_this_run)
     # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
     is_read_by_bash = bool(readers) and all(_is_bash(step.job, one) for one in readers)
-    has_same_hits = is_read_by_bash and _is_saved(step, paths)
-    has_same_hits &= not is_of_run and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in hashed)
-    has_same_hits &= not any(map(_OF_TOOLCHAINS.match, cached_paths))
+    has_same_key = not is_key_per_run and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in hash_arguments)
+    has_toolchain_paths = any(map(_OF_TOOLCHAINS.match, cached_paths))
+    has_same_hits = is_read_by_bash and _is_saved(step, paths) and has_same_key and not has_toolchain_paths
     if _compares_with_false(readers):
         is_safe = False  # GitHub says `false` for an older cache, which a script here cannot tell from none
         has_same_hits = False
@@ -132,18 +139,19 @@ def _cache(step: ActionStep) -> str:
     step.job.caches.append(cache)
     if step.name == "actions/cache/restore":
         step.job.restored[paths] = cache
-    if not has_same_hits or is_downloads:  # the images may keep their downloads elsewhere
+    # A hit is never reported for downloads: the image may keep them elsewhere, so later steps must still fetch them.
+    if not has_same_hits or is_downloads:
         return ""
     # Unlike GitHub, Pistage also saves changes after a hit, which another job must not get.
-    cache |= {"key": f"{step.job.name}-{name}", "fallback": bool(may_be_older)}
-    step.scope.step["env"] = {"GITHUB_ACTION": step.id}
+    cache |= {"key": f"{step.job.name}-{name}", "fallback": has_restore_keys}
+    step.scope.step["env"] = {"GITHUB_ACTION": step.id}  # lets later steps read this step's outputs
     return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
 
 
 def _save(step: ActionStep) -> str:
     """Convert `actions/cache/save` to a step at which the cache that this job restored with the same paths is saved."""
     step.ignore("enablecrossosarchive upload-chunk-size")
-    step.source("key")
+    step.source("key")  # marks the input as read; the restored cache already has the key
     paths = step.source("path")
     cache = step.job.restored.get(paths)
     if cache is None:
@@ -151,7 +159,8 @@ def _save(step: ActionStep) -> str:
             step.at, f"{step.name} of {shortened(paths)}: the job has no converted cache with these paths"
         )
         return ""
-    # A step whose script tests the condition succeeds in any case. That is harmless only after a hit.
+    # If the condition has to be tested inside the script, the step succeeds even when it is false, so the cache is
+    # always saved. That is harmless only if the condition merely skips the save after a cache hit.
     condition = as_text(step.at.get("if")) if isinstance(step.at, MapNode) else ""
     if step.is_tested_by_script and not _ON_MISS.fullmatch(condition.strip()):
         raise NotConvertedError("only a script can test its condition: give the cache 'step', and that step a 'when'")
@@ -159,7 +168,7 @@ def _save(step: ActionStep) -> str:
     name = f"Save cache {list(step.job.restored).index(paths) + 1}"
     cache["step"] = name
     step.scope.step["name"] = name
-    return "true"
+    return "true"  # a script that does nothing
 
 
 def _is_save(node: MapNode) -> bool:

@@ -133,8 +133,10 @@ def tool_of(root: MapNode) -> OtherTool | None:
     """Return the tool that a YAML file was written for, or None if it is a Pistage pipeline file or has no jobs to
     port.
     """
-    runs = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
-    has_command = any(one is not None and not isinstance(one, MapNode) for one in runs)
+    # Pistage has four forms: a single step, pipeline JSON, `uses` and `tasks`. Rule them out first.
+    commands = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
+    # A mapping under one of these keys may be a GitLab job of that name.
+    has_command = any(one is not None and not isinstance(one, MapNode) for one in commands)
     is_step = has_command or root.get("settings") is not None
     is_pipeline_json = "pipelineTasks" in root.entries or isinstance(root.get("pipeline"), ListNode)
     if is_step or is_pipeline_json or "uses" in root.entries:
@@ -158,7 +160,7 @@ def _has_pistage_tasks(root: MapNode) -> bool:
     for key in _OF_GITLAB_JOB:
         value = tasks.get(key)
         items = value.items if isinstance(value, ListNode) else (value,)
-        if any(isinstance(item, ScalarNode) for item in items):
+        if any(isinstance(item, ScalarNode) for item in items):  # as in `tasks: {script: make}`, a GitLab job
             return False
     return True
 
@@ -176,7 +178,7 @@ def _tool_with(key: str, root: MapNode) -> OtherTool | None:
         return OtherTool.WOODPECKER
     if key == "steps" and job_keys & {"command", "depends", "executor"}:
         return OtherTool.DAGU
-    if not items or (key == "pipeline" and not job_keys):
+    if not items or (key == "pipeline" and not job_keys):  # `pipeline` counts only if it holds steps with keys
         return None
     return OtherTool.UNKNOWN
 
@@ -202,9 +204,10 @@ def jobs_at_the_top(root: MapNode) -> MapNode | None:
         may_name_job = key not in GITLAB_SETTINGS and not re.match(NOTE, key)
         if may_name_job and isinstance(node, MapNode):
             jobs[key] = node
-    marks = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
-    # A mapping proves nothing: in a pipeline file, a group or a step may also be named `script`.
-    has_gitlab_job = any(mark is not None and not isinstance(mark, MapNode) for mark in marks)
+    # Look for `script`, `trigger` or `extends` in a job. A mapping under such a key proves nothing: in a pipeline file,
+    # a task or a step may also be named `script`.
+    values = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
+    has_gitlab_job = any(value is not None and not isinstance(value, MapNode) for value in values)
     has_gitlab_settings = bool(root.entries.keys() & {"include", "stages"}) and work_key_of(root) is None
     is_gitlab = has_gitlab_job or (bool(jobs) and has_gitlab_settings)
     if not is_gitlab:

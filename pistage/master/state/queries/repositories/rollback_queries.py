@@ -21,10 +21,12 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories.deployment_queries import load_history
 from pistage.value import Frozen
 
+# The deployment that holds the environment's lock.
 _HOLDER: Final = f"SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'running'"
 _ENVIRONMENT: Final = f"SELECT rule, home_id FROM environment WHERE {NAMED}"
 _IS_CONNECTED: Final = "SELECT 1 FROM repository WHERE project = ? AND name = ?"
 _RUN: Final = "SELECT id, project, name, repository, repository_id, git_ref, git_file, git_event FROM run WHERE id = ?"
+# The JSON list of the pipeline files on a repository's default branch. There is no row if they have not been read.
 _FILES: Final = f"""
 SELECT files FROM repository JOIN head ON head.repository_id = repository.id AND ref = '{BRANCHES}' || default_branch
 WHERE repository.project = ? AND repository.name = ? AND files IS NOT NULL
@@ -37,6 +39,7 @@ _LATEST_OF_NAME: Final = """
 SELECT id, name, git_event FROM run INDEXED BY run_by_name
 WHERE project = ? AND name = ? AND retry_of IS NULL ORDER BY id DESC LIMIT 1
 """
+# The tasks of a run, without matrix jobs. `environment` is NULL for a task that has no deployment.
 _TASKS: Final = """
 SELECT name, environment FROM task LEFT JOIN deployment USING (run_id, position) WHERE run_id = ? AND leg_of IS NULL
 """
@@ -50,17 +53,21 @@ class EnvironmentPart(Frozen):
 
 
 async def load_parts(snapshot: Snapshot, key: EnvironmentKey, repository: str = "") -> list[EnvironmentPart]:
-    """Load the current parts of an environment, or those of one `repository`. The last deployed comes first."""
+    """Load the current parts of an environment, or those of one `repository`. The last deployed comes first.
+
+    `repository` may also be one of the scopes `SHARED` ("") and `SUBMITTED`. These name no repository, and so select
+    all current ones.
+    """
     history = await _started_history(snapshot, key)
     is_named = repository not in {SHARED, SUBMITTED}
     parts = []
     names = [repository] if is_named else await _current_repositories(snapshot, key, history)
     for name in names:
         own = [one for one in history if one.repository == name]
-        tasks = await _current_tasks(snapshot, key, own)
-        for latest in tasks:
+        latest_of_tasks = await _current_tasks(snapshot, key, own)
+        for latest in latest_of_tasks:
             # If only one task is current, the whole history is its own, including that under former names.
-            of_part = [one for one in own if len(tasks) == 1 or one.has_task_of(latest)]
+            of_part = [one for one in own if len(latest_of_tasks) == 1 or one.has_task_of(latest)]
             parts.append(EnvironmentPart(latest=latest, target=previous_release(of_part)))
     return parts
 
@@ -85,8 +92,9 @@ async def _current_repositories(
 ) -> list[str | None]:
     """Return the repository that deployed last, and the others that still may. None stands for submitted files."""
     names = list(dict.fromkeys(one.repository for one in history))
-    text, home_id = await snapshot.row(_ENVIRONMENT, key) or ("{}", None)
-    rule: EnvironmentRule = codec.from_json(EnvironmentRule, text)
+    # `home_id` is the repository of the last protected deployment. An environment without a row has an empty rule.
+    rule_json, home_id = await snapshot.row(_ENVIRONMENT, key) or ("{}", None)
+    rule: EnvironmentRule = codec.from_json(EnvironmentRule, rule_json)
     current = names[:1]
     for name in names[1:]:
         if name is None:  # submitted files may deploy only without a rule, and before any protected deployment
@@ -120,7 +128,7 @@ async def _current_tasks(
     for one in latest.values():
         run = await snapshot.row(_RUN, (one.run_id,))
         is_current = not current  # the first task is the one that deployed last
-        if run is not None:
+        if run is not None:  # otherwise it has been deleted
             newest = newest_runs.setdefault(run["git_file"] or run["name"], run)
             if not is_current:
                 is_current = await _still_deploys(snapshot, key, run["name"], one.task, newest)
@@ -130,16 +138,21 @@ async def _current_tasks(
 
 
 async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str, task: str, run: Row) -> bool:
-    """Return whether the latest version of the file that `run` ran has a task that may deploy to the environment."""
+    """Return whether `task` of `pipeline` still exists, and may still deploy to the environment.
+
+    `run` is the newest deploying run of the task's file. The answer comes from the latest run of the same file and ref,
+    or of the same pipeline name if the file was submitted.
+    """
     if run["repository"] is None:
         latest = await snapshot.row(_LATEST_OF_NAME, (key.project, pipeline)) or run
     else:
-        files = await snapshot.row(_FILES, (key.project, run["repository"]))
-        if files is not None and run["git_file"] not in json.loads(files[0]):
-            return False
+        head = await snapshot.row(_FILES, (key.project, run["repository"]))
+        if head is not None and run["git_file"] not in json.loads(head["files"]):
+            return False  # the default branch does not have the file any more
         about = (key.project, run["repository"], run["git_ref"], run["git_file"])
         latest = await snapshot.row(_LATEST_OF_FILE, about) or run
-    rows = await (await snapshot.of_runs([latest["id"]])).rows(_TASKS, (latest["id"],))
+    details = await snapshot.of_runs([latest["id"]])  # the run may be compacted
+    rows = await details.rows(_TASKS, (latest["id"],))
     environments = {row["name"]: row["environment"] for row in rows}
     if not environments:  # the file was refused, which says nothing about its tasks
         return True
@@ -147,4 +160,5 @@ async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str,
         return False
     # The parameters of a submitted or manual run may have chosen another environment for that run only.
     has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}
+    # A task without a deployment in that run (None) is not known to have moved to another environment.
     return has_parameters or environments[task] in {None, key.name}

@@ -122,6 +122,7 @@ async def _kubernetes(file: Path | None) -> list[Check]:
     from pistage.config.layers import load
     from pistage.config.services import AgentConfig
 
+    # Only a check that has failed has a hint.
     return [
         Check(name=one.name, verdict="bad" if one.hint else "fine", text=one.text, hint=one.hint)
         async for one in examine_cluster(load(AgentConfig, file=file).settings)
@@ -146,6 +147,7 @@ def _git() -> Check:
 
 
 def _disk(directory: Path) -> list[Check]:
+    # The directory may not exist yet. Its nearest existing ancestor is then checked.
     existing = next(path for path in (directory, *directory.absolute().parents) if path.exists())
     free = shutil.disk_usage(existing).free
     text = f"{stdio.size(free)} free for {directory}"
@@ -188,8 +190,10 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
         for lack in oci.lacks:
             yield Check(name="oci lacks", verdict="note", text=lack)
     else:
-        hint = "containers without an engine need the packages runc, iproute2 and slirp4netns; a user also needs uidmap"
-        hint = "; ".join(filter(None, (apparmor.restriction_hint(), hint)))
+        needs = (
+            "containers without an engine need the packages runc, iproute2 and slirp4netns; a user also needs uidmap"
+        )
+        hint = "; ".join(filter(None, (apparmor.restriction_hint(), needs)))
         yield Check(name="oci", verdict=verdict_if_missing, text=oci.reason, hint=hint)
     if sandbox.is_usable:
         yield Check(name="sandbox", verdict="fine", text=f"available, using {sandbox.reason}")
@@ -216,6 +220,7 @@ async def _engine_alone(images: Sequence[str]) -> AsyncIterator[Check]:
 
 
 def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:
+    """Report the probe of an image. `by_hand` ends the hint with how to give the runtime an image from an archive."""
     if probe.lacks:
         return Check(name=f"image {image}", verdict="note", text="; ".join((probe.reason, *probe.lacks)))
     if probe.is_usable:
@@ -237,13 +242,14 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
         servers, token, authorities = found
         async with Client(servers, token, tls_ca=authorities) as client:
             cluster = await client.fetch_cluster()
-            caller = await _user_checks(client, config.settings.project)
+            user_checks = await _user_checks(client, config.settings.project)
     except PistageError as error:
         name = "token" if error.code in {Code.UNAUTHENTICATED, Code.FORBIDDEN} else "server"
         return [Check(name=name, verdict="bad", text=error.message, hint=error.hint or "")]
-    answer = "responds" if len(servers) == 1 else "respond"
-    text = f"{', '.join(servers)} {answer}, version {cluster.get('version')}, leader {cluster.get('leader')}"
-    checks = [Check(name="server", verdict="fine", text=text), *caller]
+    verb = "responds" if len(servers) == 1 else "respond"
+    text = f"{', '.join(servers)} {verb}, version {cluster.get('version')}, leader {cluster.get('leader')}"
+    checks = [Check(name="server", verdict="fine", text=text), *user_checks]
+    # Consider the addresses that the cluster and its masters report, and those that this client is configured with.
     if cluster_status.is_unencrypted([cluster, *cluster.get("masters", ()), *({"url": url} for url in servers)]):
         checks.append(
             Check(name="tls", verdict="note", text=cluster_status.UNENCRYPTED_WARNING, hint=cluster_status.SET_TLS)
@@ -254,8 +260,8 @@ async def _server(config: Config[ClientConfig]) -> list[Check]:
 async def _user_checks(client: Client, chosen: str | None) -> list[Check]:
     """Check for `pistage doctor` that the current user can access the configured project.
 
-    Also report the project's security risks if the project is not in strict mode. Return an empty list if the masters
-    are too old to have user accounts.
+    `chosen` is that project, or None for the user's default. If the user has access, the project is checked too. Return
+    an empty list if the masters are too old to have user accounts.
     """
     from pistage.cli.commands.access.whoami import roles_of
 
@@ -271,19 +277,7 @@ async def _user_checks(client: Client, chosen: str | None) -> list[Check]:
     accessible = [one["name"] for one in session["projects"]]
     text = f"{session['owner']}: {roles_of(session)}"
     if project in accessible:
-        checks = [Check(name="user", verdict="fine", text=text)]
-        strictness = await fetch_strictness(client, project)
-        checks += [Check(name="rights", verdict="note", text=one) for one in strictness.get("warnings", ())]
-        stops = await _stops(client, project)
-        checks += stops
-        if risks := risks_in(strictness):
-            text = f"project {project} is not strict; {'; '.join(risks)}"
-            checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
-        for one in dict.fromkeys((project, *accessible[:_PROJECTS_MAX])):
-            # `_stops` has already reported the expiring provider tokens of the configured project.
-            reported = {check.text for check in stops} if one == project else set()
-            checks += [check for check in await _providers(client, one) if check.text not in reported]
-        return checks
+        return [Check(name="user", verdict="fine", text=text), *await _project_checks(client, project, accessible)]
     hint = (
         f"set --project or PISTAGE_PROJECT to one of {', '.join(accessible)}"
         if accessible
@@ -292,6 +286,22 @@ async def _user_checks(client: Client, chosen: str | None) -> list[Check]:
     return [
         Check(name="user", verdict="bad", text=f"{text}; no access to the configured project {project!r}", hint=hint)
     ]
+
+
+async def _project_checks(client: Client, project: str, accessible: Sequence[str]) -> list[Check]:
+    """Check the rights, expiries and strictness of `project`, and the Git providers of all `accessible` projects."""
+    strictness = await fetch_strictness(client, project)
+    checks = [Check(name="rights", verdict="note", text=one) for one in strictness.get("warnings", ())]
+    stops = await _stops(client, project)
+    checks += stops
+    if risks := risks_in(strictness):
+        text = f"project {project} is not strict; {'; '.join(risks)}"
+        checks.append(Check(name="strict", verdict="note", text=text, hint=HOW_TO_CLOSE))
+    for one in dict.fromkeys((project, *accessible[:_PROJECTS_MAX])):
+        # `_stops` has already reported the expiring provider tokens of the configured project.
+        reported = {check.text for check in stops} if one == project else set()
+        checks += [check for check in await _providers(client, one) if check.text not in reported]
+    return checks
 
 
 async def _stops(client: Client, project: str) -> list[Check]:

@@ -45,20 +45,26 @@ def programs_in(scripts: str) -> set[str]:
     """Return every word of `scripts` that may name a program. That includes arguments, as in `timeout 60 php a`."""
     found: set[str] = set()
     for words in _commands(scripts):
-        if _TOOLS.fullmatch(words[0]):
-            found.add(words[0])
-            if "docker" in words and words[0] != "pip":  # for pip, it is the name of a package
+        program = words[0]
+        if _TOOLS.fullmatch(program):
+            found.add(program)
+            # A target named `docker`, as in `make docker`, probably needs an engine. For pip, it is only a package.
+            if "docker" in words and program != "pip":
                 found.add("docker")
+        elif _PLAIN.fullmatch(program):
+            found.add(program)
         else:
-            found.update(words[:1] if _PLAIN.fullmatch(words[0]) else words)
+            found.update(words)
     return found
 
 
 def _commands(scripts: str) -> Iterator[list[str]]:
     """Yield the words of each simple command, without comments, quotes, `_PREFIX` words or a leading `/usr/bin/`."""
     text = re.sub(r"(?m)(?:^|[ \t])#.*", "", scripts.replace("\\\n", " "))
-    text = re.sub(r"\$\{\w+:?-", "(", text)  # the default of a variable, as in ${ENGINE:-docker}
+    # Let the default of a variable start a command: `${ENGINE:-docker} run` becomes `(docker} run`.
+    text = re.sub(r"\$\{\w+:?-", "(", text)
     for command in re.split(r"[;&|()`\n]", text):
+        # Besides quotes, strip the `}` that the substitution above leaves, and Make's `@` prefix.
         words = [re.sub(r"^(?:/usr)?(?:/local)?/bin/", "", one.strip("\"'@}")) for one in command.split()]
         while words and _PREFIX.fullmatch(words[0]):
             word = words.pop(0)
@@ -89,16 +95,17 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
         return text
 
     if words[0] in _RECIPE_FILES:
-        below = words[words.index("-C") + 1] if "-C" in words[:-1] else ""
-        text = "".join(read(posixpath.join(below, one)) for one in _RECIPE_FILES[words[0]])
-        program = f"{words[0]} -C {below}" if below else words[0]
-        yield from _recipes(program, [one for one in words[1:] if one != below], text)
+        subdirectory = words[words.index("-C") + 1] if "-C" in words[:-1] else ""  # as in `make -C web`
+        text = "".join(read(posixpath.join(subdirectory, one)) for one in _RECIPE_FILES[words[0]])
+        program = f"{words[0]} -C {subdirectory}" if subdirectory else words[0]
+        yield from _recipes(program, [one for one in words[1:] if one != subdirectory], text)
     elif words[0] in {"npm", "pnpm", "yarn", "bun"}:
         names = [one for one in words[1:] if one != "run" and not one.startswith("-")]
         if names and names[0]:
             yield from _package_scripts(names[0], read("package.json"))
     elif not _PLAIN.fullmatch(words[0]):
-        # A script of the repository is the command, or its first argument as in `bash ci/test.sh`.
+        # A script of the repository is the command, or its first argument as in `bash ci/test.sh`. The pattern matches
+        # a relative path that ends in `.sh`, or in a slash and a name without an extension, such as `bin/test`.
         for path in (one for one in words[:2] if re.fullmatch(r"[\w.][\w./-]*(?:/[\w-]+|\.sh)", one)):
             text = read(path)
             is_build_wrapper = path.endswith(("gradlew", "mvnw"))
@@ -115,14 +122,17 @@ def _package_scripts(name: str, package_json: str) -> list[str]:
 
 def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
     """Yield the recipes that a command of Make, Just or Task runs, and commands for their prerequisites."""
-    # Variables are lines such as `NAME = value` or `NAME := value`. Without a target, Make and Just run the first one.
+    # Variables are lines such as `NAME = value` or `NAME := value`.
     variables = dict(re.findall(r"(?m)^(\w+)[ \t]*[:?]?=[ \t]*(.*)", text)) | {"MAKE": "make"}
-    first = re.findall(r"(?m)^(\w[\w.-]*) *:(?!=)", text)[:1] if program != "task" else ["default"]
+    # If the command names no target, Task runs `default`, while Make and Just run the file's first target.
+    default_targets = ["default"] if program == "task" else re.findall(r"(?m)^(\w[\w.-]*) *:(?!=)", text)[:1]
     targets = [one for one in arguments if re.fullmatch(r"\w[\w./:-]*", one)]
-    for target in targets or first:
-        # A rule is the target's line, with prerequisites after the colon, and the lines that are indented further.
+    for target in targets or default_targets:
+        # A rule looks like "test: build lint  # comment\n\tpytest". The three groups are the indentation of the target,
+        # the prerequisites after its colon, and the recipe: the following lines that are indented further.
         rule = rf"(?m)^( *){re.escape(target)}(?: [^:=\n]*)?:(?!=)([^#\n]*).*((?:\n\1[ \t].*)*)"
         for _, needs, recipe in re.findall(rule, text):
+            # Expand `$(NAME)` and `${NAME}`.
             expanded = re.sub(r"\$[({](\w+)[)}]", lambda one: variables.get(one[1], "")[:200], recipe)
             # In a Taskfile, `task: lint` and `deps: [a, b]` call other tasks. Rewrite them as `task` commands.
             yield re.sub(r"\b(?:task|deps): (.*)", lambda one: "task " + re.sub(r"[][,]", " ", one[1]), expanded)
@@ -151,8 +161,14 @@ def manifest_with(libraries: str, languages: list[str], directories: list[str], 
             return f"{file} names {library[1]}"
         if file.endswith("pom.xml") or "settings.gradle" in file:
             # Append the build files of the project's modules, which this loop then reads too.
-            own = ["pom.xml"] if file.endswith("pom.xml") else ["build.gradle", "build.gradle.kts"]
-            modules = ("".join(one).replace(":", "/") for one in re.findall(_MODULE, text))
-            more = [posixpath.join(posixpath.dirname(file), module, name) for module in modules for name in own]
-            files += more[: max(0, 10 * _FILES_MAX - len(files))]
+            room = max(0, 10 * _FILES_MAX - len(files))
+            files += _build_files_of_modules(file, text)[:room]
     return ""
+
+
+def _build_files_of_modules(file: str, text: str) -> list[str]:
+    """Return the paths of the build files of the modules that a Maven POM or Gradle's settings list."""
+    names = ["pom.xml"] if file.endswith("pom.xml") else ["build.gradle", "build.gradle.kts"]
+    # Gradle's module `lib:core` is in the directory `lib/core`.
+    modules = ((of_maven or of_gradle).replace(":", "/") for of_maven, of_gradle in re.findall(_MODULE, text))
+    return [posixpath.join(posixpath.dirname(file), module, name) for module in modules for name in names]

@@ -114,9 +114,9 @@ _PUBLISH: Final = level_of(
 #: For each key, a function that raises PistageError if a literal value is invalid. Its result is ignored. A relative
 #: path depends on the step's working directory, so only absolute paths are checked here.
 _LITERAL_CHECKS: Final[dict[str, Callable[[str], object]]] = {
-    "tags": lambda text: [*map(checked_tag, entries_in(text))],
-    "cache": lambda text: [*map(checked_tag, entries_in(text))],
-    "platforms": lambda text: [*map(checked_platform, entries_in(text))],
+    "tags": lambda text: [checked_tag(entry) for entry in entries_in(text)],
+    "cache": lambda text: [checked_tag(entry) for entry in entries_in(text)],
+    "platforms": lambda text: [checked_platform(entry) for entry in entries_in(text)],
     "context": lambda text: text.startswith("/") and workspace_path("/", text),
     "dockerfile": lambda text: text.startswith("/") and workspace_path("/", text),
 }
@@ -125,6 +125,7 @@ NOT_WITH_BUILD: Final = ("image", "from", "user", "volumes", "networks", "cache"
 
 
 def build_schema() -> Schema:
+    """Return the schema of `build`, which is `true` or a mapping."""
     return schemas.any_of({"type": "boolean", "not": {"const": False}}, schemas.mapping(BUILD))
 
 
@@ -158,7 +159,10 @@ def with_build_outputs(outputs: tuple[Output, ...], builds: Sequence[MapNode]) -
 
 
 def docker_field(report: DocumentReport, node: Node, label: str) -> bool | None:
-    """Read `docker`. Any value but a boolean is a slip, because earlier releases ignored the key in stored files."""
+    """Read `docker`, or return None if it is not a boolean.
+
+    That mistake is only a warning in a stored file (a "slip"), because earlier releases ignored the key.
+    """
     if isinstance(node, ScalarNode) and node.kind is ScalarKind.BOOLEAN:
         return is_true(node)
     hint = "write docker: true for a private Docker engine; to select a container, write image: alpine"
@@ -194,7 +198,8 @@ class BuildReader(Mutable, kw_only=False):
         if may_push and node.get("tags") is None:
             self.report.error(node.keys["push"], "no-tags", "'push' needs 'tags'", "write tags: ['HOST/NAME:TAG']")
         logins = tuple(self._logins(node.get("login")))
-        # If a condition rules the push out, the build must work without the password: a fork would not get it.
+        # If a condition rules the push out, the build must work without the password: a fork would not get it. At this
+        # point, `self.secrets` has only the passwords of the logins.
         written = node.get("push")
         is_condition = isinstance(written, ScalarNode) and written.kind is ScalarKind.TEXT
         if is_condition and not may_push:
@@ -250,7 +255,7 @@ class BuildReader(Mutable, kw_only=False):
                         self.report.error(one, "bad-build", error.message, error.hint)
 
     def _value(self, node: Node | None, label: str, may_have: SpecialValues = SpecialValues.LATE) -> BuildValue:
-        """Read one string of a build: a literal, a template, or `{from_env: NAME}`."""
+        """Read one string of a build: a literal, a template, or `{from_env: NAME}`. An absent string is empty."""
         if isinstance(node, MapNode) and "from_env" in node.entries:
             check_keys(self.report, node, _FROM_ENV)
             variable = text_field(self.report, node.entries["from_env"], "from_env") or ""
@@ -262,6 +267,7 @@ class BuildReader(Mutable, kw_only=False):
         return self._literal_or_variable(scalar_field(self.report, rendered, label) or "")
 
     def _literal_or_variable(self, text: str) -> BuildValue:
+        """Return `text` as a literal or, if it is evaluated during the run, as a new variable in `env`."""
         if not isinstance(text, RuntimeString):
             return BuildValue(text=text)
         variable = f"BUILD_VALUE_{len(self.env) + 1}"
@@ -300,13 +306,13 @@ class BuildReader(Mutable, kw_only=False):
         )
 
     def _checked_tag(self, node: Node) -> Node:
-        """Keep a parameter of a less trusted user from selecting the repository of a tag, or from adding a tag."""
+        """Report a tag in which an untrusted parameter could select the repository or add a tag. Return `node`."""
         self.renderer.scripts.check_image(node, self.scope, self.report)
         if not isinstance(node, ScalarNode):
             return node
         for name in sorted(self.renderer.names_in(node.text)):
             entry = self.scope.entries.get(name)
-            if entry is None or not entry.foreign:
+            if entry is None or not entry.foreign:  # `foreign` has the untrusted strings in the value
                 continue
             if isinstance(entry.value, str) and re.search("[,\n]", entry.value):
                 message = f"the value of '{shortened(name, 40)}' has a comma or a line break, which would add a tag"
@@ -314,12 +320,13 @@ class BuildReader(Mutable, kw_only=False):
         return node
 
     def _push(self, node: Node | None) -> BuildValue | None:
+        """Read `push` as "true", "false" or a variable. It is evaluated like the `when` of a step."""
         if node is None:
             return None
         verdict = evaluate_when(node, self.scope, self.renderer, self.report)
-        if verdict.when is not None:
+        if verdict.when is not None:  # a keyword such as `always`
             wrong_kind(self.report, node, "push", "true, false or a condition", "for example, write push: true")
-        if verdict.late is not None:
+        if verdict.late is not None:  # a condition that is evaluated during the run
             return self._literal_or_variable(as_boolean(verdict.late))
         return BuildValue(text="true" if verdict.skip_reason is None else "false")
 
@@ -353,6 +360,7 @@ class BuildReader(Mutable, kw_only=False):
                 self.report.error(login, "bad-login", "a login needs 'username' and 'password'", hint)
                 continue
             is_from_env = isinstance(password, MapNode) and "from_env" in password.entries
+            # Either way, the login gets the name of the variable that holds the password.
             yield BuildLogin(
                 registry=self._value(login.get("registry"), "registry"),
                 username=self._value(login.get("username"), "username"),

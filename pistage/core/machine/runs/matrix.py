@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -57,13 +57,15 @@ SELECT git_commit, git_event,
   {IS_REMOTE}
 FROM task JOIN run ON run.id = run_id WHERE run_id = ? AND position = ?
 """
-# Selects the task itself and its co-located tasks.
+# Selects the task itself, and the tasks that must run on the same agent (its `gang`) except for matrix jobs.
 _SPECS_OF_GANG: Final = """
 SELECT other.position, other.spec FROM task JOIN task AS other
 ON other.run_id = task.run_id AND (other.position = task.position OR other.gang = task.gang AND other.leg_of IS NULL)
 WHERE task.run_id = ? AND task.position = ? ORDER BY other.position
 """
 _OPEN: Final = "('pending', 'queued', 'running')"
+# Selects a job's matrix, whether the job may fail, and whether any job of the matrix is unfinished. `may_fail` is 1 if
+# the task itself may fail, and 2 if only its call may. Only 1 counts within the matrix.
 _MATRIX_OF: Final = f"""
 SELECT matrix.position, matrix.name, matrix.fails_fast, leg.may_fail IS 1,
   EXISTS (SELECT 1 FROM task WHERE run_id = leg.run_id AND leg_of = leg.leg_of AND state IN {_OPEN})
@@ -73,20 +75,30 @@ WHERE leg.run_id = ? AND leg.position = ?
 # How many more jobs of a matrix may start: its limit, minus the jobs that are queued or running, minus those in a
 # `wait`.
 _ROOM: Final = """
-SELECT matrix.legs_max - (
-  SELECT COUNT(*) FROM task
-  WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state IN ('queued', 'running')) - (
-  SELECT COUNT(*) FROM task INDEXED BY task_leg_waiting
-  WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state = 'pending' AND wait_until IS NOT NULL)
+SELECT matrix.legs_max
+  - (SELECT COUNT(*) FROM task
+     WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state IN ('queued', 'running'))
+  - (SELECT COUNT(*) FROM task INDEXED BY task_leg_waiting
+     WHERE run_id = matrix.run_id AND leg_of = matrix.position AND state = 'pending' AND wait_until IS NOT NULL)
 FROM task AS matrix WHERE matrix.run_id = ? AND matrix.position = ?
 """
-# The next jobs to start. A job with `reuse` starts only once it is known that there is no result to reuse.
+# The next jobs to start. `reuse_state` is NULL for a job without `reuse`. A job with `reuse` starts only after a miss,
+# when it is known that there is no result to reuse.
 _NEXT: Final = """
 SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pending' AND wait_until IS NULL
 AND COALESCE(reuse_state, 'miss') = 'miss' ORDER BY position LIMIT ?
 """
 _ENDS: Final = "SELECT name, state, reason, may_fail IS 1 FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"
-_NAMED_MAX: Final = 5
+_NAMED_MAX: Final = 5  # how many failed jobs the reason of a failed matrix names
+
+
+class _JobEnd(NamedTuple):
+    """A row of `_ENDS`."""
+
+    name: str
+    state: State
+    reason: str
+    may_fail: int
 
 
 def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
@@ -94,16 +106,17 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
 
     Return None on success. If the run would have too many tasks, create nothing and return an error message.
     """
-    taken = dict(tx.db.execute(_TAKEN, (key.run_id,)).fetchall())
+    taken = dict(tx.db.execute(_TAKEN, (key.run_id,)).fetchall())  # the position of each task of the run, by name
     if len(taken) + len(legs) > limits.RUN_TASKS_MAX:
         return f"with {len(legs)} legs the run would have more than {limits.RUN_TASKS_MAX} tasks"
     demand_of = _Demands(tx.db, key)
-    first = max(taken.values()) + 1
-    if (own_plans := job_plans.rows_of(tx, key, legs, first)) is None:
+    matrix_may_fail = demand_of.may_fail
+    first_position = max(taken.values()) + 1
+    if (own_plans := job_plans.rows_of(tx, key, legs, first_position)) is None:
         return "the plans of its jobs are too large: read $PISTAGE_MATRIX_NAME in scripts, instead of '.matrix'"
     rows = []
     values = []
-    for position, leg in enumerate(legs, first):
+    for position, leg in enumerate(legs, first_position):
         name = free_name(f"{key.name}:{leg.label}", taken)
         taken[name] = position
         is_skipped = leg.skip_reason is not None
@@ -119,7 +132,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
                 "finished_at": tx.at if is_skipped else None,
                 # The demand of a variant is set below, with `own_plans`.
                 "demand": demand_of(leg.constraints if leg.variant is None else ()),
-                "may_fail": 1 if leg.may_fail else demand_of.may_fail,
+                "may_fail": 1 if leg.may_fail else matrix_may_fail,
             }
         )
         values.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))
@@ -141,7 +154,7 @@ class _Demands:
         row = db.execute("SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
         self._db = db
         self._key = key
-        self._demand, self.may_fail = row
+        self._demand, self.may_fail = row  # the matrix task's; `make` gives `may_fail` to the jobs that have none
         self._known: dict[tuple[Constraint, ...], str] = {(): self._demand}  # by the job's own constraints
 
     def __call__(self, constraints: tuple[Constraint, ...]) -> str:
@@ -168,9 +181,8 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
 
 def is_matrix(tx: Transaction, key: TaskKey) -> bool:
     """Return whether a task is a matrix."""
-    return (
-        tx.db.execute("SELECT legs_max FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()[0] is not None
-    )
+    (legs_max,) = tx.db.execute("SELECT legs_max FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
+    return legs_max is not None
 
 
 def next_of(tx: Transaction, run_id: str, matrix: int) -> list[TaskKey]:
@@ -195,12 +207,15 @@ def matrix_of(tx: Transaction, leg: TaskKey) -> tuple[TaskKey, bool, bool] | Non
 
 def end_of(tx: Transaction, matrix: TaskKey) -> tuple[State, Reason | str] | None:
     """Return the final state of a matrix and its reason, or None while any job is unfinished."""
-    rows = [(name, State(state), *more) for name, state, *more in tx.db.execute(_ENDS, matrix.id).fetchall()]
-    if any(not state.is_terminal for _, state, *_ in rows):
+    rows = tx.db.execute(_ENDS, matrix.id).fetchall()
+    jobs = [_JobEnd(name, State(state), reason, may_fail) for name, state, reason, may_fail in rows]
+    if any(not job.state.is_terminal for job in jobs):
         return None
-    failed = [name for name, state, _, may_fail in rows if state in {State.FAILED, State.LOST} and not may_fail]
+    failed = [job.name for job in jobs if job.state in {State.FAILED, State.LOST} and not job.may_fail]
     if failed:
         more = len(failed[_NAMED_MAX:])
-        return State.FAILED, ReasonCode.MATRIX_FAILED.of(jobs=failed[:_NAMED_MAX], more=more, total=len(rows))
-    cancelled = next((reason for _, state, reason, _ in rows if state is State.CANCELLED), None)
-    return (State.SUCCEEDED, "") if cancelled is None else (State.CANCELLED, loaded_reason(tx.db, cancelled))
+        return State.FAILED, ReasonCode.MATRIX_FAILED.of(jobs=failed[:_NAMED_MAX], more=more, total=len(jobs))
+    cancel_reason = next((job.reason for job in jobs if job.state is State.CANCELLED), None)
+    if cancel_reason is not None:
+        return State.CANCELLED, loaded_reason(tx.db, cancel_reason)
+    return State.SUCCEEDED, ""

@@ -25,6 +25,7 @@ _REPLACE: Final = "UPDATE time_result SET run_id = ?, state = ? WHERE schedule_i
 _COUNT: Final = "UPDATE schedule SET results = results + 1 WHERE id = ? RETURNING results"
 _INSERT: Final = "INSERT INTO time_result (run_id, state, schedule_id, nominal) VALUES (?, ?, ?, ?)"
 _OLDEST: Final = "SELECT nominal FROM time_result WHERE schedule_id = ? AND state != ? ORDER BY nominal LIMIT 1"
+# `forgotten_until` is the time up to which a schedule's results may have been deleted.
 _FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until = MAX(forgotten_until, ?) WHERE id = ?"
 _OF_BACKFILL: Final = """
 SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
@@ -47,6 +48,7 @@ _FIRST_AFTER: Final = """
 SELECT nominal, since FROM time_result WHERE schedule_id = ? AND nominal > ? ORDER BY nominal LIMIT 1
 """
 _OF_TIME: Final = "SELECT state, since, run_id FROM time_result WHERE schedule_id = ? AND nominal = ?"
+# Copies each schedule's current cron expression and time zone to its occurrences.
 _PIN_EXPRESSION: Final = """
 UPDATE time_result SET (cron, timezone) = (
   SELECT json_extract(spec, '$.cron'), json_extract(spec, '$.timezone') FROM schedule
@@ -56,14 +58,15 @@ _PLANNED: Final = """
 SELECT time_result.schedule_id, time_result.nominal, json_extract(plan, '$.scheduled')
 FROM time_result CROSS JOIN run ON run.id = run_id WHERE json_valid(plan) ORDER BY 1, 2
 """
-# The statements of `adopt_earlier`. The first marks every occurrence that had a run as removed. The second replaces
-# that with the state of the latest run or retry that still exists. The third counts each schedule's results, and notes
-# up to which time they may be missing because old rows of `fire` were deleted.
+# The statements of `adopt_earlier`.
 _ADOPT: Final = (
+    # Start by marking every occurrence that had a run as removed.
     f"""
     INSERT INTO time_result (schedule_id, nominal, run_id, state)
     SELECT schedule_id, nominal, run_id, '{TimeState.REMOVED}' FROM fire WHERE run_id IS NOT NULL AND outcome = 'ran'
     """,
+    # Replace that with the state of each run that still exists. `tried` has the scheduled runs and all their retries.
+    # They are inserted in the order of creation, so the latest one wins.
     f"""
     WITH RECURSIVE tried (id, schedule_id) AS (
       SELECT run.id, schedule.id FROM run JOIN schedule ON schedule.id = run.schedule_id
@@ -72,6 +75,8 @@ _ADOPT: Final = (
     SELECT tried.schedule_id, nominal, id, IIF(finished_at IS NULL, '{TimeState.RUNNING}', state)
     FROM tried JOIN run USING (id) ORDER BY id
     """,
+    # Count each schedule's results. If `fire` is at its limit, older rows may have been deleted, so the results before
+    # its first row count as forgotten.
     f"""
     UPDATE schedule SET results = (SELECT COUNT(*) FROM time_result WHERE schedule_id = schedule.id),
       forgotten_until = (SELECT IIF(COUNT(*) < {limits.FIRES_KEPT}, 0, MIN(nominal) - 1) FROM fire
@@ -103,6 +108,8 @@ def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
         name, number = row
         return f"{name}#{number} is for the same scheduled time, and has not ended"
     state, _, run_id = tx.db.execute(_OF_TIME, key).fetchone() or (None, None, None)
+    # An occurrence keeps running until its downstream runs have ended. That blocks a new run if either of the two is of
+    # a backfill. `has_intervals` is false while some master is too old to track downstream runs.
     if state == TimeState.RUNNING and backfill_rows.has_intervals(tx.db):
         record = backfill_rows.load(tx.db, time.schedule_id)
         if time.is_backfill or (record is not None and run_id in record.running):
@@ -119,9 +126,11 @@ def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
     if time is None or not time.cron or time.nominal is None:
         return ""
     if row := tx.db.execute(_OF_TIME, (time.schedule_id, time.nominal)).fetchone():
+        # The occurrence has run before. If that recorded an interval, the new run must have the same one.
         _, since, _ = row
         overlaps = since not in {None, time.since}
     elif row := tx.db.execute(_FIRST_AFTER, (time.schedule_id, time.since)).fetchone():
+        # The first occurrence after the start of the new interval must not begin before the new interval ends.
         nominal, since = row
         start = nominal if since is None else since
         overlaps = start < time.nominal
@@ -138,10 +147,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     if retry_of is not None:
         schedule_followers.hand_over(tx, retry_of, run_id)
     if (time := plan.scheduled) is None:
-        if retry_of is not None:  # the original run was created before the upgrade
-            sql = "UPDATE time_result SET run_id = ?, state = ? WHERE run_id = ? RETURNING schedule_id, nominal"
-            for key in tx.db.execute(sql, (run_id, TimeState.RUNNING, retry_of)).fetchall():
-                schedule_followers.clear(tx, key)
+        if retry_of is not None:
+            _note_retry_of_older_run(tx, run_id, retry_of)
         return
     if not time.schedule_id or time.nominal is None:
         return
@@ -155,9 +162,19 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
         _set_interval(tx, key, time)
 
 
+def _note_retry_of_older_run(tx: Transaction, run_id: str, retry_of: str) -> None:
+    """Let a retry take over the occurrence of its original run, if that has one.
+
+    This is for runs from before plans had `scheduled`, whose occurrence can only be found by the run's id.
+    """
+    sql = "UPDATE time_result SET run_id = ?, state = ? WHERE run_id = ? RETURNING schedule_id, nominal"
+    for key in tx.db.execute(sql, (run_id, TimeState.RUNNING, retry_of)).fetchall():
+        schedule_followers.clear(tx, key)
+
+
 def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> None:
     """Add the result of a new occurrence, and keep the number of results within the limit."""
-    schedule_id = key[0]
+    schedule_id, _ = key
     for (count,) in tx.db.execute(_COUNT, (schedule_id,)).fetchall():  # no row if the schedule was deleted
         tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *key))
         if count > limits.TIME_RESULTS_KEPT:
@@ -190,10 +207,10 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
     If the scheduled run is part of a backfill, the backfill counts that run once all downstream runs have finished too.
     The backfill can then start its next run.
     """
-    if afters and not backfill_rows.has_intervals(tx.db):
+    if afters and not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
         afters = ()
     found = schedule_followers.note_end(tx, run_id, state, afters)
-    if found is None:  # the occurrence's result may have been deleted
+    if found is None:  # the run has no occurrence, or its result was deleted; a backfill must still count its run
         for (schedule_id,) in tx.db.execute(_OF_BACKFILL, (run_id,)).fetchall():
             if schedule_id:
                 _count_in_backfill(tx, schedule_id, run_id, state)
@@ -208,14 +225,14 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
 def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:
     if (record := backfill_rows.load(tx.db, schedule_id)) is None:
         return
-    if record.has_room:  # the backfill may be waiting for this occurrence
+    if record.has_room:  # the backfill may be waiting for this occurrence, so have the leader read the schedule again
         tx.schedules += [schedule_id]
     if run_id in record.running:
         has_failed = result != TimeState.SUCCEEDED
         if has_failed and record.stops_on_failure and record.state is BackfillState.RUNNING:
             record = replace(record, state=BackfillState.STOPPED, reason="a run did not succeed")
         running = tuple(one for one in record.running if one != run_id)
-        backfill_rows.save(tx, replace(record, running=running, failed=record.failed + has_failed))
+        backfill_rows.save(tx, replace(record, running=running, failed=record.failed + int(has_failed)))
 
 
 def adopt_intervals(tx: Transaction) -> None:

@@ -19,12 +19,16 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
 _PATHS_MAX: Final = 200
+# The occurrence of a schedule that a run is for, as JSON. It is NULL for other runs, and if the plan is unreadable.
 _SCHEDULED: Final = "IIF(json_valid(plan), json_extract(plan, '$.scheduled'), NULL)"
 _SCHEDULE_COLUMNS: Final = "id, name, spec, is_enabled, decided_until"
 _WAITING: Final = "wait_due_at IS NOT NULL AND task.finished_at IS NULL"
 _NEXT_DUE_AT: Final = f"""
-SELECT MIN(at) FROM (SELECT MIN(wait_due_at) AS at FROM task WHERE {_WAITING}
-  UNION ALL SELECT deadline FROM ({RUN_DEADLINES} ORDER BY deadline LIMIT 1))
+SELECT MIN(at) FROM (
+  SELECT MIN(wait_due_at) AS at FROM task WHERE {_WAITING}
+  UNION ALL
+  SELECT deadline FROM ({RUN_DEADLINES} ORDER BY deadline LIMIT 1)
+)
 """
 _DUE: Final = f"""
 SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted, repository,
@@ -43,6 +47,7 @@ SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE repository_id = ?3 AND (name = ?2
   SELECT git_file FROM run WHERE project = ?1 AND name = ?2 AND git_ref = 'refs/heads/' || ?4 AND repository_id = ?3
   ORDER BY id DESC LIMIT 1))
 """
+# The `after` rule of a pipeline, once with each pipeline that the rule follows.
 _UPSTREAMS: Final = """
 SELECT after_rule.id, pipeline FROM after_rule JOIN after_pipeline ON after_id = after_rule.id
 WHERE after_rule.project = ? AND definition = ? ORDER BY pipeline
@@ -53,9 +58,12 @@ SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND definition = ?2
 UNION SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND name = ?2
   AND NOT EXISTS (SELECT 1 FROM schedule WHERE project = ?1 AND definition = ?2)
 """
-# In the next two queries, ?1 is the schedule, ?2 the path, and ?3 and ?4 the first and last scheduled time.
-# The state in `time_result` includes the downstream runs, which may be the very ones that wait. The run's `own` state
-# from `time_follower` is therefore preferred.
+# In the next two queries, ?1 is the schedule, ?2 the path, and ?3 and ?4 the first and last scheduled time. `result` is
+# the occurrence as a whole, and `own` is the one run at the path.
+#
+# `_RESULTS` prefers the state in `own`. The state in `result` includes the downstream runs, and so may depend on the
+# very run that is waiting. Only the scheduled run (path '') falls back to `result` if it has no row in `time_follower`.
+# Untrusted runs are left out.
 _RESULTS: Final = """
 SELECT result.nominal, COALESCE(own.state, result.state), COALESCE(own.run_id, result.run_id) FROM time_result AS result
 LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1, result.nominal, ?2)
@@ -71,11 +79,17 @@ _PLACE: Final = """
 SELECT schedule_id, nominal, path FROM time_follower WHERE run_id = ?1
 UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
 """
+# The waits of a run's tasks that other runs have satisfied. `awaited` is a JSON object with an entry for each awaited
+# run, from which the subquery removes `tasks`. The wait ended when the task started or, if it never started, when it
+# finished. For a task that was carried over or reused, these are the times of the original task, if that still exists.
 _ENDED: Final = f"""
 SELECT task.name, task.run_id, {WAIT} AS wait, project, repository, {_SCHEDULED} AS scheduled,
   (SELECT json_group_object(key, json_remove(value, '$.tasks')) FROM json_each(awaited)) AS awaited,
-  COALESCE((SELECT COALESCE(original.started_at, original.finished_at) FROM task AS original
-            WHERE (original.run_id, original.position) = {ORIGINAL_TASK}), task.finished_at) AS ended_at
+  COALESCE(
+    (SELECT COALESCE(original.started_at, original.finished_at) FROM task AS original
+     WHERE (original.run_id, original.position) = {ORIGINAL_TASK}),
+    task.finished_at
+  ) AS ended_at
 FROM task CROSS JOIN task_values USING (run_id, position) CROSS JOIN run ON run.id = task.run_id
 WHERE task.run_id = ? AND task_values.awaited IS NOT NULL ORDER BY task.position
 """
@@ -98,21 +112,28 @@ async def due_waits(snapshot: Snapshot, now: int, count: int) -> list[Row]:
 async def schedules_of(snapshot: Snapshot, project: str, pipeline: str) -> list[tuple[Row, str]] | None:
     """Return the schedules that start a pipeline, each with the path of the `after` triggers in between.
 
-    Return None if there is certainly none. A repository's pipeline may be unknown until its first run.
+    For example, if a schedule starts `extract`, and `load` runs after `extract`, the result for `load` is that schedule
+    with the path "/RULE", where RULE is the id of the `after` rule of `load`.
+
+    Return None if it is certain that no schedule starts the pipeline. Return an empty list if none was found but one
+    may exist, because a repository's pipeline may be unknown until its first run.
     """
     found = list[tuple[Row, str]]()
-    chain = [(pipeline, "")]
+    chain = [(pipeline, "")]  # the pipelines to visit, each with the path that leads from it to `pipeline`
     is_certain = True
     for name, path in chain:  # the list grows during the loop
         repository = await snapshot.row(_REPOSITORY, (project, name))
         if repository:
-            rows = await snapshot.rows(_OF_FILE, (project, name, *repository))
+            repository_id, default_branch = repository
+            rows = await snapshot.rows(_OF_FILE, (project, name, repository_id, default_branch))
             is_certain = False
         else:
             rows = await snapshot.rows(_OF_PIPELINE, (project, name))
             if not rows:  # follow the pipeline's `after` rule upstream, unless that would be a cycle
                 upstreams = await snapshot.rows(_UPSTREAMS, (project, name))
-                chain += [(one, f"/{after_id}{path}") for after_id, one in upstreams if after_id not in path.split("/")]
+                for after_id, upstream in upstreams:
+                    if after_id not in path.split("/"):
+                        chain.append((upstream, f"/{after_id}{path}"))
         if len(chain) > _PATHS_MAX:
             raise PistageError(Code.INVALID, f"too many chains of 'after' start {pipeline!r}; wait for their schedules")
         found += [(row, path) for row in rows]
@@ -123,7 +144,8 @@ async def own_results(
     snapshot: Snapshot, schedule_id: str, path: str, first: int, last: int
 ) -> dict[int, tuple[str, str]]:
     """Map a schedule's times from `first` to `last` to the state and the id of the trusted run at `path`."""
-    return {row[0]: (row[1], row[2]) for row in await snapshot.rows(_RESULTS, (schedule_id, path, first, last))}
+    rows = await snapshot.rows(_RESULTS, (schedule_id, path, first, last))
+    return {nominal: (state, run_id) for nominal, state, run_id in rows}
 
 
 async def current_runs(snapshot: Snapshot, schedule_id: str, path: str, first: int, last: int) -> dict[int, Row]:

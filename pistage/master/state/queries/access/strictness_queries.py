@@ -12,14 +12,16 @@ from pistage.core.plans.secrets import secret_uses_of, stored_name_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.run_queries import WARNINGS
 
-# In all queries of this module, ?1 is the project.
+# In all queries of this module that use ?1, it is the project.
 
 # Among the runs of repositories that meet the condition `{}`, the latest run of the ref that sorts last.
 _LATEST_OF_NEXT_REF: Final = """
 SELECT id FROM run INDEXED BY run_by_name_and_ref WHERE project = ?1 AND repository_id IS NOT NULL AND {}
 ORDER BY git_ref DESC, id DESC LIMIT 1
 """
-# The latest run of each pipeline and ref. The query steps from ref to ref, because GROUP BY would read every run.
+# The latest run of each pipeline and ref. The query steps from ref to ref, because GROUP BY would read every run. The
+# first SELECT starts at each pipeline's last ref, and the second moves to the ref before it. When no ref is left, the
+# id is NULL, which ends the recursion and is filtered out.
 _RECENT_RUNS: Final = f"""
 WITH RECURSIVE latest (id) AS (
   SELECT ({_LATEST_OF_NEXT_REF.format("name = pipeline.name")}) FROM pipeline WHERE project = ?1
@@ -28,7 +30,7 @@ WITH RECURSIVE latest (id) AS (
   FROM latest JOIN run AS previous USING (id))
 SELECT id FROM latest WHERE id IS NOT NULL ORDER BY id DESC LIMIT 200
 """
-# The repository and plan of each task that may use secrets, in a JSON list of runs.
+# The repository and plan of each task whose plan mentions "secrets". Here the parameter is a JSON list of run ids.
 _RECENT_TASKS: Final = f"""
 SELECT DISTINCT run.repository, {SPEC} AS spec FROM run JOIN task ON task.run_id = run.id
 WHERE run.id IN (SELECT value FROM json_each(?)) AND instr({SPEC}, '"secrets"') LIMIT 2000
@@ -39,11 +41,13 @@ SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
   SELECT (
     SELECT MAX(id) FROM run INDEXED BY run_of_branch_or_tag
     WHERE project = ?1 AND name = pipeline.name
-      AND repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL)
-  FROM pipeline WHERE project = ?1 ORDER BY 1 DESC LIMIT 200)
+      AND repository_id IS NOT NULL AND pull_request IS NULL AND retry_of IS NULL
+  ) FROM pipeline WHERE project = ?1 ORDER BY 1 DESC LIMIT 200
+)
 ORDER BY repository, git_file
 """
 # An agent with a list of projects serves only those. Any other agent is shared, and serves the projects that allow it.
+# A project without a row counts as allowing it.
 _AGENTS: Final = """
 SELECT agent.name, agent.info,
   EXISTS (SELECT 1 FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS is_invited
@@ -58,7 +62,7 @@ ORDER BY agent.name, agent.id
 async def secret_rules(snapshot: Snapshot, project: str) -> list[Row]:
     """Return the name and access restrictions (`rule`) of each secret in a project.
 
-    Internal secrets, which steps cannot reference, are omitted.
+    Internal secrets, which steps cannot reference, are omitted. Their names contain a colon.
     """
     sql = "SELECT name, rule FROM secret WHERE project = ? AND NOT instr(name, ':') ORDER BY name"
     return await snapshot.rows(sql, (project,))
@@ -68,17 +72,17 @@ async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, 
     """Map each secret to the repositories whose recent runs reference it."""
     found: dict[str, set[str]] = {}
     run_ids = [run_id for (run_id,) in await snapshot.rows(_RECENT_RUNS, (project,))]
-    for repository, spec in await (await snapshot.of_runs(run_ids)).rows(_RECENT_TASKS, (json.dumps(run_ids),)):
+    with_details = await snapshot.of_runs(run_ids)  # has the tasks even of compacted runs
+    for repository, spec in await with_details.rows(_RECENT_TASKS, (json.dumps(run_ids),)):
         for use in secret_uses_of(json.loads(spec), None):
             found.setdefault(stored_name_of(use.name), set()).add(repository)
     return found
 
 
 async def recent_warnings(snapshot: Snapshot, project: str) -> list[Row]:
-    """Return the warnings recorded for the latest run of each pipeline in a project, with that run's repository and
-    pipeline file.
+    """Return the repository, pipeline file and warnings of the latest run of each pipeline in a project.
 
-    Pull request runs are ignored.
+    Pull request runs and retries are ignored.
     """
     return await snapshot.rows(_RECENT_WARNINGS, (project,))
 

@@ -64,26 +64,29 @@ class Output:
         """Yield a run's logs as raw bytes, in the order in which they arrived, reconnecting as needed.
 
         Start at the byte `offset`, or at the last `tail` lines if that is given. Stop after `limit` lines, if given.
+        With a `limit`, `offset` counts lines instead of bytes.
         """
-        place = await self._byte_position(selection, offset, tail, limit)
-        resumption = streams.StreamReconnector(self._transport)
-        while not place.is_done:
-            is_new = False
-            place.begin()
-            request = self._request("application/octet-stream", selection, place.parameters(), is_followed=is_followed)
+        position = await self._byte_position(selection, offset, tail, limit)
+        reconnector = streams.StreamReconnector(self._transport)
+        while not position.is_done:
+            has_progressed = False
+            position.begin()
+            request = self._request(
+                "application/octet-stream", selection, position.parameters(), is_followed=is_followed
+            )
             try:
-                async with resumption.open(request) as pieces:
+                async with reconnector.open(request) as pieces:
                     async for data in pieces:
-                        if fresh := place.fresh(data):
-                            is_new = True
-                            resumption.note_progress()
+                        if fresh := position.fresh(data):
+                            has_progressed = True
+                            reconnector.note_progress()
                             yield fresh
-                if not is_followed or (not is_new and await streams.is_over(self._transport, self._path)):
+                if not is_followed or (not has_progressed and await streams.is_over(self._transport, self._path)):
                     return
-                if not is_new:
-                    await resumption.pause()
+                if not has_progressed:
+                    await reconnector.pause()
             except CONNECTION_ERRORS as error:
-                await resumption.pause(error)
+                await reconnector.pause(error)
 
     async def follow_pieces(
         self, selection: Selection, *, start: int = 0, is_followed: bool = True
@@ -92,8 +95,8 @@ class Output:
 
         `start` is the sequence number of the first chunk.
         """
-        place = PiecePosition(start, is_by_time=selection.is_by_time)
-        async with aclosing(self._follow(selection, place, {}, is_followed=is_followed)) as pieces:
+        position = PiecePosition(start, is_by_time=selection.is_by_time)
+        async with aclosing(self._follow(selection, position, {}, is_followed=is_followed)) as pieces:
             async for piece in pieces:
                 yield piece
 
@@ -115,11 +118,12 @@ class Output:
         offset = -tail if tail else 0  # a negative offset counts from the end
         needs_first_line = is_followed or tail == 0 or selection.is_by_time
         if tail is not None and needs_first_line:
-            # Resolve `tail` once, so that logs that arrive during a reconnection do not move the starting point.
+            # Resolve `tail` once, so that logs that arrive during a reconnection do not move the starting point. A
+            # `tail` of 0 needs this too, because it cannot be written as a negative offset.
             offset = await self._first_line(selection, tail)
-        place = LinePosition(offset, limit, come_again=selection.is_by_time)
+        position = LinePosition(offset, limit, come_again=selection.is_by_time)
         more = {} if pattern is None else pattern.parameters()
-        async with aclosing(self._follow(selection, place, more, is_followed=is_followed)) as lines:
+        async with aclosing(self._follow(selection, position, more, is_followed=is_followed)) as lines:
             async for line in lines:
                 yield line
 
@@ -134,14 +138,15 @@ class Output:
         if tail is not None:
             first = await self._first_line(selection, tail)
             return BytePosition("line", first, lines_max=limit, must_repeat=must_repeat)
-        by = "byte" if limit is None else "line"
+        by = "byte" if limit is None else "line"  # the unit of `offset`
         return BytePosition(by, offset, lines_max=limit, must_repeat=must_repeat)
 
     async def _first_line(self, selection: Selection, tail: int) -> int:
         """Return the number of the first line to read in order to get the last `tail` lines of the selected logs."""
         selection = selection.but(is_by_time=False)  # lines are numbered in order of arrival
+        # For a `tail` of 0, fetch the last line, in order to start after it.
         first = await self._fetch_one(selection, LinePosition(-max(tail, 1)))
-        if first is None:
+        if first is None:  # there is no output yet
             return 0
         number = int(first["line"])
         if not first.get("is_open"):
@@ -156,49 +161,49 @@ class Output:
         return number
 
     async def _next_piece(self, selection: Selection) -> int:
-        """Return the sequence number just after the last stored log chunk. Reading from there yields only new
-        output.
-        """
+        """Return the sequence number after the last stored log chunk. Reading from there yields only new output."""
         last = await self._fetch_one(selection, PiecePosition(-1))
         return 0 if last is None else int(last["number"]) + 1
 
-    async def _fetch_one(self, selection: Selection, place: PiecePosition | LinePosition) -> dict[str, Any] | None:
-        """Fetch the single log line or log chunk at the position `place`, or return None if there is none.
+    async def _fetch_one(self, selection: Selection, position: PiecePosition | LinePosition) -> dict[str, Any] | None:
+        """Fetch the single log line or log chunk at `position`, or return None if there is none.
 
         If the master sends the line or chunk in several parts, only the first part is returned.
         """
-        wanted = "line" if isinstance(place, LinePosition) else "number"
-        async with aclosing(self._follow(selection, place, {"limit": "1"}, is_followed=False)) as found:
+        # Other objects may come first, such as a gap before a line. The wanted one is recognized by this key.
+        wanted_key = "line" if isinstance(position, LinePosition) else "number"
+        async with aclosing(self._follow(selection, position, {"limit": "1"}, is_followed=False)) as found:
             async for value in found:
-                if wanted in value:
+                if wanted_key in value:
                     return value
         return None
 
     async def _follow(
-        self, selection: Selection, place: _Position, more: Mapping[str, str], *, is_followed: bool
+        self, selection: Selection, position: _Position, more: Mapping[str, str], *, is_followed: bool
     ) -> AsyncGenerator[dict[str, Any], None]:
-        resumption = streams.StreamReconnector(self._transport)
-        while not place.is_done:
-            is_new = False
-            place.begin()
-            query = {**place.parameters(), **more}
+        """Yield the log's JSON objects from `position` on, reconnecting as needed. `more` adds query parameters."""
+        reconnector = streams.StreamReconnector(self._transport)
+        while not position.is_done:
+            has_progressed = False
+            position.begin()
+            query = {**position.parameters(), **more}
             try:
                 request = self._request(_JSON_LINES, selection, query, is_followed=is_followed)
-                async with resumption.open(request) as chunks:
+                async with reconnector.open(request) as chunks:
                     async for line in streams.lines(chunks):
-                        fresh = place.fresh(_object(line)) if line.strip() else None
+                        fresh = position.fresh(_object(line)) if line.strip() else None
                         if fresh is not None:
-                            is_new = True
-                            resumption.note_progress()
+                            has_progressed = True
+                            reconnector.note_progress()
                             yield fresh
-                            if place.is_done:
+                            if position.is_done:
                                 return
-                if not is_followed or (not is_new and await streams.is_over(self._transport, self._path)):
+                if not is_followed or (not has_progressed and await streams.is_over(self._transport, self._path)):
                     return
-                if not is_new:
-                    await resumption.pause()
+                if not has_progressed:
+                    await reconnector.pause()
             except CONNECTION_ERRORS as error:
-                await resumption.pause(error)
+                await reconnector.pause(error)
 
     def _request(
         self, accept: str, selection: Selection, parameters: Mapping[str, str], *, is_followed: bool
@@ -222,23 +227,24 @@ async def search(
 
     A master searches for only a few seconds per request, so the request is repeated while there is more to search.
     """
-    runs = 0
+    runs = 0  # how many runs all requests so far have searched
+    lines_left = limit
     while True:
-        query = {**parameters, "limit": str(min(limit, limits.FOUND_MAX))}
+        query = {**parameters, "limit": str(min(lines_left, limits.FOUND_MAX))}
         if cursor is not None:
             query["cursor"] = cursor
         async with aclosing(_searched(transport, _json_lines(path, query))) as values:
             async for value in values:
-                if value.get("kind") != "end":
+                if value.get("kind") == "end":  # it ends one response, and is passed on only if that is the last
+                    runs += int(value.get("runs") or 0)
+                    cursor = value.get("next") or None
+                    if cursor is None or lines_left <= 0:
+                        yield dict(value) | {"runs": runs}
+                        return
+                else:
                     yield value
                     if value.get("kind") == "line" and not value.get("is_cut"):  # a long line counts at its last part
-                        limit -= 1
-                    continue
-                runs += int(value.get("runs") or 0)
-                cursor = value.get("next") or None
-                if cursor is None or limit <= 0:
-                    yield dict(value) | {"runs": runs}
-                    return
+                        lines_left -= 1
 
 
 def _json_lines(path: str, parameters: Mapping[str, str]) -> Request:
@@ -250,13 +256,13 @@ async def _searched(transport: Transport, request: Request) -> AsyncGenerator[di
 
     If the connection breaks, send the request again and skip the results that were already yielded.
     """
-    resumption = streams.StreamReconnector(transport)
-    place = LinePosition(come_again=True)
-    refused: set[object] = set()
+    reconnector = streams.StreamReconnector(transport)
+    position = LinePosition(come_again=True)
+    refused: set[object] = set()  # the runs that were already reported as not searchable
     while True:
-        place.begin()
+        position.begin()
         try:
-            async with resumption.open(request) as chunks:
+            async with reconnector.open(request) as chunks:
                 async for line in streams.lines(chunks):
                     value = _object(line) if line.strip() else {}
                     match value.get("kind"):
@@ -264,16 +270,16 @@ async def _searched(transport: Transport, request: Request) -> AsyncGenerator[di
                             yield value
                             return
                         case "line":
-                            fresh = place.fresh(value)
+                            fresh = position.fresh(value)
                             if fresh is not None:
-                                resumption.note_progress()
+                                reconnector.note_progress()
                                 yield fresh
                         case "refused" if value["run"] not in refused:
                             refused.add(value["run"])
                             yield value
-            await resumption.pause()  # the response was truncated: it had no "end" object
+            await reconnector.pause()  # the response was truncated: it had no "end" object
         except CONNECTION_ERRORS as error:
-            await resumption.pause(error)
+            await reconnector.pause(error)
 
 
 def piece_of(value: Mapping[str, Any]) -> Chunk | Gap:

@@ -17,7 +17,8 @@ from pistage.core.values.scalars import ScalarKind, number_of
 from pistage.importers.conversion import NotConvertedError
 
 #: A parsed expression: ("value", VALUE), ("name", PART, …), or a lowercase operator or function name followed by its
-#: operands.
+#: operands. For example, `github.ref == 'main'` is ("==", ("name", "github", "ref"), ("value", "main")), and `always()`
+#: is ("always()",). An index that is not part of a dotted name is ("[", OWNER, KEY).
 Tree = tuple[Any, ...]
 #: Captures the inside of `${{ … }}`. A `}}` in a string literal does not end it.
 EXPRESSIONS: Final = re.compile(r"\$\{\{((?:'[^']*'|[^'}]|\}(?!\})){0,1000})\}\}")
@@ -67,6 +68,10 @@ def has_status_function(source: str) -> bool:
 
 
 def _binary(tokens: list[str], level: int) -> Tree:
+    """Parse an expression whose operators have at least the precedence `level`, an index into `_LEVELS`.
+
+    Like the other parts of the parser, this pops from `tokens`, and raises ValueError or IndexError for a syntax error.
+    """
     if level == len(_LEVELS):
         return _operand(tokens)
     tree = _binary(tokens, level + 1)
@@ -76,22 +81,35 @@ def _binary(tokens: list[str], level: int) -> Tree:
 
 
 def _operand(tokens: list[str]) -> Tree:
+    """Parse an operand with any `!` before it, and any `.NAME` and `[KEY]` after it."""
     token = tokens.pop()
     if token == "!":
         return ("!", _operand(tokens))
     tree = _simple(token, tokens)
     while tokens[-1] in {".", "["}:
         if tokens.pop() == ".":
-            # The key is a name, and any other token counts as the filter `*`. The pattern matches any string.
+            # The key is a name, and any other token counts as the filter `*`. The pattern also matches the empty
+            # string, so the match is never None, which the type checker cannot know.
             key: Tree = ("value", re.match(r"[\w-]*", tokens.pop())[0] or "*")  # type: ignore[index]
         else:
             key = _binary(tokens, 0)
             _expect(tokens, "]")
-        # A literal key extends a dotted name. A number does so only below `job`, as in `job.services.db.ports[5432]`.
-        has_literal_key = tree[0] == "name" and key[0] == "value"
-        is_name = has_literal_key and (isinstance(key[1], str) or tree[1] == "job")
-        tree = (*tree, text_of(key[1]).lower()) if is_name else ("[", tree, key)
+        tree = _indexed(tree, key)
     return tree
+
+
+def _indexed(owner: Tree, key: Tree) -> Tree:
+    """Return the tree for `owner[key]`.
+
+    A literal string extends a dotted name, so `env['CI']` is the same as `env.CI`. A number does so only below `job`,
+    as in `job.services.db.ports[5432]`.
+    """
+    owner_kind, *name_parts = owner
+    if owner_kind == "name" and key[0] == "value":
+        _, literal = key
+        if isinstance(literal, str) or name_parts[0] == "job":
+            return (*owner, text_of(literal).lower())
+    return ("[", owner, key)
 
 
 def _simple(token: str, tokens: list[str]) -> Tree:
@@ -108,7 +126,7 @@ def _simple(token: str, tokens: list[str]) -> Tree:
         return ("value", _WORDS[token]) if token in _WORDS else ("name", token.lower())
     arguments: list[Tree] = []
     while tokens[-1] != ")":
-        _expect(tokens, "," if arguments else "(")
+        _expect(tokens, "," if arguments else "(")  # "(" precedes the first argument, and "," each other
         if tokens[-1] != ")":
             arguments.append(_binary(tokens, 0))
     tokens.pop()
@@ -130,7 +148,9 @@ def value_of(node: Node) -> Any:
         number = VerbatimNumber(number_of(node.text))
         number.text = node.text
         return number
-    return node.text if node.kind is ScalarKind.TEXT else _WORDS.get(node.text.lower())
+    if node.kind is ScalarKind.TEXT:
+        return node.text
+    return _WORDS.get(node.text.lower())  # a Boolean, or None for any spelling of null
 
 
 def is_true(value: Any) -> bool:
@@ -149,13 +169,15 @@ def text_of(value: Any) -> str:
     if isinstance(value, list | dict):
         raise NotConvertedError("a list or a mapping is used as a string")
     if isinstance(value, float):
-        return getattr(value, "text", "") or f"{value:.15g}"
+        return getattr(value, "text", "") or f"{value:.15g}"  # a `VerbatimNumber` has a `text`
     if value is None:
         return ""
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
 def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Any, Any], bool]:
+    """Adapt a comparison to GitHub's rules: two strings are compared ignoring case, and all else as numbers."""
+
     def holds(one: Any, other: Any) -> bool:
         if isinstance(one, str) and isinstance(other, str):
             return compare(one.upper(), other.upper())
@@ -167,8 +189,10 @@ def _comparison(compare: Callable[[Any, Any], bool]) -> Callable[[Any, Any], boo
 def _number(value: Any) -> float:
     """Convert a value to a number as GitHub does: null and "" are 0, and anything that is not numeric is NaN."""
     if isinstance(value, str):
-        is_number = re.fullmatch(r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|", value.strip()[:100], re.ASCII)
-        return float(value.strip()[:100] or 0) if is_number else math.nan
+        text = value.strip()[:100]
+        # The pattern matches a decimal number such as `-1.5e3` or, through its last `|`, the empty string.
+        is_number = re.fullmatch(r"[-+]?(?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d+)?|", text, re.ASCII)
+        return float(text or 0) if is_number else math.nan
     return math.nan if isinstance(value, list | dict) else float(value or 0)
 
 
@@ -179,6 +203,7 @@ def _contains(whole: Any, part: Any) -> bool:
 
 
 def _item(owner: Any, key: Any) -> Any:
+    """Evaluate `owner[key]`. Names ignore case, and a missing item is null."""
     if key == "*":
         raise NotConvertedError("the filter '*' is not converted")
     if isinstance(owner, list):
@@ -190,7 +215,7 @@ def _item(owner: Any, key: Any) -> Any:
 def _from_json(text: Any) -> Any:
     source = text_of(text)
     try:
-        if source.count("[") + source.count("{") > 100:
+        if source.count("[") + source.count("{") > 100:  # limits the depth of nesting
             raise ValueError(source)
         return json.loads(source, parse_int=float)
     except ValueError:

@@ -24,22 +24,25 @@ from pistage.master.state.queries.repositories.comment_queries import (
 
 _ITEMS_MAX: Final = 20  # of each list about a run
 _TASKS_NAMED_MAX: Final = 3  # for one test
+# A longer summary is collapsed in a `<details>` element.
 _UNFOLDED_LINES_MAX: Final = 30
 _UNFOLDED_CHARS_MAX: Final = 3_000
 _NAME_CHARS_MAX: Final = 150
 _MESSAGE_CHARS_MAX: Final = 300
+_WARNING_ICON: Final = "⚠️"
+#: The icon and the phrase for the state of a run, or of the whole commit.
 _OUTCOMES: Final = {
     State.SUCCEEDED: ("✅", "passed"),
     State.FAILED: ("❌", "failed"),
     State.CANCELLED: ("⛔", "was cancelled"),
     State.RUNNING: ("⏳", "is in progress"),
-    None: ("⚠️", "has no complete result"),
+    None: (_WARNING_ICON, "has no complete result"),
 }
 _MORE: Final = "The run page has more."
 
 
 def comment_text(comment: OpenComment, details: Mapping[str, RunDetails], url_of: Callable[[str], str]) -> str:
-    """Return at most `limits.COMMENT_BYTES_MAX` bytes. `details` and `url_of` take a run's id.
+    """Return the comment, in at most `limits.COMMENT_BYTES_MAX` bytes. `details` and `url_of` take a run's id.
 
     The list of runs comes first. The details of the runs then share the remaining space, starting with failed runs.
     """
@@ -85,18 +88,19 @@ class _Text:
                 return
 
 
-def _add_details(text: _Text, details: RunDetails, base: str) -> None:
+def _add_details(text: _Text, details: RunDetails, base_branch: str) -> None:
     text.add_list([f"{_code(name)}: {_link('open', url)}" for name, url in details.urls.items()], "Previews")
     _add_problems(text, details.problems)
     for task, lines in details.excerpts.items():
         if lines:
+            # The indentation makes the lines a code block.
             log = inert_markdown("".join(f"    {line}\n" for line in lines))
             text.add(f"**Log of** {_code(task)}\n\n{_folded('Last lines', log)}")
     coverage = details.coverage
     text.add_list([_warning_item(one) for one in details.warnings], "Warnings about the pipeline file")
-    coverage_items = [_coverage_item(one, base) for one in coverage[:_ITEMS_MAX]]
-    text.add_list(coverage_items, "Line coverage", len(coverage[_ITEMS_MAX:]))
-    count = len(details.saved_s)
+    coverage_items = [_coverage_item(one, base_branch) for one in coverage[:_ITEMS_MAX]]
+    text.add_list(coverage_items, "Line coverage", omitted=len(coverage[_ITEMS_MAX:]))
+    count = len(details.saved_s)  # it has the saved time of each reused task
     if count:
         saved = duration_text(round(sum(details.saved_s)))
         noun = "task" if count == 1 else "tasks"
@@ -111,13 +115,15 @@ def _add_details(text: _Text, details: RunDetails, base: str) -> None:
 
 def _add_problems(text: _Text, problems: RunProblems) -> None:
     failed = problems.get("tasks", [])
-    text.add_list(list(map(_task_item, failed)), "Failed tasks", problems.get("failed_tasks", 0) - len(failed))
-    # A test that failed in several tasks is listed once. Group the tasks by the index of the problem's first item.
-    tasks: dict[int, list[str]] = {}
-    for at, one in enumerate(problems["items"]):
-        tasks.setdefault(one.get("same_as", at), []).append(one["task"])
-    items = [" ".join(_problem_parts(problems["items"][at], tasks[at])) for at in list(tasks)[:_ITEMS_MAX]]
-    text.add_list(items, "Problems", problems["omitted"] + len(tasks) - len(items))
+    text.add_list(list(map(_task_item, failed)), "Failed tasks", omitted=problems.get("failed_tasks", 0) - len(failed))
+    # A test that failed in several tasks is listed once. Its repeats have the index of its first problem in `same_as`.
+    tasks_by_problem: dict[int, list[str]] = {}
+    for index, problem in enumerate(problems["items"]):
+        first_index = problem.get("same_as", index)
+        tasks_by_problem.setdefault(first_index, []).append(problem["task"])
+    listed = list(tasks_by_problem.items())[:_ITEMS_MAX]
+    items = [" ".join(_problem_parts(problems["items"][index], tasks)) for index, tasks in listed]
+    text.add_list(items, "Problems", omitted=problems["omitted"] + len(tasks_by_problem) - len(items))
 
 
 def _task_item(task: FailedTask) -> str:
@@ -134,7 +140,7 @@ def _title(run: CommentedRun, url: str) -> str:
 def _run_item(run: CommentedRun, url: str) -> str:
     icon, outcome = _OUTCOMES[run.state]
     if run.is_debugged and run.state is State.SUCCEEDED:
-        icon = _OUTCOMES[None][0]
+        icon = _WARNING_ICON
         outcome = "was debugged in a shell and does not count as passed"
     elif run.is_waiting:
         outcome = "is waiting for approval" if run.state is State.RUNNING else f"{outcome} and is waiting for approval"
@@ -145,10 +151,13 @@ def _run_item(run: CommentedRun, url: str) -> str:
 
 
 def _problem_parts(problem: Problem, tasks: list[str]) -> Iterator[str]:
+    """Yield the words of an item such as "Failed test `sum` at `sum.py:12` in task `unit`: `3 != 4`"."""
     yield f"Failed test {_code(problem['test'])}" if problem["test"] else problem["severity"].capitalize()
     if problem["file"]:
         line = f":{problem['line']}" if problem["line"] else ""
-        yield f"at {_link(_code(problem['file'][-_NAME_CHARS_MAX:] + line, _MESSAGE_CHARS_MAX), problem['url'])}"
+        path_end = problem["file"][-_NAME_CHARS_MAX:]  # the end of a long path says more than its start
+        label = _code(path_end + line, _MESSAGE_CHARS_MAX)
+        yield f"at {_link(label, problem['url'])}"
     message = ": ".join(filter(None, (problem["title"], problem["message"])))
     names = list(map(_code, tasks[:_TASKS_NAMED_MAX]))
     where = f"task {names[0]}" if len(tasks) == 1 else counted_names(len(tasks), "task", names)
@@ -160,12 +169,13 @@ def _warning_item(warning: PlanWarning) -> str:
     return place + _code(warning.message, _MESSAGE_CHARS_MAX)
 
 
-def _coverage_item(coverage: TaskCoverage, base: str) -> str:
+def _coverage_item(coverage: TaskCoverage, base_branch: str) -> str:
     text = f"{_code(coverage.task)}: {coverage.percent:g}%"
-    if coverage.base is None:
+    if coverage.base is None:  # the merge base has no comparable coverage
         return f"{text} (from part of the tests)" if coverage.is_partial else text
     change = round(coverage.percent - coverage.base, 1)
-    return f"{text} ({f'{change:+g} points' if change else 'unchanged'} against the merge base with {_code(base)})"
+    difference = f"{change:+g} points" if change else "unchanged"
+    return f"{text} ({difference} against the merge base with {_code(base_branch)})"
 
 
 def _summary_block(summary: StepSummary, bytes_max: int) -> str:
@@ -203,4 +213,5 @@ def _link(label: str, url: str | None) -> str:
 
 
 def _size(block: str) -> int:
+    """Return the bytes that a block takes, including the blank line that separates it from the next."""
     return len(block.encode()) + len("\n\n")

@@ -26,6 +26,7 @@ from pistage.value import Frozen, field
 #: The supervisor's directory in a container.
 HOME: Final = posixpath.dirname(supervisor.PATH)
 _PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+#: The capabilities of an ordinary container.
 _CAPABILITIES: Final = tuple(
     f"CAP_{name}"
     for names in (
@@ -47,11 +48,13 @@ _MASKED: Final = (
     *("/sys/devices/virtual/powercap", "/sys/firmware"),
 )
 _READ_ONLY: Final = tuple(f"/proc/{name}" for name in ("bus", "fs", "irq", "sys", "sysrq-trigger"))
+#: The keys of the config's `linux` section that `with_privileges` removes.
 _RESTRICTIONS: Final = ("maskedPaths", "readonlyPaths", "seccomp")
 #: Mount options that disable setuid programs, devices and execution.
 _INERT: Final = ("nosuid", "nodev", "noexec")
-_TERMINALS_GROUP: Final = 5
+_TERMINALS_GROUP: Final = 5  # the id of the group `tty`
 _MEMORY_MIN: Final = 6 * limits.MIB  # the same minimum as in Docker, because runc itself starts within the limit
+# A CPU limit is a quota of CPU time in each period, both in microseconds.
 _PERIOD_US: Final = 100_000
 _QUOTA_MIN_US: Final = 1_000
 
@@ -78,7 +81,7 @@ class OciContainerOptions(Frozen):
     mounts: Sequence[DirectoryMount] = ()
     resources: Resources = field(default_factory=Resources)
     endpoint: ContainerEndpoint | None = None
-    shm_bytes: int = 0
+    shm_bytes: int = 0  # the size of /dev/shm; 0 means the default of 64 MiB
 
 
 class ContainerHost(Frozen):
@@ -88,7 +91,7 @@ class ContainerHost(Frozen):
     """
 
     architecture: str
-    groups: ContainerCgroups | None
+    groups: ContainerCgroups | None  # the cgroups for containers, or None if the agent cannot use any
     gids: int
     masked: tuple[str, ...] = ()  # machine-specific paths to mask, in addition to the standard ones
 
@@ -136,10 +139,12 @@ def with_privileges(specification: Mapping[str, Any], bounding_set: int) -> dict
     linux = {key: one for key, one in specification["linux"].items() if key not in _RESTRICTIONS}
     if "resources" in linux:
         linux["resources"] = linux["resources"] | {"devices": [{"allow": True, "access": "rwm"}]}
-    mounts = [one for one in specification["mounts"] if one["type"] not in {"sysfs", "cgroup"}]
-    mounts = [_mount("sysfs", "/sys", *_INERT), _mount("cgroup", "/sys/fs/cgroup", *_INERT), *mounts]
-    names = [f"CAP_{name}" for number, name in enumerate(_ALL_CAPABILITIES.split()) if bounding_set >> number & 1]
-    capabilities = dict.fromkeys(specification["process"]["capabilities"], names)
+    # Replace the read-only mounts of /sys and the cgroups with writable ones.
+    other_mounts = [one for one in specification["mounts"] if one["type"] not in {"sysfs", "cgroup"}]
+    mounts = [_mount("sysfs", "/sys", *_INERT), _mount("cgroup", "/sys/fs/cgroup", *_INERT), *other_mounts]
+    available = [f"CAP_{name}" for bit, name in enumerate(_ALL_CAPABILITIES.split()) if (bounding_set >> bit) & 1]
+    capability_sets = specification["process"]["capabilities"]  # bounding, effective and permitted
+    capabilities = dict.fromkeys(capability_sets, available)
     process = specification["process"] | {"capabilities": capabilities}
     return {**specification, "process": process, "mounts": mounts, "linux": linux}
 
@@ -184,12 +189,14 @@ def _limits(wanted: Resources, host: ContainerHost, name: str) -> dict[str, Any]
         raise refused(f"a container needs a `memory` limit of at least {_MEMORY_MIN // limits.MIB}Mi")
     # runc adds the devices that every container has: null, zero, full, random, urandom and terminals.
     resources: dict[str, Any] = {"devices": [{"allow": False, "access": "rwm"}], "pids": {"limit": limits.PIDS_MAX}}
-    if wanted.cpus_milli:  # an agent may offer more cores than there are
-        quota_us = min(wanted.cpus_milli, 1000 * (os.cpu_count() or 1)) * _PERIOD_US // 1000
+    if wanted.cpus_milli:
+        machine_cpus_milli = 1000 * (os.cpu_count() or 1)
+        cpus_milli = min(wanted.cpus_milli, machine_cpus_milli)  # an agent may offer more cores than there are
+        quota_us = cpus_milli * _PERIOD_US // 1000
         resources["cpu"] = {"period": _PERIOD_US, "quota": max(quota_us, _QUOTA_MIN_US)}
-    if wanted.memory_bytes:  # equal limits prevent the use of swap beyond the memory limit
+    if wanted.memory_bytes:
         resources["memory"] = {"limit": wanted.memory_bytes}
-        if groups.limits_swap:
+        if groups.limits_swap:  # `swap` limits memory plus swap, so an equal value allows nothing beyond the limit
             resources["memory"]["swap"] = wanted.memory_bytes
     return {"cgroupsPath": groups.path_of(name), "resources": resources}
 
@@ -224,7 +231,7 @@ def _requested_mounts(options: OciContainerOptions) -> list[dict[str, Any]]:
             pinned += 1
         flags = _read_only(mount) if mount.is_read_only else ()
         binds[target] = _bind(source, target, *flags)
-    return [binds[target] for target in sorted(binds)]  # sorting mounts parents before their children
+    return [binds[target] for target in sorted(binds)]  # so that a parent is mounted before its children
 
 
 def _checked_target(target: str) -> str:

@@ -1,6 +1,10 @@
 """Queries and updates the rows of calls and their members; see `core.plans.calls`.
 
+A call is a task that adds another pipeline's tasks to the run. These are its members, and have its position in
+`call_of`. If the call has a matrix, its members are "items" instead: each is one copy of the called pipeline.
+
 Like a matrix, a call stays pending while its members run. It is open once the leader has evaluated its condition.
+`call.id`, in query parameters, is the pair of the run's id and the call's position.
 """
 
 from __future__ import annotations
@@ -38,24 +42,27 @@ POSITION_OF: Final = """COALESCE(
 _MEMBERS: Final = "FROM task INDEXED BY task_member WHERE run_id = ?1 AND call_of = ?2"
 _UNFINISHED: Final = f"SELECT 1 {_MEMBERS} AND state IN ('pending', 'queued', 'running') LIMIT 1"
 _UNSTARTED: Final = f"SELECT position, name, state, call_kind {_MEMBERS} AND state IN ('pending', 'queued') ORDER BY 1"
-# The results of the members in the order in which they finished. An allowed failure counts as a success.
+# The results of the members in the order in which they finished. An allowed failure counts as a success. The jobs of a
+# member with a matrix (`leg_of` is set) are left out, because that member has their result.
 _ENDS: Final = f"""
 SELECT name, IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state), reason, is_skip_planned
 {_MEMBERS} AND leg_of IS NULL ORDER BY finished_at, position
 """
 # An item's `late_state` is 'waiting' until it may start. While it is in progress, it is 'due' or 'known'.
-_ITEMS: Final = f"SELECT position, name {_MEMBERS} AND state = 'pending' AND late_state = ?3 ORDER BY position LIMIT ?4"
-_STARTED: Final = f"SELECT COUNT(*) {_MEMBERS} AND state = 'pending' AND late_state IN ('due', 'known')"
+_PENDING_ITEMS: Final = (
+    f"SELECT position, name {_MEMBERS} AND state = 'pending' AND late_state = ?3 ORDER BY position LIMIT ?4"
+)
+_STARTED_ITEMS: Final = f"SELECT COUNT(*) {_MEMBERS} AND state = 'pending' AND late_state IN ('due', 'known')"
 _FAILED_ITEM: Final = f"SELECT name {_MEMBERS} AND state = 'failed' AND may_fail IS NOT 1 ORDER BY position LIMIT 1"
 # Makes the task ?2 a member of the call named ?3, whose cancellation it inherits. `may_fail` is 1 if the task itself
-# may fail, and 2 if only its call may.
+# may fail, and 2 if only its call may. In the subquery, `task.may_fail` is the member's, and all else is the call's.
 _LINK: Final = f"""
 UPDATE task SET (call_of, cancel_reason, cleanup_until, may_fail) = (
   SELECT position, cancel_reason, cleanup_until, COALESCE(task.may_fail, IIF(may_fail, 2, NULL))
   FROM task AS call WHERE run_id = ?1 AND position = {POSITION_OF.format("?3")})
 WHERE run_id = ?1 AND position = ?2
 """
-_MARK: Final = "UPDATE task SET call_kind = ?, legs_max = ?, fails_fast = ? WHERE run_id = ? AND position = ?"
+_MARK_AS_CALL: Final = "UPDATE task SET call_kind = ?, legs_max = ?, fails_fast = ? WHERE run_id = ? AND position = ?"
 # The calls of a run whose items are created during the run, from a matrix.
 _EXPANDED: Final = """
 SELECT name, position, needs FROM task INDEXED BY task_matrix
@@ -71,7 +78,7 @@ def link(tx: Transaction, run_id: str, tasks: Iterable[tuple[int, Task]]) -> Non
             tx.db.execute(_LINK, (run_id, position, task.called_by))
         if (call := task.call) is not None:
             kind = CallKind.ITEMS if call.has_items else CallKind.TASKS
-            tx.db.execute(_MARK, (kind, call.max_parallel or limits.LEGS_MAX, call.fail_fast, run_id, position))
+            tx.db.execute(_MARK_AS_CALL, (kind, call.max_parallel or limits.LEGS_MAX, call.fail_fast, run_id, position))
 
 
 def callers_in(tx: Transaction, run_id: str) -> dict[str, str]:
@@ -98,10 +105,15 @@ def unstarted_within(tx: Transaction, call: TaskKey) -> list[tuple[TaskKey, Stat
 
 def next_items(tx: Transaction, call: TaskKey, most: int) -> list[TaskKey]:
     """Return the items that can start while at most `most` are in progress."""
-    if not tx.db.execute(_ITEMS, (*call.id, "waiting", 1)).fetchone():
+
+    def waiting_items(count: int) -> list[TaskKey]:
+        rows = tx.db.execute(_PENDING_ITEMS, (*call.id, "waiting", count)).fetchall()
+        return [TaskKey(call.run_id, position, name) for position, name in rows]
+
+    if not waiting_items(1):
         return []
-    room = max(most - tx.db.execute(_STARTED, call.id).fetchone()[0], 0)
-    return [TaskKey(call.run_id, *row) for row in tx.db.execute(_ITEMS, (*call.id, "waiting", room)).fetchall()]
+    (in_progress,) = tx.db.execute(_STARTED_ITEMS, call.id).fetchone()
+    return waiting_items(max(most - in_progress, 0))
 
 
 def failed_item(tx: Transaction, call: TaskKey) -> str | None:
@@ -132,7 +144,7 @@ class _EndedMember(NamedTuple):
     name: str
     state: str
     reason: str
-    is_skip_planned: int
+    is_skip_planned: int  # not 0 if the member was skipped in a way that does not block its dependents
 
 
 def _end_without_failure(tx: Transaction, members: Sequence[_EndedMember]) -> tuple[State, Reason | str]:
@@ -156,9 +168,11 @@ def set_needs(tx: Transaction, call: TaskKey, needs: Sequence[str]) -> None:
 
 
 def drop_stale_items(tx: Transaction, run_id: str, kept: Collection[str]) -> None:
-    """Remove from a retry the items that its original made from a list, unless a task within them keeps its result.
+    """Remove the items that a retried run has copied from the original run, where they may be out of date.
 
-    A kept result proves that the tasks which produced the list do not run again.
+    A call can make its items from a list that another task outputs. If that task runs again, the list may change, so
+    the items must be made anew. `kept` names the tasks whose results the retry keeps. If one of them is within the
+    call, the tasks that produced the list do not run again, and the call's items stay.
     """
     for name, position, needs in tx.db.execute(_EXPANDED, (run_id,)).fetchall():
         call = TaskKey(run_id, position, name)

@@ -1,10 +1,9 @@
-"""Queries for scheduling. They load the state that a newly elected leader's scheduler starts from, and list the
-queues.
-"""
+"""Queries for scheduling: the state that a new leader's scheduler starts from, and the list of queues."""
 
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Collection
 from sqlite3 import Row
 
@@ -52,12 +51,15 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     ]
     yield [QueueScopeChanged(is_by_project=bool(await snapshot.value(f"SELECT {ARE_PROJECTS_ISOLATED}")))]
     yield [project_in(tuple(row)) for row in await snapshot.rows(f"{PROJECTS} ORDER BY name")]
-    stored = await snapshot.rows(_STORED)
-    yield [StorageUseChanged(*row) for row in stored]
+    yield [
+        StorageUseChanged(project, stored_bytes, untrusted_bytes)
+        for project, stored_bytes, untrusted_bytes in await snapshot.rows(_STORED)
+    ]
     agents = [_agent(row) for row in await snapshot.rows(f"{AGENTS} ORDER BY id")]
     yield [agent for agent in agents if agent]
     running = await snapshot.rows(f"{STARTED_RUNS} WHERE state = 'running' ORDER BY id")
     yield [RunActivated(*row) for row in running]
+    # A "parked" run has started, but now only waits.
     yield [RunParked(*row) for row in await snapshot.rows("SELECT id FROM run WHERE state = 'running' AND is_parked")]
     # Replay these attempts as begun and ended, so that the scheduler learns which agent their tasks are tied to.
     yield [
@@ -66,20 +68,18 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
         for change in (_attempt_begun(row), AttemptEnded(row["id"]))
     ]
     yield [_attempt_begun(row) for row in await snapshot.rows(_LIVE_ATTEMPTS)]
-    run_id = ""
+    run_id = ""  # with `position`, the last task read so far; these values sort before every task
     position = -1
     while rows := await snapshot.rows(_QUEUED_TASKS, (run_id, position, _READ_AT_ONCE)):
         run_id = rows[-1]["run_id"]
         position = rows[-1]["position"]
-        tried = {  # for each task that has had attempts, the agents on which it was tried
-            (row["run_id"], row["position"]): await snapshot.rows(TRIED_ON, (row["run_id"], row["position"]))
-            for row in rows
-            if row["attempts"]
-        }
-        yield [
-            TaskQueued(waiting_task(tuple(row), (one for (one,) in tried.get((row["run_id"], row["position"]), ()))))
-            for row in rows
-        ]
+        yield [await _task_queued(snapshot, row) for row in rows]
+
+
+async def _task_queued(snapshot: Snapshot, row: Row) -> TaskQueued:
+    """Return the event for a row of `_QUEUED_TASKS`. It includes the agents on which the task was already tried."""
+    tried_on = await snapshot.rows(TRIED_ON, (row["run_id"], row["position"])) if row["attempts"] else []
+    return TaskQueued(waiting_task(tuple(row), (agent_id for (agent_id,) in tried_on)))
 
 
 _STORED = """
@@ -96,12 +96,15 @@ SELECT attempt.id, attempt.agent_id, attempt.run_id, attempt.position, run.owner
 FROM attempt JOIN run ON run.id = attempt.run_id
 JOIN task ON task.run_id = attempt.run_id AND task.position = attempt.position
 """
-# An agent is never removed while it has live attempts. Naming the agents lets the query use an index.
+# An agent is never removed while it has live attempts. So the test of `agent_id` excludes nothing, and is there only to
+# let the query use an index.
 _LIVE_ATTEMPTS = f"""{_ATTEMPTS}
 WHERE attempt.agent_id IN (SELECT id FROM agent) AND attempt.state IN ('queued', 'running')
 ORDER BY attempt.fence, attempt.id
 """
-# The latest attempt of co-located tasks, finished or not, identifies the agent that has their networks and volumes.
+# A "gang" is a group of tasks that must run on the same agent. The latest attempt of such tasks, or of a task with
+# volumes, identifies the agent that has their networks and volumes, whether it has finished or not. An attempt that the
+# agent returned before it started does not count.
 _GANG_ATTEMPTS = f"""{_ATTEMPTS}
 WHERE run.state = 'running' AND (task.gang IS NOT NULL OR task.has_volumes) AND attempt.is_returned IS NULL
 ORDER BY attempt.fence, attempt.id
@@ -167,15 +170,15 @@ async def queues(
         )
         for row in await snapshot.rows("SELECT name, priority, run_limit, placing FROM queue")
     }
-    counts: dict[str, list[int]] = {name: [0, 0] for name in settings}
+    running = Counter[str]()
+    waiting = Counter[str]()
     for row in await snapshot.rows(_LIVE_IN_QUEUES):
         if projects is None or row["project"] in projects:
-            running_and_waiting = counts.setdefault(row["queue"], [0, 0])
-            column = 0 if row["state"] == State.RUNNING else 1
-            running_and_waiting[column] += row["count"]
+            counts = running if row["state"] == State.RUNNING else waiting
+            counts[row["queue"]] += row["count"]
     return [
-        (settings.get(name) or QueueSettings(name=name), name in settings, running, waiting)
-        for name, (running, waiting) in sorted(counts.items())
+        (settings.get(name) or QueueSettings(name=name), name in settings, running[name], waiting[name])
+        for name in sorted({*settings, *running, *waiting})
     ]
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core.plans.compat import output_variable_of
 from pistage.core.values.nodes import shortened
@@ -17,14 +17,24 @@ from pistage.importers.conversion import NotConvertedError
 from pistage.importers.github.drafts import EMBEDDED, ActionStep
 from pistage.importers.github.expressions import running_variable
 
+
+class _TagRule(NamedTuple):
+    """A converted tag rule, as shell text."""
+
+    test: str  # the command that decides whether the tag is added, or "" if it always is
+    tag: str
+    implies_latest: bool = False
+
+
 _DEFAULT_RULES: Final = ("type=schedule", "type=ref,event=branch", "type=ref,event=tag", "type=ref,event=pr")
 _PRIORITIES: Final = {"schedule": 1000, "semver": 900, "match": 800, "edge": 700, "ref": 600, "raw": 200, "sha": 100}
-#: For each `event` of a `ref` rule: the test, the tag, and whether the tag implies `latest`.
+#: The `ref` rules, by their `event`.
 _REFS: Final = {
-    "branch": ('[ "$PISTAGE_GIT_BRANCH" ]', "${PISTAGE_GIT_BRANCH}", False),
-    "tag": ('[ "$PISTAGE_GIT_TAG" ]', "${PISTAGE_GIT_TAG}", True),
-    "pr": ('[ "$GITHUB_EVENT_NAME" = pull_request ]', "${PISTAGE_GIT_PULL_REQUEST}", False),
+    "branch": _TagRule('[ "$PISTAGE_GIT_BRANCH" ]', "${PISTAGE_GIT_BRANCH}"),
+    "tag": _TagRule('[ "$PISTAGE_GIT_TAG" ]', "${PISTAGE_GIT_TAG}", implies_latest=True),
+    "pr": _TagRule('[ "$GITHUB_EVENT_NAME" = pull_request ]', "${PISTAGE_GIT_PULL_REQUEST}"),
 }
+#: Tests for the default branch. Without a branch, it compares "/", which is no valid branch name.
 _IS_DEFAULT: Final = '[ "${PISTAGE_GIT_BRANCH:-/}" = "$PISTAGE_GIT_DEFAULT_BRANCH" ]'
 #: The action's own `{{ }}` placeholders.
 _GLOBALS: Final = {
@@ -37,16 +47,19 @@ _GLOBALS: Final = {
 #: The placeholders of a `semver` pattern. Each becomes the shell variable of that name, which `_SEMVER` sets.
 _OF_VERSION: Final = {name: f"${{{name}}}" for name in ("raw", "version", "major", "minor", "patch")}
 _DATE_FIELDS: Final = {"YYYY": "%Y", "YY": "%y", "MM": "%m", "DD": "%d", "HH": "%H", "mm": "%M", "ss": "%S", "X": "%s"}
+#: `add TAG IS_LATEST` replaces the characters that a tag cannot have, and appends it to `names` unless it is there.
 _ADD: Final = r"""add() {  # The first tag is the image's version, and its second argument decides about `latest`.
   name=$(printf %s "$1" | sed -E 's/[^a-zA-Z0-9._-]+/-/g')
   [[ -z $name || " ${names[*]} " == *" $name "* ]] || { names+=("$name"); latest=${latest:-$2}; }
 }"""
+#: `semver TEXT` succeeds for a semantic version such as v1.2.3-rc.1, and sets a variable for each of its parts.
 _SEMVER: Final = r"""semver() {
   raw=${1//\//-} number='(0|[1-9][0-9]*)'
   [[ $raw =~ ^v?($number\.$number\.$number(-[0-9A-Za-z.-]+)?)(\+[0-9A-Za-z.-]+)?$ ]] || return
   version=${BASH_REMATCH[1]} major=${BASH_REMATCH[2]} minor=${BASH_REMATCH[3]} patch=${BASH_REMATCH[4]}
   prerelease=${BASH_REMATCH[5]}
 }"""
+#: Fills `tags` and the standard OCI `labels`. In bash, `,,` converts to lowercase, and `$names` is the first name.
 _END: Final = r"""for image in "${images[@],,}"; do
   for name in "${names[@]}"; do [ -z "$image" ] || tags+=("$image:$name"); done
 done
@@ -55,6 +68,7 @@ for label in "title=${GITHUB_REPOSITORY##*/}" {url,source}="$PISTAGE_GIT_URL" "v
 _OUTPUTS: Final = {"tags": '"${tags[@]}"', "labels": '"${labels[@]}"', "version": '"${names[0]}"'}
 _JSON: Final = r"""printf '%s\n' "${tags[@]}" | jq -Rnc '{tags: [inputs | select(. != "")]}'"""
 _LABELS: Final = ("title", "url", "source", "version", "created", "revision")
+#: Prints the action's definition file for `docker buildx bake`.
 _BAKE: Final = r"""jq -n --arg version "$names" --arg images "${images[*],,}" --arg tags "${tags[*]}" '
   {target: {"docker-metadata-action": {
     tags: ($tags | split(" ")),
@@ -69,7 +83,10 @@ def metadata_script(step: ActionStep) -> str:
     flavor = _flavor(step)
     rules = [_attributes(one) for one in step.lines("tags") or _DEFAULT_RULES]
     rules.sort(key=_priority, reverse=True)
-    lines = [_ADD, *([_SEMVER] if any(one.get("type") == "semver" for one in rules) else [])]
+    lines = [_ADD]
+    if any(one.get("type") == "semver" for one in rules):
+        lines.append(_SEMVER)
+    # In the script, `latest` is "true", "false", or "" for `auto`, which lets the first tag decide.
     lines.append(f"images=({_images(step)}) names=() tags=() labels=() latest={flavor['latest'].removesuffix('auto')}")
     lines += [_rule(step, one, flavor) for one in rules]
     latest = _expanded(step, f"{flavor.get('latest-prefix', '')}latest{flavor.get('latest-suffix', '')}", {})
@@ -78,16 +95,23 @@ def metadata_script(step: ActionStep) -> str:
         lines.append(f"labels+=({' '.join(labels)})")
     variables = {name: output_variable_of(step.id, name) for name in _OUTPUTS if step.id}
     lines += [f"printf '%s\\n' {_OUTPUTS[name]} >\"$PISTAGE_ENV/{variables[name]}\"" for name in variables]
-    for name in dict.fromkeys(re.findall(r"DOCKER_METADATA_OUTPUT_(\w+)", step.job.later_scripts())):
-        if name != "JSON" and name.lower() not in _OUTPUTS:
-            raise NotConvertedError(f"$DOCKER_METADATA_OUTPUT_{shortened(name)} is not set here")
-        command = _JSON if name == "JSON" else f"printf '%s\\n' {_OUTPUTS[name.lower()]}"
-        lines.append(f'{command} >"$PISTAGE_ENV/DOCKER_METADATA_OUTPUT_{name}"')
+    lines += _exported_variables(step)
     lines += _further_outputs(step)
     step.provide({name: running_variable(variable) for name, variable in variables.items()})
     step.say("it became a script, which sets no labels for the description and the license")
     step.scope.step["shell"] = "bash"
     return "".join(f"{line}\n" for line in lines)
+
+
+def _exported_variables(step: ActionStep) -> list[str]:
+    """Return the commands that set those of the action's `DOCKER_METADATA_OUTPUT_*` variables that later steps read."""
+    lines = []
+    for name in dict.fromkeys(re.findall(r"DOCKER_METADATA_OUTPUT_(\w+)", step.job.later_scripts())):
+        if name != "JSON" and name.lower() not in _OUTPUTS:
+            raise NotConvertedError(f"$DOCKER_METADATA_OUTPUT_{shortened(name)} is not set here")
+        command = _JSON if name == "JSON" else f"printf '%s\\n' {_OUTPUTS[name.lower()]}"
+        lines.append(f'{command} >"$PISTAGE_ENV/DOCKER_METADATA_OUTPUT_{name}"')
+    return lines
 
 
 def _further_outputs(step: ActionStep) -> list[str]:
@@ -147,7 +171,8 @@ def _flavor(step: ActionStep) -> dict[str, str]:
 def _images(step: ActionStep) -> str:
     step.disclose("images")
     names = step.lines("images", ",\n")
-    if not names or any(re.match(r"(?!name=)\w+=", one) for one in names):
+    has_other_attribute = any(re.match(r"(?!name=)\w+=", one) for one in names)  # such as enable=true
+    if not names or has_other_attribute:
         raise NotConvertedError("'images' is converted only as a list of names")
     words = " ".join(f'"{step.word(one.removeprefix("name="))}"' for one in names)
     if "secrets" in step.scope.step:
@@ -164,10 +189,9 @@ def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> 
         prefix = "pr-"
     else:
         prefix = flavor["prefix"]
-    before, after, enable = (
-        _expanded(step, rule.pop(key, default), _GLOBALS)
-        for key, default in (("prefix", prefix), ("suffix", flavor["suffix"]), ("enable", "true"))
-    )
+    before = _expanded(step, rule.pop("prefix", prefix), _GLOBALS)
+    after = _expanded(step, rule.pop("suffix", flavor["suffix"]), _GLOBALS)
+    enable = _expanded(step, rule.pop("enable", "true"), _GLOBALS)
 
     def add(name: str, is_latest: bool) -> str:
         return f'add "{before}{name}{after}" {str(is_latest).lower()}'
@@ -175,10 +199,10 @@ def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> 
     if kind == "semver":
         test = f'semver "{_value(step, rule)}"'
         pattern = rule.pop("pattern", "")
-        if_prerelease = add("${raw}" if pattern.replace(" ", "") == "{{raw}}" else "${version}", False)
-        command = (
-            f'if [ "$prerelease" ]; then {if_prerelease}; else {add(_expanded(step, pattern, _OF_VERSION), True)}; fi'
-        )
+        # A prerelease gets its full version instead of the pattern, so that it never moves a tag such as `1.2`.
+        if_prerelease = add("${raw}" if pattern.replace(" ", "") == "{{raw}}" else "${version}", is_latest=False)
+        if_release = add(_expanded(step, pattern, _OF_VERSION), is_latest=True)
+        command = f'if [ "$prerelease" ]; then {if_prerelease}; else {if_release}; fi'
     else:
         test, name, is_latest = _parts(step, kind, rule)
         command = add(name, is_latest)
@@ -197,26 +221,30 @@ def _value(step: ActionStep, rule: dict[str, str]) -> str:
     return _expanded(step, rule.pop("value", ""), _GLOBALS) or "$PISTAGE_GIT_TAG"
 
 
-def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> tuple[str, str, bool]:
-    """Return a rule's test, its tag, and whether the tag implies `latest`. Remove the attributes that were used."""
+def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> _TagRule:
+    """Convert a rule of any type but `semver`, and remove the attributes that were used from `rule`."""
     if kind == "ref" and rule.get("event") in _REFS:
         return _REFS[rule.pop("event")]
     if kind == "sha":
-        return "", "${GITHUB_SHA}" if step.scope.text(rule.pop("format", "")) == "long" else _GLOBALS["sha"], False
+        is_long = step.scope.text(rule.pop("format", "")) == "long"
+        return _TagRule(test="", tag="${GITHUB_SHA}" if is_long else _GLOBALS["sha"])
     if kind == "schedule":
-        return '[ "$GITHUB_EVENT_NAME" = schedule ]', _expanded(step, rule.pop("pattern", "nightly"), {}), False
+        tag = _expanded(step, rule.pop("pattern", "nightly"), {})
+        return _TagRule(test='[ "$GITHUB_EVENT_NAME" = schedule ]', tag=tag)
     if kind == "edge":
         branch = step.word(rule.pop("branch", ""))
-        return f'[ "$PISTAGE_GIT_BRANCH" = "{branch}" ]' if branch else _IS_DEFAULT, "edge", False
+        return _TagRule(test=f'[ "$PISTAGE_GIT_BRANCH" = "{branch}" ]' if branch else _IS_DEFAULT, tag="edge")
     if kind == "raw" and "value" in rule:
-        return "", _expanded(step, rule.pop("value"), _GLOBALS), False
+        return _TagRule(test="", tag=_expanded(step, rule.pop("value"), _GLOBALS))
     pattern = step.scope.text(rule.pop("pattern", "")).replace(r"\d", "[0-9]")
     group = rule.pop("group", "0")
-    # Only the syntax that JavaScript and POSIX share. Without `|`, both find the same match.
+    # The action matches with JavaScript, and the script with POSIX, so accept only the syntax that both share: plain
+    # characters, groups, anchors, simple classes, `\.` and single quantifiers. Without `|`, both find the same match.
     portable = r"(?:[\w.()^$-]|\[[\w-]+\]|\\\.|(?<![(*+?])[*+?])+"
     if kind == "match" and group.isdecimal() and re.fullmatch(portable, pattern):
         value = _value(step, rule)  # empty for a branch, which no pattern may match
-        return f'[[ "{value}" && "{value}" =~ {pattern} ]]', f"${{BASH_REMATCH[{group}]}}", True
+        test = f'[[ "{value}" && "{value}" =~ {pattern} ]]'
+        return _TagRule(test=test, tag=f"${{BASH_REMATCH[{group}]}}", implies_latest=True)
     raise NotConvertedError(f"this rule of type '{kind}' is not converted: write the tags in 'build'")
 
 
@@ -226,6 +254,7 @@ def _expanded(step: ActionStep, source: str, known: Mapping[str, str]) -> str:
     # Each part is a `${{ expression }}`, a `{{ placeholder }}` or plain text.
     for expression, placeholder, text in re.findall(rf"({EMBEDDED})|\{{\{{([^{{}}]*)\}}\}}|([^${{]+|.)", source):
         name = placeholder.strip()
+        # For example, {{date 'YYYYMMDD'}} becomes $(date -u +%Y%m%d).
         date = re.fullmatch(rf"date '((?:{'|'.join(_DATE_FIELDS)}|[._T-]){{1,20}})'", name)
         if date:
             date_format = re.sub("|".join(_DATE_FIELDS), lambda one: _DATE_FIELDS[one[0]], date[1])

@@ -62,7 +62,8 @@ class Archiver:
 
     Run `serve` on every master, and also `lead` on the leader. Both work every few minutes and after `wake`.
     `replication` is used to find out what the other masters have. The constructor raises PistageError `usage` if `url`
-    is not a valid archive URL.
+    is not a valid archive URL. With an empty `url`, nothing is uploaded, but logs archived earlier are still managed.
+    Local files are replaced `after_s` seconds after their run has finished.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class Archiver:
         self.last_error = ""  # error of the last pass, or "" if it succeeded
         if url:
             Archive(url)  # raises if the URL is invalid
+        # The runs that have ended, and those whose logs were dropped, while this master was a follower.
         self._ended: deque[str] = deque(maxlen=_INHERITED_MAX)
         self._dropped: deque[str] = deque(maxlen=_INHERITED_MAX)
         self._is_leading = False
@@ -121,6 +123,8 @@ class Archiver:
 
     def wake(self) -> None:
         """Make the log archiver check for work now, instead of at its next interval."""
+        # Both loops wait on this event, so it is replaced instead of cleared. Each loop takes the event before it
+        # starts to work, and thus notices a `wake` that arrives during that work.
         self._wake_up.set()
         self._wake_up = asyncio.Event()
 
@@ -191,12 +195,13 @@ class Archiver:
             if not run.url and await self._upload(f"{cluster_id}/{run.run_id}/{place}", run.run_id):
                 stored.append(run.run_id)
                 count += 1
-            if len(stored) == DROPS_MAX:
+            if len(stored) == DROPS_MAX:  # the most runs that one command may name
                 await self._propose_archived(stored, place)
         await self._propose_archived(stored, place)
         return count
 
     async def _propose_archived(self, stored: list[str], place: str) -> None:
+        """Record in the state that the runs in `stored` are archived, and empty that list."""
         if stored:
             command = ArchiveOutput(run_ids=tuple(stored), url=self._url, place=place)
             await self._replica.propose(command)
@@ -215,7 +220,7 @@ class Archiver:
         if not with_logs <= present:  # a new leader may not have all the logs yet
             return False
         stop = threading.Event()
-        STOP_UPLOAD.set(stop)
+        STOP_UPLOAD.set(stop)  # a context variable, through which the upload's thread sees the event
         try:
             return await asyncio.to_thread(_upload_files, self._url, name, paths)
         finally:
@@ -256,7 +261,10 @@ class Archiver:
             raise next(iter(self._unreachable.values()))
 
     async def _mark_forgotten(self) -> None:
-        """Find the archived logs of runs that were removed too long ago to be listed among the drops."""
+        """Mark dropped logs that are still archived for deletion.
+
+        The scan alone would miss those of runs that were removed too long ago to be listed among the drops.
+        """
         async with self._replica.reader.single() as snapshot:
             rows = await log_queries.archived(snapshot, "", _INHERITED_MAX, is_dropped=True)
         self._deletions.mark(row["run_id"] for row in rows)
@@ -267,6 +275,7 @@ class Archiver:
             cluster_id = await cluster_queries.cluster_id(snapshot)
             urls = await log_scan_queries.dropped_in_archive(snapshot, run_ids)
         gone: list[str] = []
+        # After a restore from a backup, nothing is deleted until an administrator has confirmed the restore.
         if urls and not await unconfirmed_restore(self._replica.reader):
             for run_id, url in urls.items():
                 if url not in self._unreachable:
@@ -276,7 +285,7 @@ class Archiver:
                         self._unreachable[url] = refusal
                     else:
                         gone.append(run_id)
-        self._deletions.mark(urls.keys() - gone)
+        self._deletions.mark(urls.keys() - gone)  # try the others again later
         for start in range(0, len(gone), DROPS_MAX):
             await self._replica.propose(ForgetArchive(run_ids=tuple(gone[start : start + DROPS_MAX])))
         return len(gone)
@@ -285,7 +294,8 @@ class Archiver:
 
     def _first_recent_id(self) -> str:
         """Return the lowest id of a run that was created less than `archive_after` ago."""
-        return ids.make_id(max(0, self._replica.now_ms() - self._after_ms), bytes(10))
+        created_at = max(0, self._replica.now_ms() - self._after_ms)
+        return ids.make_id(created_at, bytes(10))  # an id is a time followed by random bytes, which are zeros here
 
     async def _replace_old_files(self, run_ids: Sequence[str]) -> int:
         """Replace the old archived files of these runs with stubs.
@@ -344,7 +354,10 @@ def fetch_stubs(url: str, name: str, into: Path) -> None:
     if index is None:
         raise PistageError(Code.STORAGE, f"the archive {url} has lost {name}/index")
     attempt_ids = {record.attempt_id for record in run_index.unpacked(index) if record.kept and record.is_sound}
-    stubs = {attempt_id: stub_of(url, f"{name}/{attempt_id}.sealed")[0] for attempt_id in attempt_ids}
+    stubs: dict[str, bytes] = {}
+    for attempt_id in attempt_ids:
+        stub, _streams = stub_of(url, f"{name}/{attempt_id}.sealed")
+        stubs[attempt_id] = stub
     try:
         shutil.rmtree(into, ignore_errors=True)
         into.mkdir(parents=True)
@@ -381,7 +394,7 @@ def _sealed_files_in(directory: Path) -> list[Path]:
 
 def _files_to_upload(directory: Path) -> list[Path]:
     """Return the compacted files and the index of a run, or an empty list unless all its attempts are compacted."""
-    if any(path.is_dir() for path in _files_in(directory)):
+    if any(path.is_dir() for path in _files_in(directory)):  # an attempt that is not compacted has a directory
         return []
     attempts = _sealed_files_in(directory)
     return [*attempts, directory / "index"] if attempts else []
@@ -400,7 +413,8 @@ def _upload_files(url: str, name: str, paths: Sequence[Path]) -> bool:
     except (FileNotFoundError, PistageError) as error:
         with contextlib.suppress(PistageError):
             archive.delete_below(name)  # this pass's own directory, which has no readers
-        # If a missing file has reappeared, the next pass uploads it.
+        # Raise only if the archive failed although all files exist. A missing file gives False instead. If that file
+        # has reappeared, the next pass uploads it.
         if isinstance(error, PistageError) and all(path.exists() for path in paths):
             raise
         return False

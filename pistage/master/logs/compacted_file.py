@@ -25,7 +25,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import count
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from pistage import platforms
 from pistage.core import limits
@@ -52,7 +52,7 @@ _OPEN_FILES = 64
 #: compacted one.
 UNSEALING: Final = threading.Lock()
 
-StepStream = tuple[str, int]  # step, stream (1 stdout, 2 stderr)
+StepStream = tuple[str, int]  # a step's id and a stream (1 stdout, 2 stderr); called `part` in identifiers
 
 
 class StreamFile(Frozen, kw_only=False):
@@ -79,6 +79,11 @@ class _StreamEntry(Frozen, kw_only=False):
     length: int
     sha256: bytes
     blocks: bytes  # block entries, as encoded in the directory
+
+
+class _ArchiveLocation(NamedTuple):
+    url: str  # of the archive
+    name: str  # of the object in it
 
 
 def write(
@@ -108,7 +113,8 @@ def _private_file(path: Path) -> BinaryIO:
 class _Writer:
     def __init__(self, fd: int) -> None:
         self._fd = fd
-        self._at = self._synced = 0
+        self._at = 0  # bytes written so far
+        self._synced = 0  # how many of them are synced
         self._write(_MAGIC)
 
     def _write(self, data: bytes | memoryview) -> None:
@@ -131,8 +137,8 @@ class _Writer:
                         Code.STORAGE, f"{source.path} holds {at + len(data):,} bytes of {source.length:,}"
                     )
                 digest.update(data)
-                used, packed = _compress(codec, data)
-                blocks += _BLOCK.pack(self._at, len(packed), zlib.crc32(packed), used)
+                used_codec, packed = _compress(codec, data)
+                blocks += _BLOCK.pack(self._at, len(packed), zlib.crc32(packed), used_codec)
                 self._write(packed)
                 between()
         return _StreamEntry(source.length, digest.digest(), bytes(blocks))
@@ -173,8 +179,8 @@ class CompactedFile:
         self._fd = fd
         self._number = next(_numbers)  # identifies this reader's blocks in the shared block cache
         status = os.fstat(fd)
-        self.identity = _identity(status)
-        self._archived, directory = _read_directory(path, fd, status.st_size)
+        self.identity = _identity(status)  # reveals whether the file at `path` has been replaced since
+        self._archived, directory = _read_directory(path, fd, status.st_size)  # `_archived` is None unless it is a stub
         self._streams = _parse_directory(path, directory)
 
     @classmethod
@@ -210,6 +216,7 @@ class CompactedFile:
         end = min(found.length, offset + length)
         pieces = []
         while offset < end:
+            # The bytes from `start` to `stop` of the block `number` are needed.
             number, start = divmod(offset, BLOCK_BYTES)
             stop = min(BLOCK_BYTES, start + end - offset)
             # A block that is read completely is unlikely to be needed again soon, so it is not cached.
@@ -273,7 +280,8 @@ class CompactedFile:
 
     def _damaged(self, part: StepStream, number: int, why: str) -> PistageError:
         where = self.path if self._archived is None else "/".join(self._archived)
-        return _damaged(where, f"step {part[0]}, stream {part[1]}, block {number}: {why}")
+        step, stream = part
+        return _damaged(where, f"step {step}, stream {stream}, block {number}: {why}")
 
 
 class _BlockCache:
@@ -304,7 +312,7 @@ def _identity(status: os.stat_result) -> tuple[int, int, int, int]:
     return status.st_dev, status.st_ino, status.st_mtime_ns, status.st_size
 
 
-def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | None, bytes]:
+def _read_directory(path: Path, fd: int, size: int) -> tuple[_ArchiveLocation | None, bytes]:
     """Read and verify a compacted log file's directory (its table of contents). Return `(location, directory)`.
 
     `location` is the archive URL and object name if the file is a stub for archived logs, otherwise None.
@@ -314,9 +322,9 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
         tail_at = size - _TAIL.size
         if tail_at < len(_MAGIC) or magic not in {_MAGIC, _STUB_MAGIC}:
             raise _damaged(path, "it lacks the header of a compacted log file")
-        check, length, end = _TAIL.unpack(platforms.read_at(fd, _TAIL.size, tail_at))
+        check, length, tail_magic = _TAIL.unpack(platforms.read_at(fd, _TAIL.size, tail_at))
         begin = tail_at - length
-        if end != _MAGIC or begin < len(_MAGIC) or length > _DIRECTORY_BYTES_MAX:
+        if tail_magic != _MAGIC or begin < len(_MAGIC) or length > _DIRECTORY_BYTES_MAX:
             raise _damaged(path, "it lacks the trailer of a compacted log file")
         body = platforms.read_at(fd, length, begin)
     except OSError as error:
@@ -331,7 +339,7 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[tuple[str, str] | N
         directory_at = name_at + name_length
         url = body[_NAMES.size : name_at].decode()
         name = body[name_at:directory_at].decode()
-        return (url, name), body[directory_at:]
+        return _ArchiveLocation(url, name), body[directory_at:]
     except (struct.error, ValueError):
         raise _damaged(path, "it does not name an object in an archive") from None
 
@@ -414,8 +422,9 @@ def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, CompactedSt
     directory = archive.read(name, tail_at - length, length) if magic == _MAGIC and length <= tail_at else b""
     if magic != _MAGIC or zlib.crc32(directory) != checksum:
         raise _damaged(Path(name), f"it is incomplete in the archive {url}")
-    names = url.encode(), name.encode()
-    body = _NAMES.pack(*map(len, names)) + b"".join(names) + directory
+    encoded_url = url.encode()
+    encoded_name = name.encode()
+    body = _NAMES.pack(len(encoded_url), len(encoded_name)) + encoded_url + encoded_name + directory
     streams = {
         part: CompactedStream(one.length, one.sha256.hex())
         for part, one in _parse_directory(Path(name), directory).items()

@@ -236,13 +236,15 @@ async def resolve_manifest(
         if manifest.manifests or is_empty_index:
             others += [one.platform for one in manifest.manifests or () if one.platform]
             waiting = manifest.candidates_for(platform) + waiting
-        elif not must_check_platform:
+        elif not must_check_platform:  # a single image, or one whose index entry has matched
             return manifest
         elif manifest.config is not None and manifest.config.media_type in _CONFIGURATION_TYPES:
-            content = await (fetch_blob or fetch)(manifest.config.digest)
-            others.append(read_document(ImagePlatform, "its configuration", content))
-            if _rank_of(others[-1], platform) is not None:
+            configuration = await (fetch_blob or fetch)(manifest.config.digest)
+            built_for = read_document(ImagePlatform, "its configuration", configuration)
+            others.append(built_for)
+            if _rank_of(built_for, platform) is not None:
                 return manifest
+        # `manifest` is an index, or not an image for this platform, so go on to the next entry.
         if not waiting:
             raise _not_built(platform, others)
         entry = waiting.pop(0)
@@ -269,7 +271,7 @@ def _user_of(text: str) -> str:
     user, _, group = text.partition(":")
     if user.isdigit():  # /etc/passwd has the number without leading zeros
         user = user.lstrip("0") or "0"
-    return f"{user or 0}:{group}" if group else user
+    return f"{user or 0}:{group}" if group else user  # a group without a user means root
 
 
 def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str] | None:
@@ -278,13 +280,16 @@ def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str
     `has` is the image's platform, and `wanted` is the machine's. Return a sort key (lowest is best), or None if the
     machine cannot run the image. If `wanted` has no CPU variant, such as `v7`, any variant of the same architecture is
     acceptable.
+
+    The key's first part is the position in the machine's order of preference. The second orders such other variants.
+    It is "" for all else, so an exact match comes before them.
     """
     if has is not None and has.os.lower() not in {"", wanted.os}:
         return None
     best = _cpu_of(wanted)
     runnable = [best, *_OLDER.get(best, ())]
     if has is None or not has.architecture:
-        return len(runnable), ""
+        return len(runnable), ""  # an entry without a platform comes last
     if (cpu := _cpu_of(has)) in runnable:
         return runnable.index(cpu), ""
     is_same_family = cpu.partition("/")[0] == best.partition("/")[0]
@@ -293,7 +298,7 @@ def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str
 
 
 def _cpu_of(platform: ImagePlatform) -> str:
-    """Return the platform's canonical `ARCHITECTURE/VARIANT` string."""
+    """Return the platform's canonical `ARCHITECTURE/VARIANT` string, such as `arm64/v8` for `aarch64`, or `386/`."""
     name = platform.architecture.lower()
     name, _, implied = _ALIASES.get(name, name).partition("/")
     variant = implied or platform.variant.lower() or _DEFAULT_VARIANTS.get(name, "")

@@ -60,11 +60,12 @@ def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
     reads_event_variable = "github_event_" in rest  # a script that reads $GITHUB_EVENT_NAME may test for any event
     if on is None or not has_main_event or reads_event_variable:
         return workflow
-    filters = getattr(events.get("push"), "entries", {}).keys()
+    push = events.get("push")
+    filters = push.entries if isinstance(push, MapNode) else {}
     filters_tags = "tags" in filters or "tags-ignore" in filters
     filters_branches = any(name in filters for name in _BRANCH_FILTERS)
     has_tags = "push" in events and (filters_tags or not filters_branches)  # whether a pushed tag starts the workflow
-    # These three events are spare only if another event covers them. Any event that is not listed is spare.
+    # An event in `_CONVERTED` is never spare. Three more are spare only if another event covers them. All others are.
     is_spare = dict.fromkeys(_CONVERTED, False)
     is_spare |= {"release": has_tags, "create": has_tags, "pull_request_target": "pull_request" in events}
     candidates = [one for one in events if is_spare.get(one, True)]
@@ -82,15 +83,13 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
     conversion = scope.conversion
     events = events_in(node)
     on: Draft = draft.setdefault("on", {})
-    changed: dict[str, list[str]] = {}
-    for event in sorted(events, key=lambda one: one in {"release", "merge_group"}):  # these two extend the others
+    changed: dict[str, list[str]] = {}  # the path filter of `push` and of `pull_request`
+    # `release` and `merge_group` are sorted last, because they extend what the other events have set.
+    for event in sorted(events, key=lambda one: one in {"release", "merge_group"}):
         settings = events[event]
         with conversion.attempt(draft, node.keys[event] if isinstance(node, MapNode) else node, f"on.{event}"):
-            if (
-                event == "pull_request"
-                and len(events) == 1
-                and as_texts(as_mapping(settings).get("types")) == ["closed"]
-            ):
+            is_lone_pull_request = event == "pull_request" and len(events) == 1
+            if is_lone_pull_request and as_texts(as_mapping(settings).get("types")) == ["closed"]:
                 _set_closed(as_mapping(settings, "types", *_BRANCH_FILTERS), scope, contexts)
             elif event in {"push", "pull_request"}:
                 refs, changed[event] = _filters_of(event, settings, conversion)
@@ -111,12 +110,20 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
                 )
             elif event != "workflow_call":
                 raise NotConvertedError(_HINTS.get(event, "see pistage webhook add for events that have no commit"))
-    # `changed` is one list if all events have the same path filter, and otherwise a list for each event.
+    _set_changed(on, changed)
+    _set_event_name(node, events, conversion, contexts)
+
+
+def _set_changed(on: Draft, changed: dict[str, list[str]]) -> None:
+    """Set `on.changed`: one list if both events have the same path filter, and otherwise a list for each event."""
     lists = [changed.get(event, []) for event in ("push", "pull_request") if event in on]
     if any(lists):
         by_event = {event: files for event, files in changed.items() if files}
         on["changed"] = lists[0] if lists[0] == lists[-1] else by_event
-    # A release runs as a tag, and a merge queue as a pull request. `github.event_name` must still tell them apart.
+
+
+def _set_event_name(node: Node, events: dict[str, Node], conversion: Conversion, contexts: WorkflowContexts) -> None:
+    """Make `github.event_name` recognize a release and a merge queue, which run as a tag and as a pull request."""
     special = {name: when for name, when in (("release", IS_TAG), ("merge_group", IS_QUEUED)) if name in events}
     if special:
         not_special = [f"not ({one})" for one in special.values()]
@@ -127,7 +134,8 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
 
 def _filters_of(event: str, node: Node, conversion: Conversion) -> tuple[Draft, list[str]]:
     """Convert the filters of `push` or `pull_request`, and return the entries for `on` and the changed files."""
-    filters = as_mapping(node, *_FILTERS, *(("tags", "tags-ignore") if event == "push" else ("types",)))
+    own_keys = ("tags", "tags-ignore") if event == "push" else ("types",)
+    filters = as_mapping(node, *_FILTERS, *own_keys)
     branches, tags, paths = (patterns_in(filters, key, conversion) for key in ("branches", "tags", "paths"))
     if event == "push":
         if not branches and not tags:
@@ -154,7 +162,9 @@ def _set_closed(filters: MapNode, scope: ExpressionScope, contexts: WorkflowCont
 
 def _set_release(at: Node, node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -> None:
     types = set(as_texts(as_mapping(node, "types").get("types")))
-    if "tag" in scope.step["on"] or (types and types.isdisjoint({"published", "released", "prereleased", "created"})):
+    is_tag_taken = "tag" in scope.step["on"]  # by the event `push`
+    is_not_for_new_release = types and types.isdisjoint({"published", "released", "prereleased", "created"})
+    if is_tag_taken or is_not_for_new_release:
         raise NotConvertedError("only a tag starts a run, and only one: write a separate file, with manual: true")
     scope.step["on"]["tag"] = True
     contexts.values = {
@@ -177,23 +187,26 @@ def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is
         kind = as_text(settings.get("type"))
         default = as_text(settings.get("default"))
         options = as_texts(settings.get("options"))
-        made: dict[str, Any] = (
-            {"description": as_text(settings.get("description"))} if settings.get("description") else {}
-        )
+        made: dict[str, Any] = {}
+        if settings.get("description"):
+            made["description"] = as_text(settings.get("description"))
         plain = re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)  # a valid identifier: `2-way` becomes `_2_way`
         # `term` is the value of `inputs.NAME`, and `text` that of `github.event.inputs.NAME`, which is always a string.
         term = text = planned_text(f".{plain}" if is_alone else f".{plain} if {_IS_MANUAL} else ''")
         if kind == "boolean":
             made |= {"type": kind, "default": default == "true"}
             term = planned_condition(both([f".{plain}", "true" if is_alone else _IS_MANUAL]))
+            # For example, `.debug` becomes `(.debug | string)`.
             text = planned_text(text.expression.replace(f".{plain}", f"(.{plain} | string)", 1))
         elif kind == "choice" and options:
             made |= {"type": "enum", "options": options, "default": default or options[0]}
         elif kind in {"", "string", "environment", "number"}:
             is_required = not default and as_boolean(settings.get("required"))
-            if is_required:
-                made["required"] = True if is_alone else "manual"
-            if not (is_required and is_alone):
+            if is_required and is_alone:
+                made["required"] = True
+            elif is_required:  # runs for the other events still need a value
+                made |= {"required": "manual", "default": default}
+            else:
                 made["default"] = default
         else:
             raise NotConvertedError(f"the input '{shortened(name)}' has a type that is not converted")

@@ -12,7 +12,7 @@ import logging
 import re
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import partial, reduce
+from functools import partial
 from typing import Final, TypeVar
 
 from aiohttp import web
@@ -74,6 +74,8 @@ class RegistryMirror:
         self._warn = remark
         self._logins = AttemptLogins(assign, fetch_login)
         self._owner = assign.image_owner
+        # There are two tag resolvers. `_own.tags` is the runtime's, for its own copies of images. `_tags` is the
+        # mirror's, and asks the registry through `find_local` and `look_up` below.
         self._own = store.own
         self.policy = store.own.tags.default
         self._tags = TagResolver(self)
@@ -81,7 +83,7 @@ class RegistryMirror:
         self._repositories: dict[str, ImageRepository] = {}
         self._sizes: dict[ImageReference, int] = {}  # of the blobs in the manifests that were served
         self._build_logins: Mapping[str, RegistryAuth] = {}
-        self._auths: set[RegistryAuth | None] = set()  # a registry may quote them in an error
+        self._auths: set[RegistryAuth | None] = set()  # all logins used, to mask them in a registry's errors
         #: Why registries did not provide what the engine asked for.
         self.failures: dict[ImageReference, RegistryError] = {}
 
@@ -90,7 +92,7 @@ class RegistryMirror:
         if logins != self._build_logins:
             self._build_logins = logins
             self._repositories = {}
-            self._sizes.clear()  # asking for a size finds the login that works
+            self._sizes.clear()  # the next blob request then goes through `_ask`, which finds the login that works
 
     def final_failures(self) -> dict[ImageReference, RegistryError]:
         """Return `failures` without the repositories that the engine has reached itself.
@@ -144,7 +146,9 @@ class RegistryMirror:
             # With `pull: always`, for example, an ExecutionError wraps the registry's error.
             error = raised if isinstance(raised, RegistryError) else raised.__context__
             if isinstance(error, RegistryError) and len(self.failures) < _FAILURES_MAX:
-                reason = reduce(mask_password, self._auths, str(error))
+                reason = str(error)
+                for auth in self._auths:
+                    reason = mask_password(reason, auth)
                 self.failures[reference] = RegistryError(reason, pause_s=error.pause_s, status=error.status)
             raise
 
@@ -153,10 +157,11 @@ class RegistryMirror:
     ) -> SendBlob:
         """Set the response's headers for a blob, and return the function that sends its body."""
         local = self._local_blobs(reference)
-        size = local.size_of(reference.digest)
-        if size is not None:
-            response.content_length = size
+        local_size = local.size_of(reference.digest)
+        if local_size is not None:
+            response.content_length = local_size
             return partial(local.copy, reference.digest)
+        size = None
         if reference.digest:
             size = self._sizes.get(reference)
             if not size:  # an engine that has the manifest from an earlier attempt asks only for its layers
@@ -184,7 +189,7 @@ class RegistryMirror:
         """
 
         async def note_chunk(_: bytes) -> None:
-            deadline.reschedule(None)
+            deadline.reschedule(None)  # the timeout below applies only to the first chunk
             await send_headers()
 
         lock = self._store.lock_of(str(reference))
@@ -256,8 +261,11 @@ class RegistryMirror:
         """Return the manifest that a tag has under the pull policy, or b"" if the runtime's own copy must be used.
 
         A pin is an immutable reference to an image: `name@digest`, or a bare image id if no registry is known to have
-        the image. The registry's manifest is preferred. The runtime's copy is used if it has no digest. If the tag
-        resolves to that copy and it can be exported, it is also used when the registry fails, and with `pull: never`.
+        the image. The registry's manifest is preferred, except in two cases:
+
+        - The runtime's copy has no digest, so no registry is known to have it.
+        - The tag resolves to the runtime's copy, which can be exported. That copy is used if the tag's lookup failed,
+          with `pull: never`, and as `_manifest_or_export` describes.
         """
         name = _familiar(reference)
         find_auth = partial(self._logins.login_for, name, None)
@@ -268,24 +276,35 @@ class RegistryMirror:
                 return b""
         found = await self._tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
         is_exportable = bool(own_pin) and found.pin == own_pin and bool(await self._own.find_exportable(name))
+        if found.problem and is_exportable:
+            # The runtime may have another route to the registry.
+            retried = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
+            if retried.problem:
+                self._warn_outdated(name, retried.problem)
+            return b""
         if found.problem:
-            if is_exportable:  # the runtime may have another route to the registry
-                found = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
-            if found.problem:
-                self._warn(f"image {name} may be outdated: the task uses the local copy, because {found.problem}")
-            if is_exportable:
-                return b""
+            self._warn_outdated(name, found.problem)
         if self.policy is PullPolicy.NEVER and is_exportable:
             return b""
         may_export = is_exportable and self.policy is not PullPolicy.ALWAYS
+        return await self._manifest_or_export(reference, found.pin, may_export=may_export)
+
+    def _warn_outdated(self, name: str, problem: str) -> None:
+        self._warn(f"image {name} may be outdated: the task uses the local copy, because {problem}")
+
+    async def _manifest_or_export(self, reference: ImageReference, pin: str, *, may_export: bool) -> bytes:
+        """Fetch the manifest of a resolved tag, or return b"" if the runtime's own copy must be exported instead.
+
+        That requires `may_export`, and happens if the fetch fails, or for a single-platform image with `pull: missing`.
+        """
         tolerated_errors = _FAILURES if may_export else ()
         with suppress(*tolerated_errors):
-            content = await self._fetch_manifest(reference, digest_in(found.pin) or reference.tag)
+            content = await self._fetch_manifest(reference, digest_in(pin) or reference.tag)
             # Podman may know a multi-platform image only by the digest of one platform.
             is_single = read_document(ImageManifest, "its manifest", content).manifests is None
             prefers_export = may_export and is_single and self.policy is PullPolicy.MISSING
             if not prefers_export:
-                self._store.digests.put(name, digest_of(content))
+                self._store.digests.put(_familiar(reference), digest_of(content))
                 return content
         return b""
 
@@ -295,7 +314,7 @@ class RegistryMirror:
         known = self._store.digests.get(name)
         if digest_in(own):
             return own
-        return with_digest(name, known) if known else known
+        return with_digest(name, known) if known else known  # `known` is "" if no manifest was served
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Look up a tag. Return "" if the registry refuses, because the engine may have a login that works."""
@@ -324,16 +343,16 @@ class RegistryMirror:
                     return await with_retries(partial(fetch, repository, wanted))
                 except RegistryError as error:
                     auth = self._build_logins.get(reference.registry)
-                    own = registries.repository(reference, auth)
+                    with_build_login = registries.repository(reference, auth)
                     # A build's login may have push rights, so it is never sent to a configured registry mirror.
-                    is_mirror = own.origin != registries.destination(reference, auth).origin
+                    is_mirror = with_build_login.origin != registries.destination(reference, auth).origin
                     if error.status not in _REFUSALS or auth is None or is_mirror:
                         raise
                 self._auths.add(auth)
-                found = await with_retries(partial(fetch, own, wanted))
+                found = await with_retries(partial(fetch, with_build_login, wanted))
         except TimeoutError:
             raise _timeout_error(reference) from None
-        self._repositories[_repository_of(reference)] = own
+        self._repositories[_repository_of(reference)] = with_build_login  # later requests use the login that worked
         return found
 
     async def _repository(self, reference: ImageReference, wanted: str) -> ImageRepository:

@@ -80,7 +80,7 @@ from pistage.value import Frozen, Mutable, replace
 _EXPECTED_RETRY = '{"failed": true}, {"from": task}, or nothing for the whole run'
 _EXPECTED_SCHEDULE_RUN = '{"at": date or time, "with": {…}}, or nothing'
 _PIPELINES_MAX: Final = 100
-_LAST_RUNS = 20
+_LAST_RUNS = 20  # the default of ?last=
 _LAST_RUNS_MAX = 100
 
 
@@ -241,8 +241,9 @@ class RunHandlers(Mutable, kw_only=False):
         `must_run_steps` makes it fail instead.
         """
         planned = await without_missing_secrets(self.replica, planned, project)
-        may_fail = submission.is_direct and self.replica.command_version >= versions.WARNINGS_SINCE
-        return replace(planned, plan=replace(planned.plan, must_run_steps=may_fail and planned.has_external_skips))
+        do_masters_know_field = self.replica.command_version >= versions.WARNINGS_SINCE
+        must_run_steps = submission.is_direct and do_masters_know_field and planned.has_external_skips
+        return replace(planned, plan=replace(planned.plan, must_run_steps=must_run_steps))
 
     async def _submit(
         self,
@@ -258,6 +259,9 @@ class RunHandlers(Mutable, kw_only=False):
 
         If the body is a pipeline file, pass the HTTP request as `by`. If that file declares triggers such as schedules,
         the triggers are set up and no run is created, unless the request has ?now.
+
+        `parse` turns the body into a submission, and `view` formats a warning for the response. `schedule` is set for a
+        manual run of that schedule, and `repository_id` for a manual run of that repository's pipeline.
         """
         earlier_run_id = await self._earlier_run_id(sent)
         if earlier_run_id is not None:
@@ -265,19 +269,12 @@ class RunHandlers(Mutable, kw_only=False):
         self.refuse_unless_space()
         submission = await with_actor(self.replica, parse(sent.body), sent.project, sent.owner)
         text = await self.given_values.take_passwords(submission.text, sent.project, sent.owner)
-        submission = submission if text is submission.text else replace(submission, text=text)
+        if text is not submission.text:  # passwords were taken out
+            submission = replace(submission, text=text)
         runs_now = by is None or http.is_set(by, "now") or submission.is_for_one_run or submission.is_of_working_tree
         if not runs_now and may_have_triggers(submission):
             may_replace = by is not None and not http.is_set(by, "create_only")
-            triggers = await set_up_triggers(
-                self.replica,
-                self.planner,
-                submission,
-                sent.project,
-                sent.owner,
-                may_replace=may_replace,
-                known_by=sent.known_by,
-            )
+            triggers = await self._set_up_triggers(submission, sent, may_replace=may_replace)
             if triggers is not None:
                 return http.answer(triggers, status=201)
         run = await self._plan_run(submission, sent)
@@ -300,9 +297,23 @@ class RunHandlers(Mutable, kw_only=False):
             tree_size=run.tree_size,
         )
         outcome = await self.replica.propose(command)
-        warnings = [*map(view, planned.findings), *await self._missing_resources(planned.plan, sent.project)]
+        warnings = [view(finding) for finding in planned.findings]
+        warnings += await self._missing_resources(planned.plan, sent.project)
         status = 201 if outcome.value["is_new"] else 200
         return await self._answer_run(str(outcome.value["run_id"]), warnings, status=status)
+
+    async def _set_up_triggers(
+        self, submission: Submission, sent: _RunRequest, *, may_replace: bool
+    ) -> TriggersSet | None:
+        return await set_up_triggers(
+            self.replica,
+            self.planner,
+            submission,
+            sent.project,
+            sent.owner,
+            may_replace=may_replace,
+            known_by=sent.known_by,
+        )
 
     @Route(
         "POST",
@@ -329,7 +340,7 @@ class RunHandlers(Mutable, kw_only=False):
             owner=sent.owner,
             known_by=sent.known_by,
             plans=batch.plans,
-            runs=tuple(NewRun(run_id=wire.new_id(), plan=number) for number in batch.plan_of),
+            runs=tuple(NewRun(run_id=wire.new_id(), plan=plan_index) for plan_index in batch.plan_of),
             source=batch.source,
             request_key=sent.key,
             request_sha256=self._digest_of(sent, batch.secrets, batch.source),
@@ -507,7 +518,7 @@ class RunHandlers(Mutable, kw_only=False):
             run_id = await self.callers.run_of(request, snapshot, task=task_name)
             run = await runs.show_run(snapshot, run_id, self.why_waiting, task_name=task_name)
         queued = {task["name"]: task for task in run["tasks"] if task["state"] == State.QUEUED}
-        # Only the leader knows why a task is still queued.
+        # Only the leader knows why a task is still queued. The loop updates the tasks in place, and so changes `run`.
         leaders_view = await fetch_from_leader(self.masters, request) if queued else None
         if leaders_view is not None:
             for task in leaders_view["tasks"]:
@@ -548,11 +559,12 @@ class RunHandlers(Mutable, kw_only=False):
         # The first Raft command version does not support `is_final`. While a cluster uses that version, only the agents
         # limit the cleanup time.
         is_final = http.is_set(request, "now") and self.replica.command_version > versions.FIRST
-        await self.replica.propose(
-            CancelRun(at=at, run_id=run_id, owner=owner, reason=reason, is_final=is_final)
-            if task is None
-            else CancelTask(at=at, run_id=run_id, task=task, owner=owner, reason=reason, is_final=is_final)
-        )
+        command: CancelRun | CancelTask
+        if task is None:
+            command = CancelRun(at=at, run_id=run_id, owner=owner, reason=reason, is_final=is_final)
+        else:
+            command = CancelTask(at=at, run_id=run_id, task=task, owner=owner, reason=reason, is_final=is_final)
+        await self.replica.propose(command)
         return await run_response(self.replica, run_id, self.why_waiting, status=202)
 
     @Route(
@@ -606,9 +618,11 @@ async def tasks_to_keep(
         )
     if sent.start is not None:
         kept = kept_when_retrying_from(ended.tasks, sent.start)
+    elif sent.failed:
+        kept = kept_when_retrying_failed(ended.tasks)
     else:
-        kept = kept_when_retrying_failed(ended.tasks) if sent.failed else ()
-    if not ended.rollback_task:
+        kept = ()
+    if not ended.rollback_task:  # the run is not a rollback
         return kept
     return kept_when_repeating_rollback(
         ended.tasks, kept, ended.rollback_task, ended.title, keeps_failures=keeps_failures

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Annotated, Any, ClassVar, Final, TypeVar
+from typing import Annotated, ClassVar, Final, TypeVar
 from urllib.parse import quote
 
 from pistage.core import limits
@@ -83,6 +83,7 @@ class ClosedPull(Model):
     @property
     def commit(self) -> str | None:
         """Return the commit that the merge put on the base branch, or None if the pull request was not merged."""
+        # `merged_at` is null unless it was merged. Which of the three fields is set depends on the merge method.
         return self.merged_at and (self.merge_commit_sha or self.squash_commit_sha or self.sha)
 
     @property
@@ -174,8 +175,10 @@ class RestRepository:
     """Base class of the `ForgeRepository` implementations.
 
     `path` is the repository's API path, and `url` its web page. Subclasses override the class constants where their
-    provider differs. A parameter `below` is a path relative to `path`. For a list, it ends in `?` or `&`, so that the
-    page size can be appended, except in `_fetch_open`, which adds the `&`.
+    provider differs. The public methods are documented in `ForgeRepository`.
+
+    A parameter `below` is a path relative to `path`. `_fetch_all` and `_fetch_newest` append the page size to it, so it
+    must end in `?` or `&`, as in "/hooks?". `_fetch_open` takes a path that has a query, and adds the `&` itself.
     """
 
     _GIT_USER = "pistage"
@@ -215,6 +218,7 @@ class RestRepository:
         return (await self.fetch_location()).id
 
     async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
+        """Look the repository up by `forge_id`, its id at the Git provider, or by its path if that is empty."""
         if forge_id:
             found = await self._http.fetch(
                 LocatedRepository, f"{self._BY_ID}/{forge_id}", await self._token_for_id(forge_id)
@@ -246,18 +250,18 @@ class RestRepository:
 
     async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
         """List recent merges, for callers of 0.5.0. The list may omit some, so use `fetch_merges_of`."""
-        return [push for one in await self._fetch_newest(ClosedPull, f"{self._CLOSED}&", pages) for push in one.pushes]
+        pulls = await self._fetch_newest(ClosedPull, f"{self._CLOSED}&", pages)
+        return [push for pull in pulls for push in pull.pushes]
 
     async def fetch_merges_of(self, commit: str) -> Sequence[Push]:
         path = self._path + self._PULLS_OF_COMMIT.format(commit=commit)
-        pushes = [
-            push for one in await self._http.fetch(list[ClosedPull], path, await self._token()) for push in one.pushes
-        ]
+        pulls = await self._http.fetch(list[ClosedPull], path, await self._token())
+        pushes = [push for pull in pulls for push in pull.pushes]
         # The author is credited with `commit` itself, and the user who merged only with the merge commit.
         return [replace(push, after=commit) if push.is_author else push for push in pushes]
 
     async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:
-        closed = await self._fetch_newest(ListedPull, f"{self._CLOSED}&", 1, _MERGES)
+        closed = await self._fetch_newest(ListedPull, f"{self._CLOSED}&", pages=1, size=_MERGES)
         merged = [one.merged for one in closed]
         return [one for one in merged if one is not None]
 
@@ -272,7 +276,12 @@ class RestRepository:
         return [PostedComment(id=one.id, body=one.body or "") for one in sorted(own, key=lambda one: one.id)]
 
     async def post_comment(self, number: int, body: str, comment_id: int | None = None) -> None:
-        method, below = ("POST", self._COMMENTS) if comment_id is None else (self._EDIT, self._COMMENT)
+        if comment_id is None:
+            method = "POST"
+            below = self._COMMENTS
+        else:  # edit the existing comment
+            method = self._EDIT
+            below = self._COMMENT
         await self._write_comment(method, below.format(number=number, id=comment_id), {"body": body})
 
     async def delete_comment(self, number: int, comment_id: int) -> None:
@@ -286,8 +295,8 @@ class RestRepository:
         try:
             await self._http.send("DELETE", f"{self._path}/hooks/{hook_id}", await self._token())
         except ForgeRefusalError as refusal:
-            # Providers also respond with 404 if the token may not see the webhooks. In that case, listing them fails
-            # too.
+            # A 404 normally means that the webhook is gone already. But providers also respond with 404 if the token
+            # may not see the webhooks. Listing them tells the two apart, because it fails in the second case.
             if refusal.status != 404 or hook_id in await self.fetch_hooks():
                 raise
 
@@ -332,7 +341,10 @@ class RestRepository:
         return await self._http.fetch_all(kind, path, await self._token(), per_page=size, most=most)
 
     async def _fetch_newest(self, kind: type[T], below: str, pages: int, size: int = 0) -> list[T]:
-        """Fetch the first `pages` pages of a list that may be arbitrarily long."""
+        """Fetch the first `pages` pages of a list that may be arbitrarily long, without any null items.
+
+        `size` is the number of items per page, or 0 for the provider's `_PAGE_SIZE`.
+        """
         name, default_size = self._PAGE_SIZE
         size = size or default_size
         items = list[T]()
@@ -375,10 +387,14 @@ def open_pull_requests_of(
     """
     if not _COMMIT.fullmatch(commit or ""):
         return []
-    texts: dict[str, Any] = {name: truncate_end(getattr(about, name), _TEXT_CHARS_MAX) for name in ("title", "author")}
-    texts["labels"] = tuple(sorted({truncate_end(one, _TEXT_CHARS_MAX) for one in about.labels}))
+    truncated = replace(
+        about,
+        title=truncate_end(about.title, _TEXT_CHARS_MAX),
+        author=truncate_end(about.author, _TEXT_CHARS_MAX),
+        labels=tuple(sorted({truncate_end(one, _TEXT_CHARS_MAX) for one in about.labels})),
+    )
     account = None if author is None else author.account
-    return [OpenPullRequest(about=replace(about, **texts), commit=str(commit), git_ref=git_ref, author=account)]
+    return [OpenPullRequest(about=truncated, commit=str(commit), git_ref=git_ref, author=account)]
 
 
 def status_text(text: str, chars_max: int) -> str:

@@ -121,16 +121,18 @@ class OutputStream:
     """
 
     def __init__(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
+        """After an agent restart, `kept` has the values of `acked` and `missing` from which the stream continues."""
+        acked, missing = kept
         self.key = key
-        self.acked = kept[0]  # bytes that the master has stored durably
-        self.missing = kept[1]  # bytes of `acked` that are gaps
-        self.end = kept[0]  # total bytes printed
+        self.acked = acked  # bytes that the master has stored durably
+        self.missing = missing  # bytes of `acked` that are gaps
+        self.end = acked  # total bytes printed
         self.held = 0  # bytes waiting to be sent or acknowledged
         self.held_back = 0  # bytes in the tail
-        self.tail: deque[QueuedChunk | QueuedGap] | None = None
+        self.tail: deque[QueuedChunk | QueuedGap] | None = None  # None unless the log is at the master's size limit
         self.is_ended = False  # nothing more is printed, so everything is due
         self.refusal = ""  # the master's reason for rejecting messages, or "" while it accepts them
-        self.refused_since = 0.0
+        self.refused_since = 0.0  # monotonic seconds; valid only while `refusal` is set
         self._is_new = is_new
         # No master has data of a new stream, so there is no need to ask for its length.
         self._state = StreamSendState.KNOWN if is_new else StreamSendState.UNASKED
@@ -138,8 +140,8 @@ class OutputStream:
         self._under_way: deque[QueuedChunk | QueuedGap] = deque()
         self._sent = self._answered = 0  # messages in this session
         self._stale = 0  # responses up to this number are for messages that were resent since
-        self._retry_at = 0.0
-        self._sent_at = 0.0  # monotonic seconds
+        self._retry_at = 0.0  # nothing is sent before this monotonic time; unless it was rejected, that is "at once"
+        self._sent_at = 0.0  # when the latest message was sent, in monotonic seconds
 
     @property
     def is_over(self) -> bool:
@@ -178,8 +180,9 @@ class OutputStream:
         if self._waiting or self._under_way or self.tail is not None or self.acked < self.end:
             return False
         is_known = self._state is StreamSendState.KNOWN
+        is_empty = self._is_new and not self.end
         # Wait for a new master to report its length, since it may lack data that the previous one had.
-        return is_known or (self._is_new and not self.end)
+        return is_known or is_empty
 
     # --- input --------------------------------------------------------------------------------------------------
 
@@ -205,8 +208,9 @@ class OutputStream:
         else:
             is_earlier = True
             # The first frame after a pause is sent at once, so that output of a slow command is seen immediately.
-            since = now if self.is_full else min(now, self._sent_at)
-            queue.append(QueuedChunk(offset, at, since + limits.FRAME_DELAY_S, [data], len(data)))
+            delay_start = now if self.is_full else min(now, self._sent_at)
+            due = delay_start + limits.FRAME_DELAY_S
+            queue.append(QueuedChunk(offset, at, due, pieces=[data], length=len(data)))
         if self.tail is None:
             self.held += len(data)
         else:
@@ -214,6 +218,7 @@ class OutputStream:
         return is_earlier
 
     def _can_extend(self, last: QueuedChunk, length: int, now: float) -> bool:
+        """Return whether `length` more bytes may join the chunk `last`, and thereby share its timestamp."""
         if last.length + length > limits.FRAME_BYTES_MAX:
             return False
         return self.tail is None or now < last.due or last.length < _TAIL_CHUNK_BYTES_MIN
@@ -224,7 +229,7 @@ class OutputStream:
         """
         if self.acked <= offset and not self.is_over:
             queue = self._waiting if self.tail is None else self.tail
-            queue.append(QueuedGap(offset, at, 0, reason))
+            queue.append(QueuedGap(offset, at, length=0, reason=reason))
 
     # --- the tail -----------------------------------------------------------------------------------------------
 
@@ -266,7 +271,7 @@ class OutputStream:
         self._rewind()
         at = self._waiting[0].at if self._waiting else 0
         self.tail = self._waiting
-        self._waiting = deque([QueuedGap(self.acked, at, 0, GapReason.LIMIT)])
+        self._waiting = deque([QueuedGap(self.acked, at, length=0, reason=GapReason.LIMIT)])
         self.held_back = self.held
         self.held = 0
 
@@ -295,7 +300,7 @@ class OutputStream:
         if not self._waiting or awaits_gap_response or len(self._under_way) >= _UNDER_WAY_MAX:
             return None
         first = self._waiting[0]
-        if isinstance(first, QueuedGap):
+        if isinstance(first, QueuedGap):  # a gap waits until all earlier messages are answered
             return self._retry_at if self._answered >= self._sent else None
         if self.is_ended or len(self._waiting) > 1 or _is_large(first.length):
             return self._retry_at
@@ -313,7 +318,7 @@ class OutputStream:
         self._sent_at = now
         if self._state is StreamSendState.UNASKED:
             self._state = StreamSendState.ASKED
-            return self._frame(0, at, b"")
+            return self._frame(0, at, b"")  # an empty frame is the question
         item = self._waiting.popleft()
         self._under_way.append(item)
         match item:
@@ -371,7 +376,7 @@ class OutputStream:
             return
         if self._state in {StreamSendState.UNASKED, StreamSendState.ASKED}:
             self._state = StreamSendState.KNOWN
-        elif ack.is_gap:
+        elif ack.is_gap:  # unrelated to `QueuedGap`: the frame started beyond the master's copy, so send again
             self._rewind()
         answered = self._under_way[0] if self._under_way else None
         if ack.length < self.acked:

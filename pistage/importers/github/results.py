@@ -27,6 +27,7 @@ from pistage.importers.github.expressions import (
 from pistage.importers.github.syntax import Tree, has_status_function, parts_of, tree_of
 from pistage.value import Frozen, field, replace
 
+#: For each result of a GitHub job, the states of a Pistage task that correspond to it.
 _STATES: Final = {"success": ["succeeded"], "failure": ["failed", "lost"], "cancelled": ["cancelled"]}
 
 
@@ -75,18 +76,20 @@ def condition_of(
     earlier: Sequence[ConvertedJob],
     caller: JobCondition,
 ) -> JobCondition:
-    """Convert `source`, the `if` of a job. `earlier` holds its direct and indirect dependencies."""
+    """Convert `source`, the `if` of a job.
+
+    `needs` has its direct dependencies, and `earlier` the indirect ones too. It inherits the condition `caller`.
+    """
     tree = _tree_of(source)
     has_status = has_status_function(source)
-    green = _context_of(needs, scope, is_green=True)
-    exact = _context_of(needs, scope, is_green=False)
+    green_values = _context_of(needs, scope, is_green=True)
+    exact_values = _context_of(needs, scope, is_green=False)
 
     def truth(values: Mapping[str, Term], **statuses: str) -> str:
         """Evaluate the `if` with these context values and status functions. An omitted function is false."""
-        known = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
-        own = replace(
-            scope, outcome="", look_up=replace(contexts, values={**contexts.values, **values, **known}).look_up
-        )
+        functions = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
+        extended = replace(contexts, values={**contexts.values, **values, **functions})
+        own = replace(scope, outcome="", look_up=extended.look_up)  # without an `outcome`, the functions are looked up
         return own.planned(own.evaluate(tree)).truth
 
     inherited = [one for job in earlier for one in job.condition.if_green]
@@ -96,32 +99,39 @@ def condition_of(
         "cancelled": either(job.results["cancelled"] for job in needs.values()),
     }
     events = caller.events
-    if not has_status:  # the job is skipped whenever an earlier one is
+    implicit_green: list[str] = []
+    implicit_exact = "true"
+    if not has_status:  # GitHub implies `success()`, so the job is skipped whenever an earlier one is
         events = events.intersection(*(job.condition.events for job in earlier))
+        implicit_green = inherited
+        implicit_exact = statuses["success"]
     waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
-    if_green = (*caller.if_green, *(() if has_status else inherited), truth(green, success=both(inherited)))
+    if_green = (*caller.if_green, *implicit_green, truth(green_values, success=both(inherited)))
     made = JobCondition(
-        events=frozenset(one for one in events if truth(exact | _event_is(one), **statuses) != "false"),
+        events=frozenset(one for one in events if truth(exact_values | _event_is(one), **statuses) != "false"),
         if_green=tuple(dict.fromkeys(if_green)),
-        exact=both([caller.exact, "true" if has_status else statuses["success"], truth(exact, **statuses)]),
+        exact=both([caller.exact, implicit_exact, truth(exact_values, **statuses)]),
         waits=_merged(waits),
         earlier=_merged([caller.earlier, *(job.condition.earlier for job in needs.values())]),
-        values=exact,
+        values=exact_values,
     )
-    failed = cancelled = "false"
+    if_failed = if_cancelled = "false"
     if has_status and earlier:
-        failed = truth(exact, failure="true")
-        cancelled = truth(exact, cancelled="true")
-    if caller.keyword == "success" and failed == cancelled == "false":
-        return replace(made, values=green)  # it never runs after a failure or a cancellation
+        if_failed = truth(exact_values, failure="true")
+        if_cancelled = truth(exact_values, cancelled="true")
+    if caller.keyword == "success" and if_failed == "false" and if_cancelled == "false":
+        return replace(made, values=green_values)  # it never runs after a failure or a cancellation
     # A failure handler runs only after a failure: neither in a green run nor after a cancellation.
-    is_handler = caller.exact == "true" and cancelled == both(made.if_green) == "false"
-    return replace(made, keyword="failure" if is_handler else "always", if_failed=failed)
+    is_handler = caller.exact == "true" and both(made.if_green) == "false" and if_cancelled == "false"
+    return replace(made, keyword="failure" if is_handler else "always", if_failed=if_failed)
 
 
 def converted_task(name: str, condition: JobCondition, *, may_fail: bool, outputs: Iterable[str]) -> ConvertedJob:
     """Describe a job that became the task `name`."""
-    states = _STATES | ({"success": _STATES["success"] + _STATES["failure"], "failure": []} if may_fail else {})
+    states = dict(_STATES)
+    if may_fail:  # later jobs see a failure as a success
+        states["success"] = _STATES["success"] + _STATES["failure"]
+        states["failure"] = []
     states["skipped"] = ["skipped"]
     # The success of a task implies that of the tasks before it, unless it also runs after their failure.
     waits = (name,) if condition.keyword == "success" else (*condition.waits, name)
@@ -143,7 +153,9 @@ def dropped_job(condition: JobCondition, outputs: Mapping[str, Term] | None = No
 
 def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob]) -> ConvertedJob:
     """Describe a job that became the calls `jobs`, one for each matrix job. It is skipped if all of them are."""
-    passed, failed, cancelled = (either(job.results[one] for job in jobs) for one in _STATES)
+    passed = either(job.results["success"] for job in jobs)
+    failed = either(job.results["failure"] for job in jobs)
+    cancelled = either(job.results["cancelled"] for job in jobs)
 
     def own_condition(job: ConvertedJob) -> str:
         return both(one for one in job.condition.if_green if one not in caller.if_green)
@@ -168,6 +180,7 @@ def task_reference(name: str) -> str:
 
 
 def _tree_of(source: str) -> Tree:
+    """Parse an `if`, which may be written with or without `${{ }}`. An empty one is true."""
     parts = parts_of(source) if "${{" in source else [tree_of(source.strip() or "true")]
     if len(parts) != 1 or isinstance(parts[0], str):
         raise NotConvertedError("the condition has text outside of ${{ }}, so it is always true: rewrite it as 'when'")
@@ -178,23 +191,26 @@ def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is
     """Return the values of GitHub's `needs` context by their dotted names, in the green or the exact form."""
     values: dict[str, Term] = {}
     results: list[PlannedTerm] = []
-    objects: list[str] = []
+    objects: list[str] = []  # for each job, a template such as: "build": {"result": "{{ … }}", "outputs": {} }
     for name, job in needs.items():
         cases = {"success": both(job.condition.if_green)} if is_green else job.results
         choice = planned_choice(cases, "skipped")
-        results.append(replace(choice, cases={**choice.cases, **cases}) if "skipped" in cases else choice)
-        values[f"needs.{name}.result".lower()] = results[-1]
+        # `planned_choice` describes "skipped" as none of the other cases. Prefer the job's own condition for it.
+        result = replace(choice, cases={**choice.cases, **cases}) if "skipped" in cases else choice
+        results.append(result)
+        values[f"needs.{name}.result".lower()] = result
         values |= {f"needs.{name.lower()}.outputs.{key}": term for key, term in job.outputs.items()}
         objects.append(f'"{name}": {{"result": "{{{{ {choice.expression} }}}}", "outputs": {{}} }}')
-        scope.conversion.spend(len(values) + len(results[-1].expression) // 10)
+        scope.conversion.spend(len(values) + len(result.expression) // 10)
     listed = f"[{', '.join(one.expression for one in results)}]"
     if not any(job.outputs for job in needs.values()):
-        values["needs.json"] = PlannedTerm("", "true", template=f"{{ {', '.join(objects)} }}")
-    return values | {"needs.*.result": PlannedTerm(listed, "true", items=results)}
+        # The value of `toJSON(needs)`. It is converted only if there are no outputs to include.
+        values["needs.json"] = PlannedTerm(expression="", truth="true", template=f"{{ {', '.join(objects)} }}")
+    return values | {"needs.*.result": PlannedTerm(listed, truth="true", items=results)}
 
 
 def _event_is(name: str) -> dict[str, Term]:
-    return {"github.event_name": planned_choice({}, name)}
+    return {"github.event_name": planned_choice({}, name)}  # a choice without cases is a constant
 
 
 def _merged(lists: Iterable[Iterable[str]]) -> tuple[str, ...]:

@@ -97,7 +97,7 @@ class Peers:
         self._links: dict[str, _Link] = {}
         self._group: asyncio.TaskGroup | None = None
         self._receive: Callable[[raft.Message], None] = lambda message: None
-        self._accepted: set[web.WebSocketResponse] = set()
+        self._accepted: set[web.WebSocketResponse] = set()  # the incoming links; `_links` has the outgoing ones
         self._is_closing = False
         self.hellos: dict[str, PeerHello] = {}  # the latest hello from each master that connected to this one
         self.clocks: dict[str, ClockReading] = {}  # the best reading of each master's clock
@@ -123,6 +123,7 @@ class Peers:
     async def serve(self) -> None:
         """Maintain the connections to the other masters, until cancelled."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=_CONNECT_S)
+        # For aiohttp, 0 means any number of connections, and True means the default certificate checks.
         connector = aiohttp.TCPConnector(limit=0, ssl=self._tls or True)
         async with (
             aiohttp.ClientSession(
@@ -148,9 +149,8 @@ class Peers:
         for node_id in wanted:
             self._link_to(node_id)
         idle_since = time.monotonic() - _IDLE_S
-        self.close_links_except(
-            wanted | {node_id for node_id, link in self._links.items() if link.used_at > idle_since}
-        )
+        recently_used = {node_id for node_id, link in self._links.items() if link.used_at > idle_since}
+        self.close_links_except(wanted | recently_used)
 
     def _link_to(self, node_id: str) -> _Link | None:
         link = self._links.get(node_id)
@@ -203,7 +203,7 @@ class Peers:
                 if frame.type is not WSMsgType.BINARY:
                     break
                 now_ms = clock.machine_ms()
-                answer = pack_clock_answer(frame.data, now_ms, now_ms)
+                answer = pack_clock_answer(frame.data, heard_ms=now_ms, answered_ms=now_ms)
                 if answer is not None:  # the frame asks for this master's time, and is not a Raft message
                     await stream.send_bytes(answer)
                     continue
@@ -293,7 +293,8 @@ class Peers:
             for number in numbers:
                 offset = number * snapshots.PART_BYTES
                 progress.report(offset, manifest.size, "downloaded")
-                if offset >= present_bytes or not await run_in_thread(snapshots.has_part, manifest, number, fd):
+                is_intact = offset < present_bytes and await run_in_thread(snapshots.has_part, manifest, number, fd)
+                if not is_intact:
                     await self._fetch_part(url, manifest, number, fd)
 
         await run_concurrently(*(fetch_some() for _ in range(_PARTS_AT_ONCE)))
@@ -368,7 +369,8 @@ class _Link:
             except _LINK_ERRORS as error:
                 self._warn_once(f"no link to master={self.node_id} at {self.url}: {why_unreachable(error)}")
                 if self._knows_tls and isinstance(error, aiohttp.WSServerHandshakeError) and error.status == 400:
-                    # Both masters may have switched to TLS while disconnected. Never downgrade from TLS.
+                    # A 400 may mean that the other master requires TLS, if both switched to it while disconnected.
+                    # Never downgrade from TLS.
                     self.url = self.url.replace("http://", "https://", 1)
             finally:
                 self._is_up = False
@@ -399,10 +401,12 @@ class _Link:
         self._last_warning = ""
         if theirs.clock_ms is None:
             return False
+        # A hello has only one time, which serves both for the request's arrival and for the response.
         self._on_clock(self.node_id, measure(sent_ms, theirs.clock_ms, theirs.clock_ms, clock.boottime_ms()))
         return True
 
     async def _run_link(self, stream: aiohttp.ClientWebSocketResponse, *, has_clock: bool) -> None:
+        """Send the queued messages and read the other master's clock, until the link breaks or is unwanted."""
         self._is_up = True
         async with asyncio.TaskGroup() as group:
             tasks: list[asyncio.Task[Any]] = [
@@ -432,13 +436,14 @@ class _Link:
         while (frame := await stream.receive()).type is WSMsgType.BINARY:
             with suppress(PistageError):
                 if (answer := unpack_clock_answer(frame.data)) is not None:
-                    self._on_clock(self.node_id, measure(*answer, clock.boottime_ms()))
+                    sent_ms, heard_ms, answered_ms = answer
+                    self._on_clock(self.node_id, measure(sent_ms, heard_ms, answered_ms, clock.boottime_ms()))
 
     async def _poll_clock(self) -> None:
         while True:
             await asyncio.sleep(_CLOCK_EVERY_S)
             question = pack_clock_question(clock.boottime_ms())
-            self._queue.append(question)
+            self._queue.append(question)  # not with `send`, which would count as a use of the link
             self._queued_bytes += len(question)
             self._has_queued.set()
 

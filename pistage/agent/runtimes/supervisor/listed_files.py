@@ -30,8 +30,17 @@ from pistage.wire.bundles import BundleEntry, FileKind, Inode
 
 #: The file types, by the first of the four hex digits of a mode.
 _KINDS: Final = {"8": FileKind.FILE, "4": FileKind.DIRECTORY, "a": FileKind.LINK}
-#: A record of `tell_file` in files.c. The groups are the mode, its first digit if that means a link, the size, seconds,
-#: nanoseconds, inode, path and link target. The last group instead takes whatever follows the last complete record.
+#: A record of `tell_file` in files.c. `findall` returns a tuple of these groups, with "" for those that did not match:
+#:
+#:   index 0      the mode
+#:   index 1      "a" if the mode starts with that digit, which means a symbolic link
+#:   index 2-4    the size, and the seconds and nanoseconds of the mtime
+#:   index 5      INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS, which an older supervisor omits
+#:   index 6      the path
+#:   index 7      the link target; `(?(2)…)` expects it only if the "a" has matched
+#:   index 8      instead of all the others: whatever follows the last complete record
+#:
+#: `++` and `*+` are possessive quantifiers, which never backtrack.
 _ROW: Final = re.compile(
     r"((?:(a)|[0-9b-f])[0-9a-f]*+) ([0-9a-f]++) ([0-9a-f]++) ([0-9a-f]++)(?:,((?:[0-9a-f]++,){4}[0-9a-f]++))? "
     r"([^\0]*+)\0(?(2)([^\0]*+)\0)|(.+)",
@@ -42,8 +51,8 @@ _REST_GROUP: Final = 8
 _Row = tuple[str, tuple[str, ...]]  # a relative path, and the groups of its record
 _BATCH_BYTES: Final = 256 * limits.KIB  # a listing is parsed on a thread, in parts of this size
 _WORDS_MAX: Final = 1_000  # paths per command
-_ROW_BYTES_MAX: Final = 65_536
-_READS_AGAIN: Final = 3
+_ROW_BYTES_MAX: Final = 65_536  # more unparsed bytes than this cannot be one incomplete record
+_READS_AGAIN: Final = 3  # retries after a file changed while it was read
 _GROWING: Final = 1_000_000_000  # sent instead of the mtime's nanoseconds for a file that may grow, as in files.c
 
 
@@ -151,6 +160,7 @@ class ListedTree(ABC):
     async def start_of_file(self, name: str, bytes_max: int) -> bytes:
         """Read up to `bytes_max` bytes of a file in this directory. Return b"" if it is not a regular file."""
         found = [one for one in await self.look_at([name]) if one.kind is FileKind.FILE and one.size]
+        # `is_growing` reads only the first `size` bytes, even if the file is longer.
         files = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in found]
         return b"".join([bytes(piece) async for piece in self.read(files, [one.size for one in files])])
 
@@ -169,15 +179,21 @@ class ListedTree(ABC):
         found = await self.find(Selection(["*"]))
         files = [one for one in found.entries if one.kind is FileKind.FILE and "/" not in one.path]
         output_files.refuse_if_too_many(len(files), variable)
-        most = output_files.FILE_BYTES_MAX
-        filled = [replace(one, size=min(one.size, most), is_growing=True) for one in files if one.size]
-        if sum(one.size for one in filled) > output_files.TAR_BYTES_MAX:
+        bytes_max = output_files.FILE_BYTES_MAX
+        non_empty = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in files if one.size]
+        if sum(one.size for one in non_empty) > output_files.TAR_BYTES_MAX:
             raise output_files.too_large(variable)
-        contents = [bytes(piece) async for piece in self.read(filled, [one.size for one in filled])]
-        return {one.path: b"" for one in files} | {one.path: data for one, data in zip(filled, contents, strict=True)}
+        contents = [bytes(piece) async for piece in self.read(non_empty, [one.size for one in non_empty])]
+        by_name = {one.path: b"" for one in files}
+        for file, data in zip(non_empty, contents, strict=True):
+            by_name[file.path] = data
+        return by_name
 
     def _row(self, file: BundleEntry) -> bytes:
-        """Encode a file for the `contents` command, which uses the size and mtime to detect a change."""
+        """Encode a file for the `contents` command, which uses the size and mtime to detect a change.
+
+        Unlike a record of a listing, this is `SIZE SECONDS NANOSECONDS PATH<NUL>`, with decimal numbers.
+        """
         seconds, nanoseconds = divmod(file.mtime_ns, 1_000_000_000)
         nanoseconds = _GROWING if file.is_growing else nanoseconds
         return f"{file.size} {seconds} {nanoseconds} {self._top}/{file.path}\0".encode("utf-8", "surrogateescape")
@@ -216,7 +232,8 @@ class ListedTree(ABC):
         top_length = len(self._top)
         rows = [(groups[_PATH_GROUP][top_length:].strip("/"), groups) for groups in found]
         if selection is not None:
-            rows = [(path, fields) for path, fields in rows if path and selection.takes(path)]
+            # The tree's root has the relative path "", and is never selected.
+            rows = [(path, groups) for path, groups in rows if path and selection.takes(path)]
         return rows, bytearray(rest, "utf-8", "surrogateescape")
 
 

@@ -68,9 +68,8 @@ def kept_when_retrying_from(tasks: Sequence[RetryCandidate], start: str) -> tupl
             f"task {start!r} is skipped by the plan, also in a retry",
             hint="submit the pipeline again with other parameters or another start task",
         )
-    return _kept_when_rerunning(
-        tasks, [*_with_parts(tasks, start), *(task.name for task in tasks if task.state in _FAILED)]
-    )
+    failed = [task.name for task in tasks if task.state in _FAILED]
+    return _kept_when_rerunning(tasks, [*_with_parts(tasks, start), *failed])
 
 
 def kept_when_rolling_back(
@@ -106,16 +105,17 @@ def kept_when_rolling_back(
 def kept_when_repeating_rollback(
     tasks: Sequence[RetryCandidate], kept: Sequence[str], start: str, title: str, *, keeps_failures: bool
 ) -> tuple[str, ...]:
-    """Add to `kept` the tasks that supply the task `start` of a rollback, so that a retry deploys the same release.
+    """Return the tasks that keep their results when a rollback run is itself retried.
 
-    The other arguments and the errors are those of `kept_when_rolling_back`.
+    `kept` is what an ordinary retry would keep. If the deployment task `start` runs again, the tasks that it depends on
+    are added, such as a build, so that it deploys the same release. The other arguments and the errors are those of
+    `kept_when_rolling_back`.
     """
     if start in kept:
         return tuple(kept)
     upstream = _with_upstream(tasks, {start})
-    inputs = (
-        name for name in kept_when_rolling_back(tasks, start, title, keeps_failures=keeps_failures) if name in upstream
-    )
+    kept_by_rollback = kept_when_rolling_back(tasks, start, title, keeps_failures=keeps_failures)
+    inputs = [name for name in kept_by_rollback if name in upstream]
     return tuple(dict.fromkeys((*kept, *inputs)))
 
 
@@ -128,6 +128,7 @@ def also_repeated(tasks: Sequence[RetryCandidate], kept: Sequence[str], start: s
     seeds = [task.name for task in tasks if task.state in _FAILED]
     if start:
         seeds += _with_parts(tasks, start)
+    # Without shared volumes and removed artifacts, only the dependencies cause reruns.
     expected = _run_again([replace(task, gang=None, lacks_files_of=()) for task in tasks], seeds)
     matrices_and_calls = {task.leg_of for task in tasks} | {task.called_by for task in tasks}
     left_out = {*expected, *kept, *matrices_and_calls}
@@ -142,6 +143,7 @@ def _with_parts(tasks: Sequence[RetryCandidate], start: str) -> list[str]:
 def _kept_when_rerunning(tasks: Sequence[RetryCandidate], seeds: Sequence[str]) -> tuple[str, ...]:
     """Return the succeeded tasks that keep their results if the tasks `seeds` are rerun."""
     again = _run_again(tasks, [*seeds, *(task.name for task in tasks if task.has_replaced_runs)])
+    # Repeating a deployment reruns its dependents, which may rely on further replaced deployments.
     while replaced := _replaced_before(tasks, again):
         again = _run_again(tasks, [*again, *replaced])
     return tuple(task.name for task in tasks if task.state is State.SUCCEEDED and task.name not in again)
@@ -158,6 +160,7 @@ def _replaced_before(tasks: Sequence[RetryCandidate], again: set[str]) -> set[st
 
 
 def _with_upstream(tasks: Sequence[RetryCandidate], names: set[str]) -> set[str]:
+    """Return `names` and all tasks that they depend on, directly or indirectly. A matrix depends on its jobs."""
     needs = {task.name: list(task.needs) for task in tasks}
     for task in tasks:
         if task.leg_of is not None:
@@ -174,8 +177,8 @@ def _run_again(tasks: Sequence[RetryCandidate], seeds: Sequence[str]) -> set[str
     - the tasks that share networks or volumes with it, because the new run gets new networks and empty volumes;
     - the tasks that produced artifacts which it needs and which have since been removed.
     """
-    also_reruns: dict[str, list[str]] = {}
-    gangs: dict[str, list[str]] = {}
+    also_reruns: dict[str, list[str]] = {}  # for each task, the tasks that its rerun directly requires
+    gangs: dict[str, list[str]] = {}  # the members of each gang
     gang_of: dict[str, str] = {}
     for task in tasks:
         if task.is_skip_planned:
@@ -191,7 +194,8 @@ def _run_again(tasks: Sequence[RetryCandidate], seeds: Sequence[str]) -> set[str
 
     def brought_by(name: str) -> Iterator[str]:
         yield from also_reruns.get(name, ())
-        yield from gangs.pop(gang_of.get(name, ""), ())  # pop, so that each group of co-located tasks is visited once
+        if name in gang_of:
+            yield from gangs.pop(gang_of[name], ())  # pop, so that each group of co-located tasks is visited once
 
     found = set(seeds)
     waiting = deque(seeds)

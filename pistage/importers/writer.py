@@ -41,14 +41,16 @@ class Anchored(Frozen, kw_only=False):
 def yaml_of(draft: Draft, comments: list[str]) -> str:
     """Render a draft as a pipeline file, with `comments` at the top."""
     tasks = dict(draft.get("tasks", {}))
-    if "todo" in draft:  # a `todo` blocks only where it replaces a command, so it becomes a task that all others need
-        if "run" in draft:
+    if "todo" in draft:
+        # A `todo` of the whole pipeline must keep it from running, but a `todo` has that effect only in place of a
+        # command. So it becomes a task of its own, which every task without other dependencies needs.
+        if "run" in draft:  # a pipeline that is a single script first becomes a task
             tasks["main"] = {"steps": [{"run": draft["run"]}]}
         candidates = ["todo", *(f"{one}-todo" for one in tasks)]
         name = next(one for one in candidates if one not in tasks)
         tasks = {one: task | {"needs": task.get("needs") or [name]} for one, task in tasks.items()}
         tasks = {name: {"todo": draft["todo"]}} | tasks
-        draft = draft | {"todo": None, "run": ""}
+        draft = draft | {"todo": None, "run": ""}  # `_ordered` drops keys with empty values
     anchors = [one for one in draft.values() if isinstance(one, Anchored)]
     tasks = {name: _ordered(_with_steps(task, anchors)) for name, task in tasks.items()}
     lines = (*map(_comment, comments), *_block(_ordered(draft | {"tasks": tasks})))
@@ -94,16 +96,24 @@ def _comment(text: str) -> str:
 
 def _block(value: Any) -> Iterator[str]:
     """Yield the lines of a mapping or a list in YAML block style."""
-    if isinstance(value, list):
-        for item in value:
-            if isinstance(item, str) and "\n" in item and _fits_block(item):
-                first = _block_indicator(item)
-                rest = item.splitlines()
-            else:
-                first, *rest = _block(item) if _is_long(item) else [_flow(item, is_inside=False)]
-            yield from (f"- {first}", *_indented(rest))
-        return
-    for key, item in value.items():
+    return _block_list(value) if isinstance(value, list) else _block_mapping(value)
+
+
+def _block_list(items: list[Any]) -> Iterator[str]:
+    for item in items:
+        if isinstance(item, str) and "\n" in item and _fits_block(item):
+            lines = [_block_indicator(item), *item.splitlines()]
+        elif _is_long(item):
+            lines = list(_block(item))
+        else:
+            lines = [_flow(item, is_inside=False)]
+        first, *rest = lines
+        yield f"- {first}"
+        yield from _indented(rest)
+
+
+def _block_mapping(mapping: Mapping[str, Any]) -> Iterator[str]:
+    for key, item in mapping.items():
         name = "on" if key == "on" else _scalar(key, is_inside=True)  # `_scalar` would quote `on` as a boolean
         name = f"{name}:"
         if isinstance(item, Anchored) and key == f"x-{item.name}":
@@ -134,7 +144,7 @@ def _is_long(value: Any) -> bool:
     """Return whether a value needs block style: it is a task or step, or too wide to follow its key on one line."""
     if isinstance(value, Mapping) and value.keys() & {"steps", "run", "build", "dep", "todo"}:
         return True
-    return isinstance(value, Mapping | list) and len(_flow(value)) > _WIDTH - 20
+    return isinstance(value, Mapping | list) and len(_flow(value)) > _WIDTH - 20  # leaves room for indentation and key
 
 
 def _fits_block(text: str) -> bool:
@@ -143,10 +153,11 @@ def _fits_block(text: str) -> bool:
     That helps if it has several lines, or is long and has both kinds of quote. It is avoided if the string has
     unprintable characters, starts with whitespace or ends in a blank line, because a plain `|` may not preserve those.
     """
-    is_clean = text.replace("\n", "").replace("\t", "").isprintable() and not re.search(r"\n[ \t]+\n?\Z", text)
+    is_printable = text.replace("\n", "").replace("\t", "").isprintable()
+    ends_in_line_of_blanks = re.search(r"\n[ \t]+\n?\Z", text) is not None
     has_both_quotes = "'" in text and '"' in text
     is_worth_it = "\n" in text.strip() or (len(text) > 40 and has_both_quotes)
-    if not is_clean or not is_worth_it:
+    if not is_printable or ends_in_line_of_blanks or not is_worth_it:
         return False
     return not text[0].isspace() and not text.endswith("\n\n")
 
@@ -155,7 +166,8 @@ def _flow(value: Any, *, is_inside: bool = True) -> str:
     if isinstance(value, Anchored):
         return f"*{value.name}"
     if isinstance(value, Mapping):
-        return f"{{{', '.join(f'{_flow(key)}: {_flow(item)}' for key, item in value.items())}}}"
+        entries = ", ".join(f"{_flow(key)}: {_flow(item)}" for key, item in value.items())
+        return "{" + entries + "}"
     if isinstance(value, list):
         return f"[{', '.join(map(_flow, value))}]"
     return _scalar(value, is_inside=is_inside) if isinstance(value, str) else json.dumps(value)
@@ -165,17 +177,20 @@ def _scalar(text: str, *, is_inside: bool) -> str:
     """Write a string without quotes if YAML reads it back unchanged, and otherwise in the quotes that suit it best."""
     if not text.isprintable():
         return '"' + "".join(map(_double_quoted, text)) + '"'
-    has_yaml_syntax = re.search(r"[][{},:?#]" if is_inside else r": | #", text) or _YAML_1_1_BOOLEAN.fullmatch(text)
+    # Inside a flow collection, any bracket, comma, `:`, `?` or `#` needs quotes. Elsewhere only ": " and " #" do.
+    syntax = r"[][{},:?#]" if is_inside else r": | #"
+    has_yaml_syntax = re.search(syntax, text) or _YAML_1_1_BOOLEAN.fullmatch(text)
     # The second pattern matches durations such as `30s`. It leaves out e, o and x, which occur in YAML's numbers.
     is_word = _PLAIN.fullmatch(text) or re.fullmatch(r"\d+[a-df-np-wyz]", text)
     if is_word and kind_of(text) is ScalarKind.TEXT and not has_yaml_syntax:
         return text
-    is_double = "'" in text and not re.search(r'["\\]', text)
-    return f'"{text}"' if is_double else "'" + text.replace("'", "''") + "'"
+    if "'" in text and not re.search(r'["\\]', text):  # double quotes need no escapes here
+        return f'"{text}"'
+    return "'" + text.replace("'", "''") + "'"
 
 
 def _double_quoted(char: str) -> str:
     """Return a character as it is written in a YAML string in double quotes."""
     if char.isprintable() or char < " ":
-        return json.dumps(char, ensure_ascii=False)[1:-1]
+        return json.dumps(char, ensure_ascii=False)[1:-1]  # YAML accepts JSON's escapes; the slice drops the quotes
     return f"\\U{ord(char):08x}"

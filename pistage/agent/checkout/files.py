@@ -31,7 +31,7 @@ from pistage.git.working_files import is_link_target
 from pistage.value import replace
 from pistage.wire.bundles import BundleEntry, FileKind
 
-DIRECTORY_DIGEST: Final = "/"
+DIRECTORY_DIGEST: Final = "/"  # stands in for the digest of any directory
 _PIECE_BYTES: Final = 1 * limits.MIB
 _NEVER_THERE: Final = "a checkout has no ignored files, and submodules only with checkout.submodules"
 
@@ -61,10 +61,11 @@ class CheckoutFiles:
         self.scratch = scratch
         self.size = 0
         self.remarks: list[str] = []  # user-facing warnings about how the checkout differs from a clone
-        self.repositories: dict[str, str] = {}  # each repository's object format, by path prefix
+        # The object format, such as "sha1", of each repository by its path prefix: "" or, for a submodule, "lib/".
+        self.repositories: dict[str, str] = {}
         self._bytes_max = bytes_max
         self._entries: dict[str, BundleEntry] = {}
-        self._contents: dict[str, str | FilePart | bytes] = {}  # a scratch file's path, or the content itself
+        self._contents: dict[str, str | FilePart | bytes] = {}  # a scratch file's path, a part of one, or the bytes
 
     def has_directory(self, path: str) -> bool:
         """Return whether a directory was added at `path`."""
@@ -116,7 +117,7 @@ class CheckoutFiles:
         Set `may_change` if `source` might be modified in place, so that it is copied. Otherwise a hard link is used
         where possible, which is safe for files that Git writes because it only ever replaces them.
         """
-        kept = f"{self.scratch}/{len(self._entries)}"
+        kept = f"{self.scratch}/{len(self._entries)}"  # the number of entries so far makes a unique name
         if may_change or not _try_hard_link(source, kept):
             shutil.copyfile(source, kept)
         self._contents[path] = kept
@@ -132,6 +133,7 @@ class CheckoutFiles:
         """Configure each repository so that the files that Git creates in `.git` are writable by all users."""
         for prefix in self.repositories:
             path = f"{prefix}.git/config"
+            # No path can be added twice, so remove the entry first. Its content stays in `_contents` for `read`.
             self.size -= self._entries.pop(path).size
             self.add_text(path, os.fsdecode(self.read(path)) + "[core]\n\tsharedRepository = 0666\n")
             for name in ("COMMIT_EDITMSG", "FETCH_HEAD"):  # Git ignores the setting when it creates these
@@ -189,21 +191,24 @@ class CheckoutFiles:
         Raises ExecutionError if no file matches, or if a matching symbolic link points to a path that does not match.
         Without these checks, a task that searches for files, such as tests, could pass because it finds none.
         """
-        passes = expression_of_list(patterns).fullmatch
-        own = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
-        files = {one.path for one in own if one.kind is not FileKind.DIRECTORY and passes(one.path)}
+        is_selected = expression_of_list(patterns).fullmatch
+        outside_git = (one for one in self._entries.values() if "/.git/" not in f"/{one.path}/")
+        files = {one.path for one in outside_git if one.kind is not FileKind.DIRECTORY and is_selected(one.path)}
         if not files:
             raise refusal(f"reuse.paths ({display_path(', '.join(patterns))}) select no file; {_NEVER_THERE}")
-        for pattern in (one for one in patterns if not one.startswith(NOT)):
-            if not any(map(expression_of_list([pattern]).fullmatch, files)):
+        for pattern in patterns:
+            if pattern.startswith(NOT):
+                continue
+            matches = expression_of_list([pattern]).fullmatch
+            if not any(matches(path) for path in files):
                 self.remarks.append(f"{display_path(pattern)} in reuse.paths selects no file; {_NEVER_THERE}")
         kept = _with_parents(files)
         for link in sorted(path for path in files if self._entries[path].kind is FileKind.LINK):
             target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
             # Reject a link to an unselected path even if the target does not exist. The reuse key does not cover
             # whether it exists, so the outcome must not depend on that.
-            is_inside = target != "." and not leaves(target)
-            if is_inside and target not in kept and not passes(target):
+            is_below_root = target != "." and not leaves(target)
+            if is_below_root and target not in kept and not is_selected(target):
                 raise refusal(
                     f"the link {display_path(link)} points to {display_path(target)}: "
                     "add that to reuse.paths, or exclude the link"
@@ -238,25 +243,25 @@ class CheckoutFiles:
         return touched(entries, mtime_ns, offsets)
 
     def _content_digest(self, path: str) -> str:
-        return digest_of_file(0, "", parts_of(self._contents[path]))
+        return digest_of_file(mode=0, target="", content=parts_of(self._contents[path]))
 
     def digests(self, entries: Sequence[BundleEntry]) -> dict[str, str]:
         """Return a digest of each entry's kind, mode and content, keyed by path. This call blocks."""
         found = {}
         for entry in entries:
-            digest = digest_of_file(
-                entry.mode, entry.target, parts_of(self._contents[entry.path]) if entry.size else ()
-            )
+            content = parts_of(self._contents[entry.path]) if entry.size else ()
+            digest = digest_of_file(entry.mode, entry.target, content)
             found[entry.path] = DIRECTORY_DIGEST if entry.kind is FileKind.DIRECTORY else digest
         return found
 
     async def contents(self, entries: Sequence[BundleEntry]) -> AsyncGenerator[bytes | bytearray, None]:
         """Yield the concatenated contents of `entries` in chunks."""
         with closing(self._pieces(entries)) as pieces:
-            while piece := await run_in_thread(next, pieces, b""):
+            while piece := await run_in_thread(next, pieces, b""):  # b"" marks the end
                 yield piece
 
     def _pieces(self, entries: Sequence[BundleEntry]) -> Generator[bytes, None, None]:
+        """Yield the contents of `entries`, with small files joined into pieces of at least `_PIECE_BYTES`."""
         parts: list[bytes] = []
         size = 0
         for entry in entries:
@@ -277,7 +282,9 @@ def parts_of(content: str | FilePart | bytes) -> Iterator[bytes]:
     if isinstance(content, bytes):
         yield content
         return
-    file, offset, size = FilePart(content, 0, sys.maxsize) if isinstance(content, str) else content
+    if isinstance(content, str):
+        content = FilePart(file=content, offset=0, size=sys.maxsize)  # the whole file, however long it is
+    file, offset, size = content
     end = offset + size
     opened = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -292,7 +299,7 @@ def _lfs_name(content: str | FilePart | bytes) -> str | None:
     """Return the name of the LFS object with this content, or None if the content is a pointer."""
     digest = hashlib.sha256()
     for number, part in enumerate(parts_of(content)):
-        if not number and part.startswith(LFS_POINTER_START):
+        if number == 0 and part.startswith(LFS_POINTER_START):
             return None
         digest.update(part)
     return digest.hexdigest()
@@ -303,7 +310,8 @@ def _with_parents(files: set[str]) -> set[str]:
     paths = files
     level = files
     while level:
-        level = {path.rpartition("/")[0] for path in level} - paths - {""}
+        parents = {path.rpartition("/")[0] for path in level}
+        level = parents - paths - {""}  # only the new ones
         paths = paths | level
     return paths
 

@@ -4,7 +4,8 @@ Stopping a trigger or notification channel needs no change to the state, because
 the object is used.
 
 A "dependent" is such an object. The "leaver" is the user who loses the role, and the "heir" is the successor who takes
-over the leaver's dependents.
+over the leaver's dependents. A role "lapses" when the user's groups expire, as opposed to an admin lowering it, which
+is a "demotion". Where a project is expected, "" stands for the whole cluster.
 """
 
 from __future__ import annotations
@@ -30,8 +31,10 @@ LOST: Final = "lost"
 _TOKENS_FOR_OTHERS: Final = """
 SELECT id, user, COALESCE(project, ''), owner FROM token WHERE owner != user AND ends_at > ? ORDER BY id
 """
+# The last column is true if a user submitted the run's pipeline file, so that it does not come from a repository.
 _RETRIED: Final = "SELECT project, owner, known_by, repository_id IS NULL FROM run WHERE id = ?"
 _REPOSITORY_OWNERS: Final = "SELECT project, owner, known_by FROM repository ORDER BY project, name"
+# The present name of the user who was called ?1. That is ?1 itself unless it is a former name.
 _CURRENT_NAME: Final = "SELECT COALESCE((SELECT user FROM former_user WHERE name = ?1), ?1)"
 
 
@@ -50,20 +53,20 @@ def apply_with_offboarding(
     if not before or command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return carry_out(tx, command)
     # Read each user's dependents before the command changes anything, to compare them with the roles afterwards.
-    # `kept` has the repositories and runs that outlast a lapse of the user's roles.
-    found = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
+    # `kept` has the ids of the repositories and runs that keep working even if the user's roles lapse.
+    dependents = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
     kept = {one.name: organizations.kept_ids(tx.db, one.name) for one in before}
     value = carry_out(tx, command)
-    heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""
+    heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""  # "" if there is no successor
     all_lost: list[Dependent] = []
     for account in before:
-        after = rows.account_of(tx.db, account.name)
+        after = rows.account_of(tx.db, account.name)  # None if the command removed the user
         if after is not None and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:
-            for project in _demoted_in(command, after, found[account.name]):
+            for project in _demoted_in(command, after, dependents[account.name]):
                 organizations.note_demotion(tx.db, account.name, project)
         still_kept = organizations.kept_ids(tx.db, account.name)
         lost = owners.stopped_dependents(
-            found[account.name], account, after, kept_before=kept[account.name], kept_after=still_kept
+            dependents[account.name], account, after, kept_before=kept[account.name], kept_after=still_kept
         )
         if heir:
             _refuse_unfit_heir(tx, heir, account.name, lost)
@@ -87,7 +90,11 @@ def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
 
     Each item of `lost` holds the fields of a `Dependent`.
     """
-    return detail_of([" ".join(filter(None, one[:3])) for one in lost])  # the kind, project and name
+    titles = []
+    for fields in lost:
+        kind_project_and_name = fields[:3]
+        titles.append(" ".join(filter(None, kind_project_and_name)))  # a cluster-wide object has no project
+    return detail_of(titles)
 
 
 def _prepare_version(tx: Transaction, version: int) -> None:
@@ -121,8 +128,9 @@ def _revoke_left_behind(tx: Transaction) -> None:
 def _demoted_in(command: c.Command, after: Account, found: Iterable[Sequence[Any]]) -> list[str]:
     """Return the projects in which an admin's command leaves the owner of a repository without the editor role.
 
-    The role may have lapsed already, so that the command does not lower it any further. Every repository counts,
-    because its organization may be confirmed later.
+    `found` holds the rows of the user's dependents. A project counts even if the role had already lapsed, so that the
+    command did not lower it any further. A repository can outlast a lapse only if its organization is confirmed. All
+    repositories count here nevertheless, because the confirmation may come later.
     """
     repositories = [one for one in map(Dependent.of, found) if one.kind is DependentKind.REPOSITORY]
     projects = {one.project for one in repositories if not one.is_allowed_to(after)}
@@ -162,20 +170,23 @@ def _refuse_for_leaver(tx: Transaction, command: c.Command) -> None:
             is_refused = _lacks(tx, command.inviter, "", Role.ADMIN)
         case c.RetryRun() if run := tx.db.execute(_RETRIED, (command.retry_of,)).fetchone():
             project, owner, known_by, is_submitted = run
-            holders = rows.credential_holders(owner, known_by) if is_submitted else []
-            names = [tx.db.execute(_CURRENT_NAME, (name,)).fetchone()[0] for name in holders]
-            starter = next((name for name in names if _lacks(tx, name, project, Role.RUNNER)), None)
-            if starter is not None and _lacks(tx, command.owner, project, Role.EDITOR):
-                message = f"this run is of {starter}, who has lost their role, so only an editor may retry it"
-                raise PistageError(
-                    Code.FORBIDDEN, message, hint="ask an editor to review the pipeline file and retry it"
-                )
+            if is_submitted:
+                _refuse_retry_of_leaver(tx, command.owner, project, rows.credential_holders(owner, known_by))
             sender = command.owner
             is_refused = _lacks(tx, command.owner, project, Role.RUNNER)
         case _:
             return
     if is_refused:
         raise PistageError(Code.FORBIDDEN, f"{sender} has lost their role just now", hint="see pistage whoami")
+
+
+def _refuse_retry_of_leaver(tx: Transaction, sender: str, project: str, submitters: list[str]) -> None:
+    """Require the editor role of `sender` if one of the original run's `submitters` may no longer start runs."""
+    names = [tx.db.execute(_CURRENT_NAME, (name,)).fetchone()[0] for name in submitters]
+    leaver = next((name for name in names if _lacks(tx, name, project, Role.RUNNER)), None)
+    if leaver is not None and _lacks(tx, sender, project, Role.EDITOR):
+        message = f"this run is of {leaver}, who has lost their role, so only an editor may retry it"
+        raise PistageError(Code.FORBIDDEN, message, hint="ask an editor to review the pipeline file and retry it")
 
 
 def _lacks(tx: Transaction, owner: str, project: str, role: Role) -> bool:
@@ -227,6 +238,7 @@ def _end(tx: Transaction, one: Dependent, reason: str) -> None:
 
 
 def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
+    """Transfer a dependent to `heir`. A kind that `takeovers` cannot transfer is stopped instead, except for a run."""
     if one.kind in takeovers.KINDS:
         takeovers.hand_over(tx, one.kind, one.project, one.name, heir)
     elif one.kind is not DependentKind.RUN:  # a run continues, because the trigger that created it is transferred

@@ -48,7 +48,7 @@ class WorkflowCall(Mutable):
     permissions: Node | None
     uploads: list[UploadedArtifact]
     chain: tuple[str, ...]  # the files that are being called
-    is_needed: bool
+    is_needed: bool  # another job of the caller needs this call
     conversion: Conversion = field(default_factory=Conversion)
     task: Draft = field(default_factory=dict)  # the `with` and `files` of the calling task
     draft: Draft = field(default_factory=dict)
@@ -78,17 +78,28 @@ def converted_callee(
         draft={"inputs": {}},
         outputs=as_mapping(interface.get("outputs")),
     )
+    # `fixed` maps references such as `inputs.os` to the text that replaces them in the called workflow.
     fixed = dict(_pass_inputs(job, as_mapping(interface.get("inputs")), scope, call, is_fixed=is_fixed))
     call.outputs = as_mapping(substituted(call.outputs, fixed.get, at=None))
-    root = _with_secrets(as_mapping(substituted(root.without("on"), fixed.get, at=None)), job)
-    call.draft |= convert(root, call.conversion, call)
-    outer.work = call.conversion.work
-    for task in call.draft.get("tasks", {}).values():  # only the call can name the tasks of the caller
-        given = {key: one for key, one in task.get("files", {}).items() if one.startswith(OUTER)}
-        call.task["files"] |= {key: task["files"].pop(key).removeprefix(OUTER) for key in given}
-        task["needs"] = [one for one in task.get("needs", ()) if not one.startswith(OUTER)]
-    call.task["needs"] = [one.rpartition(".")[0] for one in call.task["files"].values()]
+    with_inputs = as_mapping(substituted(root.without("on"), fixed.get, at=None))
+    call.draft |= convert(_with_secrets(with_inputs, job), call.conversion, call)
+    outer.work = call.conversion.work  # both files count towards one limit on work
+    _move_files_to_call(call)
     return call
+
+
+def _move_files_to_call(call: WorkflowCall) -> None:
+    """Move the caller's artifacts from the `files` of the called tasks to those of the call.
+
+    Only the call can name the tasks of the caller. So `caller.build.dist` in a called task becomes `build.dist` in the
+    call, which then needs `build`.
+    """
+    for task in call.draft.get("tasks", {}).values():
+        keys = [key for key, artifact in task.get("files", {}).items() if artifact.startswith(OUTER)]
+        for key in keys:
+            call.task["files"][key] = task["files"].pop(key).removeprefix(OUTER)
+        task["needs"] = [one for one in task.get("needs", ()) if not one.startswith(OUTER)]
+    call.task["needs"] = [artifact.rpartition(".")[0] for artifact in call.task["files"].values()]
 
 
 def todos_in(conversion: Conversion) -> set[str]:
@@ -100,45 +111,66 @@ def todos_in(conversion: Conversion) -> set[str]:
 def outputs_of(name: str, call: WorkflowCall, scope: ExpressionScope) -> dict[str, Term]:
     """Return the outputs of the call `name`. One that cannot be converted is a `todo` only where it is read."""
     values = {
-        f"jobs.{key.lower()}.outputs.{k}": one for key, job in call.jobs.items() for k, one in job.outputs.items()
+        f"jobs.{job_name.lower()}.outputs.{output}": term
+        for job_name, job in call.jobs.items()
+        for output, term in job.outputs.items()
     }
-    scope = replace(scope, look_up=replace(call.contexts, values={**call.contexts.values, **values}).look_up)
+    contexts_with_jobs = replace(call.contexts, values={**call.contexts.values, **values})
+    scope = replace(scope, look_up=contexts_with_jobs.look_up)
+    # (task, output) in the called file -> the name under which the call exports that output.
     exports = {source: export for export, source in _exports(call.draft, call.conversion, "outputs").items()}
 
     def exported(found: re.Match[str]) -> str:
-        export = exports[found[1] or found[2], found[3] or found[4]]
+        """Rewrite a reference to a called task's output as the caller's reference to the call's output."""
+        task = found[1] or found[2]
+        output = found[3] or found[4]
+        export = exports[task, output]
         return f"{task_reference(name)}.outputs" + (f".{export}" if export.isidentifier() else f"[{literal(export)}]")
 
     outputs: dict[str, Term] = {}
     for key, node in call.outputs.entries.items():
         with suppress(NotConvertedError):
-            value = scope.planned(scope.joined(scope.terms(as_text(as_mapping(node).get("value"))))).expression
-            # The caller sees neither the parameters of the called file nor the states of its tasks. So skip a value
-            # that has a leading dot other than that of `.git`, outside references to outputs and string literals.
-            rest = re.sub(r"'[^']*'", "", _OUTPUT.sub("", value))
-            if re.search(r"(?<![\w\])])\.(?!git\.)", rest):
+            written = as_text(as_mapping(node).get("value"))
+            value = scope.planned(scope.joined(scope.terms(written))).expression
+            if _reads_hidden_values(value):
                 continue
-            if not _OUTPUT.fullmatch(value) and value != "''":  # a computed value must be empty if the call is skipped
-                text = f"{atom(_OUTPUT.sub(exported, value))} if {task_reference(name)}.state != 'skipped' else ''"
-            else:
-                text = _OUTPUT.sub(exported, value)
+            text = _OUTPUT.sub(exported, value)
+            is_computed = not _OUTPUT.fullmatch(value) and value != "''"
+            if is_computed:  # like a plain output, it must be empty if the call is skipped
+                text = f"{atom(text)} if {task_reference(name)}.state != 'skipped' else ''"
             outputs[key.lower().replace("-", "_")] = planned_text(text)
     return outputs
+
+
+def _reads_hidden_values(expression: str) -> bool:
+    """Return whether an expression reads what the caller cannot see: the called file's parameters or task states.
+
+    Outputs and string literals are removed first. Any remaining reference, which starts with a dot, must be to `.git`.
+    """
+    rest = re.sub(r"'[^']*'", "", _OUTPUT.sub("", expression))
+    return re.search(r"(?<![\w\])])\.(?!git\.)", rest) is not None
 
 
 def uploads_of(name: str, call: WorkflowCall, *, is_matrix: bool) -> Iterator[UploadedArtifact]:
     """Yield the artifacts of a called workflow as those of the call `name`."""
     exports = {source: export for export, source in _exports(call.draft, call.conversion, "artifacts").items()}
-    for one in (one for one in call.uploads if (one.job, one.name) in exports):
-        is_mixed = is_matrix and (one.is_of_matrix or not one.is_copy)
-        problem = "it comes from a workflow that a matrix calls" if is_mixed else one.problem
+    for one in call.uploads:
+        if (one.job, one.name) not in exports:
+            continue
+        # If a matrix makes the call, other jobs can use only an artifact that a step copies into a directory with its
+        # GitHub name, and that does not come from a second matrix inside the called workflow.
+        is_unusable = is_matrix and (one.is_of_matrix or not one.is_copy)
+        problem = "it comes from a workflow that a matrix calls" if is_unusable else one.problem
         export = exports[one.job, one.name]
         yield replace(one, job=name, name=export, problem=problem, is_of_matrix=is_matrix or one.is_of_matrix)
 
 
 def _exports(draft: Draft, conversion: Conversion, key: str) -> Exports:
     """Return the `outputs` or `artifacts` (`key`) that a converted file exports, including those of its own calls."""
-    nested = {name: _exports(*called, key) for name, called in conversion.called.items()}
+    nested = {
+        name: _exports(called_draft, called_conversion, key)
+        for name, (called_draft, called_conversion) in conversion.called.items()
+    }
     return exports_of({name: nested.get(name, task.get(key, ())) for name, task in draft.get("tasks", {}).items()})
 
 
@@ -154,31 +186,49 @@ def _pass_inputs(
         default = default or {"boolean": "false", "number": "0"}.get(kind, "")
         is_typed = kind in {"boolean", "number"}
         text = given.get(name.lower(), default)
+        # A literal such as `true` is wrapped in `${{ }}`, so that it is read with its type and not as a string.
         term = scope.term(f"${{{{ {text} }}}}" if is_typed and "${{" not in text else text)
-        # GitHub pastes a value into a script. A variable does the same only for a plain word.
+        # GitHub pastes an input into a script, whereas a parameter becomes a shell variable. The two behave alike only
+        # for a plain word, so any other known value is inserted into the called file.
         if isinstance(term, KnownTerm) and (is_fixed or not all(map(WORD.fullmatch, term.texts.values()))):
             value = scope.text(text)
             value = f"${{{{ fromJSON({expression_for(value)}) }}}}" if is_typed else value
             yield f"inputs.{name.lower()}", value
             continue
-        plain = re.sub(_RESERVED, "_", re.sub(r"\W", "_", name, flags=re.ASCII))
-        while plain in call.draft["inputs"]:
-            plain += "_"
+        parameter = _parameter_name(name, call.draft["inputs"])
         declaration: Draft = {"description": about} if about else {}
         if is_typed:
             declaration["type"] = kind
         is_given = name.lower() in given
         has_computed_default = "${{" in default  # the caller evaluates it, and passes the result
         is_required = has_computed_default or (is_given and as_text(as_mapping(node).get("required")) == "true")
-        call.draft["inputs"][plain] = declaration | ({} if is_required else {"default": _typed(default, kind)})
+        if not is_required:
+            declaration["default"] = _typed(default, kind)
+        call.draft["inputs"][parameter] = declaration
         if is_given or has_computed_default:
-            call.task["with"][plain] = _typed(scope.template(text), kind)
-        typed = {"boolean": planned_condition(f".{plain}"), "number": PlannedTerm(f".{plain}", f".{plain} != 0")}
-        value_of_input = typed.get(kind, planned_text(f".{plain}"))
-        call.contexts.values = {**call.contexts.values, f"inputs.{name.lower()}": value_of_input}
+            call.task["with"][parameter] = _typed(scope.template(text), kind)
+        call.contexts.values = {**call.contexts.values, f"inputs.{name.lower()}": _term_of(parameter, kind)}
+
+
+def _parameter_name(name: str, taken: Draft) -> str:
+    """Turn an input's name into a valid, unused parameter name: `node-version` becomes `node_version`."""
+    parameter = re.sub(_RESERVED, "_", re.sub(r"\W", "_", name, flags=re.ASCII))
+    while parameter in taken:
+        parameter += "_"
+    return parameter
+
+
+def _term_of(parameter: str, kind: str) -> Term:
+    """Return the value with which the called workflow reads a parameter of the GitHub type `kind`."""
+    if kind == "boolean":
+        return planned_condition(f".{parameter}")
+    if kind == "number":
+        return PlannedTerm(f".{parameter}", f".{parameter} != 0")
+    return planned_text(f".{parameter}")
 
 
 def _typed(text: str, kind: str) -> object:
+    """Convert a literal of a boolean or number input to that type. Any other text, such as a template, stays text."""
     is_literal = kind in {"boolean", "number"} and re.fullmatch(r"true|false|0|[1-9][0-9]{0,14}", text)
     return json.loads(text) if is_literal else text
 
@@ -190,12 +240,13 @@ def _with_secrets(root: MapNode, job: MapNode) -> MapNode:
     secrets = {name.lower(): as_text(one) for name, one in as_mapping(job.get("secrets")).entries.items()}
     if re.search(r"(?i)\b(?:needs|inputs|matrix|strategy) *[.\[]", " ".join(secrets.values())):
         raise NotConvertedError("its 'secrets' depend on values that the called file cannot read: name each secret")
-    source = repr(text_values(root)).replace("\\'", "'")
+    source = repr(text_values(root)).replace("\\'", "'")  # the whole workflow as one string, without `repr`'s escapes
     # Look for `secrets[…]` with anything but a literal name, and for `toJSON(secrets)`.
     if re.search(r"(?i)\bsecrets\[(?! *'[\w-]+' *\])|tojson\( *secrets *\)", source):
         raise NotConvertedError("the called workflow computes the name of a secret: write secrets: inherit")
 
     def resolve(reference: str) -> str | None:
+        """Return what `job` passes for a secret, or "" if nothing. None leaves the reference as it is."""
         context, _, name = reference.partition(".")
         return secrets.get(name, "") if context == "secrets" and name != "github_token" else None
 

@@ -43,7 +43,9 @@ def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Co
         yield ConditionProblem("everything is quoted twice, and a string is always true", "remove one pair of quotes")
     if any(text[one.end() : other.start()].isspace() for one, other in pairwise(_QUOTED.finditer(text))):
         yield ConditionProblem("two strings have nothing between them, so they are joined", "put a comma between them")
-    inner: set[int] = set()  # parts of a longer `a or b or c`
+    # `a or b or c` is parsed as `(a or b) or c`. The walk meets the outer node first and checks the whole chain there,
+    # so the ids of the inner nodes are noted in order to skip them.
+    inner: set[int] = set()
     for node in walk(tree):
         if isinstance(node, nodes.Or | nodes.And):
             inner |= {id(one) for one in (node.left, node.right) if type(one) is type(node)}
@@ -51,17 +53,20 @@ def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Co
                 yield from _of_alternatives(node)
         elif isinstance(node, nodes.Compare) and node.ops[0].op in {"eq", "ne", "in", "notin"}:
             yield from _of_comparison(node.expr, node.ops[0], scope)
+        # `versions` maps each matrix dimension that has a value such as 3.10 to that value.
         if isinstance(node, nodes.Compare) and scope.late is not None and scope.late.versions:
             yield from _of_version(node, scope.late.versions)
 
 
 def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[ConditionProblem]:
     """Yield a problem if a condition compares matrix versions as numbers, which makes 3.10 less than 3.9."""
-    names = [path[1] for path in paths_of({MATRIX}, node) if len(path) == 2 and path[1] in versions]
+    dimensions = [path[1] for path in paths_of({MATRIX}, node) if len(path) == 2]  # "python" for `.matrix.python`
+    names = [name for name in dimensions if name in versions]
     numbers = [str(one.value) for one in walk(node) if isinstance(one, nodes.Const) and isinstance(one.value, float)]
     for name in names:
         version = versions[name]
         major = version.partition(".")[0]
+        # For the version 3.10, look for a number such as 3.9.
         if any(compile_regex(rf"{major}\.\d").fullmatch(number) for number in numbers):
             hint = f"compare a version as a string: == '{version}', or in ['{version}', …]"
             yield ConditionProblem(
@@ -71,21 +76,19 @@ def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[Co
 
 def _of_alternatives(node: nodes.Or | nodes.And) -> Iterator[ConditionProblem]:
     """Yield the problems in a chain of `or` or of `and`, such as `.branch == 'main' or 'master'`."""
-    is_or = isinstance(node, nodes.Or)
     parts = list(_parts_of(node, type(node)))
-    if is_or and any(isinstance(one, nodes.Compare) and _is_compared_value(other) for one, other in pairwise(parts)):
-        yield ConditionProblem("the value after 'or' is always true: nothing is compared to it", _AS_LIST)
-    # `.a != 'x' or .a != 'y'` is always true, and `.a == 'x' and .a == 'y'` never is.
-    if _compares_with_two_strings(parts, "ne" if is_or else "eq"):
-        if is_or:
+    if isinstance(node, nodes.Or):
+        if any(isinstance(one, nodes.Compare) and _is_compared_value(other) for one, other in pairwise(parts)):
+            yield ConditionProblem("the value after 'or' is always true: nothing is compared to it", _AS_LIST)
+        if _compares_with_two_strings(parts, "ne"):  # `.a != 'x' or .a != 'y'`
             yield ConditionProblem("one of the two '!=' is always true", _AS_NO_LIST)
-        else:
-            yield ConditionProblem("one of the two '==' is never true", _AS_LIST, is_slip=False)
+    elif _compares_with_two_strings(parts, "eq"):  # `.a == 'x' and .a == 'y'`
+        yield ConditionProblem("one of the two '==' is never true", _AS_LIST, is_slip=False)
 
 
 def _compares_with_two_strings(parts: list[nodes.Node], operator: str) -> bool:
     """Return whether `parts` compare the same expression with two different strings, using `operator`."""
-    strings_of: dict[str, set[str]] = {}
+    strings_of: dict[str, set[str]] = {}  # keyed by the `repr` of the expression on the left
     for part in parts:
         if not isinstance(part, nodes.Compare) or part.ops[0].op != operator:
             continue
@@ -97,41 +100,49 @@ def _compares_with_two_strings(parts: list[nodes.Node], operator: str) -> bool:
 
 def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iterator[ConditionProblem]:
     """Yield the problems in a comparison with `==`, `!=`, `in` or `not in`. `right` includes the operator."""
-    name = left.name if isinstance(left, nodes.Name) else ""
+    name = left.name if isinstance(left, nodes.Name) else ""  # "" unless the left side is a plain parameter
     is_negated = right.op in {"ne", "notin"}
     is_membership = right.op in {"in", "notin"}
     hint = _AS_NO_LIST if is_negated else _AS_LIST
-    if isinstance(right.expr, nodes.Or) and _is_compared_value(right.expr.left):
+    if isinstance(right.expr, nodes.Or) and _is_compared_value(right.expr.left):  # `.branch == ('main' or 'master')`
         yield ConditionProblem("only the first of the values in parentheses is compared", hint)
-    if isinstance(right.expr, nodes.List | nodes.Tuple):
-        items = right.expr.items if is_membership else []
-        if not is_membership and isinstance(scope.values.get(name), str):
-            effect = "is always true" if is_negated else "is never true"
-            yield ConditionProblem(f"a string is compared to a list, which {effect}", hint, is_slip=is_negated)
-    else:
-        items = [] if is_membership else [right.expr]
+    is_list = isinstance(right.expr, nodes.List | nodes.Tuple)
+    if is_list and not is_membership and isinstance(scope.values.get(name), str):  # `.branch == ['main', 'master']`
+        effect = "is always true" if is_negated else "is never true"
+        yield ConditionProblem(f"a string is compared to a list, which {effect}", hint, is_slip=is_negated)
+    items = _compared_items(right.expr, is_membership=is_membership)
     texts = [one.value for one in items if isinstance(one, nodes.Const) and isinstance(one.value, str)]
-    if is_membership and len(items) == len(texts) == 1 and "," in texts[0]:
+    if is_membership and len(items) == len(texts) == 1 and "," in texts[0]:  # `.branch in ['main, master']`
         yield ConditionProblem("the list has a single string, with a comma in it", hint, is_slip=False)
     yield from _of_fact(left, texts, scope)
     for text in texts:
-        if len(text) > 1 and "*" in text:
-            hint = "for a part of a string for example, write 'release/' in .branch"
-            yield ConditionProblem(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
-            continue
-        options = _options_of(name, scope) if text else ()
-        if options and text not in options:
-            what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"
-            yield ConditionProblem(
-                what, f"its values are {shortened(', '.join(options))}", is_slip=is_negated and not is_membership
-            )
+        yield from _of_text(name, text, scope, is_inequality=right.op == "ne")
+
+
+def _compared_items(right: nodes.Node, *, is_membership: bool) -> list[nodes.Node]:
+    """Return the single values that the left side is compared with: a list's items after `in`, or one after `==`."""
+    if isinstance(right, nodes.List | nodes.Tuple):
+        return list(right.items) if is_membership else []
+    return [] if is_membership else [right]
+
+
+def _of_text(name: str, text: str, scope: Scope, *, is_inequality: bool) -> Iterator[ConditionProblem]:
+    """Yield a problem if the parameter `name` is compared with a `text` that has a `*`, or is not among its options."""
+    if len(text) > 1 and "*" in text:
+        hint = "for a part of a string for example, write 'release/' in .branch"
+        yield ConditionProblem(f"the '*' of '{shortened(text, 40)}' is not a wildcard", hint, is_slip=False)
+        return
+    options = _options_of(name, scope) if text else ()  # a comparison with '' is always allowed
+    if options and text not in options:
+        what = f"'{shortened(text, 40)}' is not a valid value of '{shortened(name, 40)}'"
+        yield ConditionProblem(what, f"its values are {shortened(', '.join(options))}", is_slip=is_inequality)
 
 
 def _of_fact(left: nodes.Node, texts: list[str], scope: Scope) -> Iterator[ConditionProblem]:
     """Yield a problem if a field of `.git` is compared with a string that it can never equal."""
     if not has_git_context(scope) or not is_path(left):
         return
-    path = next(paths_of({GIT}, left), ())
+    path = next(paths_of({GIT}, left), ())  # such as ("git", "branch")
     if not path:
         return
     for text in texts:

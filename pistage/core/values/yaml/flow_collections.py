@@ -22,7 +22,7 @@ _TAG_OF_LIST: Final = re.compile(r"![\w!]+ *(?=\[)")
 _CLOSERS: Final = {"[": "]", "{": "}"}
 #: A `:`, `?` or `-` is an indicator, and not part of a scalar, if one of these follows it. "" is the end of the line.
 _AFTER_INDICATOR: Final = frozenset((" ", "\t", "", ",", "[", "]", "{", "}"))
-_NOT_PLAIN: Final = frozenset("&*!|>%@`#")
+_NOT_PLAIN: Final = frozenset("&*!|>%@`#")  # a plain scalar cannot start with one of these
 # A line that starts with one of these does not continue a plain scalar.
 _ENDS_SCALAR: Final = frozenset(("", ",", "[", "]", "{", "}", "#"))
 
@@ -31,7 +31,8 @@ class FlowReader(ScalarReader):
     """The part of the YAML parser that reads flow collections: `[a, b]` and `{a: b}`.
 
     Each method parses from the current position, and moves that position past the value. The position is character `at`
-    of line `n`, whose text is `row`. A value `is_closed` unless it is an unquoted scalar, which has no closing mark.
+    of line `n`, whose text is `row`. Both count from 0, whereas the `line` and `column` of a node count from 1.
+    `path / key` extends a path. A value `is_closed` unless it is an unquoted scalar, which has no closing mark.
     """
 
     def flow(self, path: Path, depth: int) -> ListNode | MapNode:
@@ -77,12 +78,13 @@ class FlowReader(ScalarReader):
         tag = _TAG_OF_LIST.match(self.row, self.at)
         if tag is None:
             raise fault
-        if tag[0].rstrip() == "!reference":
+        is_reference = tag[0].rstrip() == "!reference"
+        if is_reference:
             fault.hint = "copy the referenced value here, or give it an anchor and write *NAME"
-        self.bounds.refuse(fault)
+        self.bounds.refuse(fault)  # raises, unless errors are being collected
         self.at = tag.end()
         listed = self.flow(path, depth)
-        items = getattr(listed, "items", ()) if tag[0].rstrip() == "!reference" else ()
+        items = getattr(listed, "items", ()) if is_reference else ()
         rows = tuple(getattr(item, "text", "") for item in items)  # the reference's target, for `pistage import`
         return ScalarNode(text="", rows=rows, is_unknown=True, line=place.line, column=place.column, path=path)
 
@@ -131,7 +133,8 @@ class FlowReader(ScalarReader):
                 text="", kind=ScalarKind.NULL, line=self.n + 1, column=self.at + 1, path=value_path
             )
         else:
-            entries[key.text] = self._node(value_path, depth)[0]
+            value, _ = self._node(value_path, depth)
+            entries[key.text] = value
 
     def _node(self, path: Path, depth: int) -> tuple[Node, bool]:
         """Parse one value inside `[...]` or `{...}`.
@@ -144,8 +147,10 @@ class FlowReader(ScalarReader):
         row = self.row
         at = self.at
         char = row[at : at + 1]
+        if row.startswith("{{", at):
+            return self.template(path, in_flow=True), True
         if char in ("[", "{"):
-            return (self.template(path, in_flow=True) if row.startswith("{{", at) else self.flow(path, depth)), True
+            return self.flow(path, depth), True
         if char in ("&", "*") and (name := ANCHOR.match(row, at)):
             return self._named(name, path, depth), True
         if char == "!":
@@ -168,7 +173,7 @@ class FlowReader(ScalarReader):
         self.at = name.end()
         if name[0].startswith("*"):
             return self.anchors.node(name["name"], place, depth)
-        self._next_char()
+        self._next_char()  # moves to the anchored value
         self.refuse_second_anchor(self.at, path)
         node, _ = self._node(path, depth)
         self.anchors.add(name["name"], node)
@@ -185,15 +190,26 @@ class FlowReader(ScalarReader):
             parts.append(row[self.at : end].rstrip(" \t"))
             self.at = end
             self.has_comment = False
-            # The scalar ends within this line, or else `_next_char` moves on and sets `has_comment`. The next line
-            # continues the scalar unless it starts with punctuation or follows a comment.
-            if end < len(row) or self._next_char() in _ENDS_SCALAR or self._is_colon(False) or self.has_comment:
+            ends_within_line = end < len(row)
+            if ends_within_line or not self._move_to_continuation():
                 return self.seen("".join(parts), place)
             empty_lines = self.n - start_line - 1
             parts.append("\n" * empty_lines if empty_lines > 0 else " ")
 
+    def _move_to_continuation(self) -> bool:
+        """Move to the next line with content, and return whether it continues an unquoted scalar.
+
+        It does not if it starts with punctuation, or if a comment comes before it.
+        """
+        if self._next_char() in _ENDS_SCALAR or self._is_colon(is_closed=False):
+            return False
+        return not self.has_comment
+
     def _next_char(self) -> str:
-        """Skip whitespace, comments and line breaks. Return the next character, or "" at the end."""
+        """Skip whitespace, comments and line breaks. Return the next character, or "" at the end.
+
+        Set `has_comment` if a comment was skipped.
+        """
         while True:
             at = skip_blanks(self.row, self.at)
             if at < len(self.row):
@@ -211,7 +227,9 @@ class FlowReader(ScalarReader):
 
     def _skip_indicator(self, sign: str) -> bool:
         """Skip the indicator `sign` if it is at the current position, and return whether it was."""
-        if self.row[self.at : self.at + 1] != sign or self.row[self.at + 1 : self.at + 2] not in _AFTER_INDICATOR:
+        char = self.row[self.at : self.at + 1]
+        following = self.row[self.at + 1 : self.at + 2]
+        if char != sign or following not in _AFTER_INDICATOR:
             return False
         self.at += 1
         self._next_char()

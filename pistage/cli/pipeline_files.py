@@ -113,16 +113,20 @@ def mount(text: str) -> dict[str, object]:
 
 @contextmanager
 def naming_file_in_errors(target: str, *, is_file: bool = True) -> Iterator[None]:
-    """Add the file name to any PistageError raised in the block, because the master does not know the name."""
+    """Add the file name to any PistageError raised in the block, because the master does not know the name.
+
+    A `target` that names no existing file is sent as an action's name. If there is no such action either, the hint
+    covers the file that the user may have meant, unless `is_file` is false.
+    """
     try:
         yield
     except PistageError as error:
         error.details.setdefault("file", target)
-        if not is_file:
+        if not is_file or error.code is not Code.NOT_FOUND:
             raise
-        if error.code is Code.NOT_FOUND and (file := _file_without_suffix(target)):
+        if file := _file_without_suffix(target):
             error.hint = f"did you mean the file {file}?"
-        elif error.code is Code.NOT_FOUND and "/" in target:
+        elif "/" in target:
             error.hint = f"there is no such file either; {error.hint}"
         raise
 
@@ -149,7 +153,8 @@ def parameters(pairs: Sequence[str], files: Sequence[Path]) -> dict[str, Any]:
             hint = "write 'name: value' lines, or {} for no parameters"
             raise PistageError(Code.USAGE, f"{display_name(file, '--with-file')}: the file is empty", hint=hint)
         given |= value_of(node)
-    return given | {name: _stored_secret(text) or value_of_flag(text) for name, text in parse_pairs(pairs).items()}
+    overrides = {name: _stored_secret(text) or value_of_flag(text) for name, text in parse_pairs(pairs).items()}
+    return given | overrides
 
 
 def _stored_secret(text: str) -> dict[str, str] | None:
@@ -204,11 +209,12 @@ def local_actions(directory: Path | None) -> Catalogue:
 
         found = texts.get(name)
         if found is None:
-            while unreadable:
+            while unreadable:  # empty the list, so that each file is reported only once
                 stdio.print_message(f"ignored {unreadable.pop()}", fg="yellow")
             return None
         text, is_predefined = found
         sha256 = hashlib.sha256(text.encode()).hexdigest()
+        # Only registered actions have version numbers.
         return ActionText(name=name, text=text, version=0, sha256=sha256, is_predefined=is_predefined)
 
     return Catalogue(look_up, texts.keys, knows_acceptance=False)
@@ -229,7 +235,7 @@ def _name_in(text: str) -> tuple[str | None, str]:
     from pistage.core.definition import lint_pipeline
 
     found = lint_pipeline(text, actions=None, is_stored=True)
-    if found.dialect is not None:
+    if found.dialect is not None:  # it was recognized as a pipeline file
         return found.name, ""
     if found.errors and not found.is_read:
         return None, str(found.errors[0])

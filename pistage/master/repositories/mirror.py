@@ -65,15 +65,16 @@ class MasterMirror:
 
         Raises PistageError `too_large` if the repository exceeds the size limit, or `storage` if the disk is full.
         """
-        evictions = await self._make_room()
+        evictions_before = await self._make_room()
         existed_before = self._directory.exists()
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
             # The fetch may have failed because Git filled the disk between two size checks. Its partial pack is still
             # there, so checking the free space again detects this case.
-            has_more_room = refusal.code is not Code.TOO_LARGE and await self._make_room() > evictions
-            if refusal.code not in {Code.TOO_LARGE, Code.STORAGE} and await self._is_sound():
+            has_more_room = refusal.code is not Code.TOO_LARGE and await self._make_room() > evictions_before
+            is_out_of_space = refusal.code in {Code.TOO_LARGE, Code.STORAGE}
+            if not is_out_of_space and await self._is_sound():  # the cause is external, so keep the mirror
                 raise
             await self._remove()
             if not (existed_before or has_more_room):
@@ -96,21 +97,23 @@ class MasterMirror:
         line, _, content = found.partition(b"\n")
         if line.endswith(b" missing"):
             raise PistageError(Code.UNAVAILABLE, f"its server has not sent the commit {commit[:10]}")
-        if line.split()[1] != b"commit":
+        object_type = line.split()[1]
+        if object_type != b"commit":
             return None
         head, _, message = content.partition(b"\n\n")
         found_author = _AUTHOR.search(head)
         author = found_author[1] if found_author else b""
         if b"\nencoding " in head:  # the commit is not in UTF-8, so Git has to convert it
             words = ("log", "--no-walk", "--encoding=UTF-8", "--format=%an%n%B", commit, "--")
-            author, _, message = (await self._read(*words, output_bytes_max=limits.MIB, may_cut=True)).partition(b"\n")
+            converted = await self._read(*words, output_bytes_max=limits.MIB, may_cut=True)
+            author, _, message = converted.partition(b"\n")
         return CommitText(
             message=_text(message, limits.COMMIT_MESSAGE_CHARS_MAX),
             author=_text(author, limits.NAME_CHARS_MAX),
         )
 
     async def definitions_of(self, commit: str) -> dict[str, bytes]:
-        """Return the contents of a commit's pipeline files, by path.
+        """Return the contents of a commit's pipeline files, by path. A symbolic link gets an `unreadable` marker.
 
         Raises PistageError `too_large` if the files exceed the limits for pipeline files.
         """
@@ -130,9 +133,10 @@ class MasterMirror:
                 blobs.append(blob)
                 sizes[path] = int(size)
         check_file_limits(sizes)
+        # `--batch=` sets an empty header format, so each blob is printed as a newline, its content and a newline.
         found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
         files = {}
-        at = 1  # each blob is enclosed by two newlines
+        at = 1  # after the first newline
         for path, length in sizes.items():
             files[path] = found[at : at + length]
             at += length + 2
@@ -224,11 +228,18 @@ class MasterMirror:
         return 1000 * int(seconds) if seconds.isdigit() else 0
 
     async def log(self, since: str | None, commit: str, count: int) -> list[tuple[str, str, str]]:
-        """Return the id, author and subject of the latest `count` commits in `since..commit`."""
-        words = ("log", "-z", f"--max-count={count}", "--format=%H%n%an%n%s", commit, *([f"^{since}"] if since else []))
-        entries = (one.split(b"\n", 2) for one in (await self._git(*words, "--")).split(b"\0")[:-1])
-        most = limits.NAME_CHARS_MAX
-        return [(found.decode(), _text(author, most), _text(subject, most)) for found, author, subject in entries]
+        """Return the id, author and subject of the latest `count` commits in `since..commit`.
+
+        Without `since`, the whole history of `commit` counts.
+        """
+        excluded = [f"^{since}"] if since else []
+        listed = await self._git("log", "-z", f"--max-count={count}", "--format=%H%n%an%n%s", commit, *excluded, "--")
+        chars_max = limits.NAME_CHARS_MAX
+        entries = []
+        for record in listed.split(b"\0")[:-1]:  # each record has three lines, and ends with a NUL
+            commit_id, author, subject = record.split(b"\n", 2)
+            entries.append((commit_id.decode(), _text(author, chars_max), _text(subject, chars_max)))
+        return entries
 
     async def log_common(self, since: str, one: str, other: str, count: int) -> list[tuple[str, str, str]]:
         """Like `log`, for the commits that both `one` and `other` have in their history, and `since` does not."""
@@ -259,7 +270,7 @@ class MasterMirror:
             if not self._directory.exists():
                 self._directory.mkdir(parents=True, mode=0o700)
                 await self._git("init", "--quiet", "--bare", "--template=")
-            os.utime(self._directory)
+            os.utime(self._directory)  # marks it as used, for `remove_mirrors`
         except OSError as error:
             raise PistageError(Code.STORAGE, f"its mirror cannot be written: {error.strerror}") from None
         words = ("fetch", "--quiet", "--no-tags", "--", self._remote.url, f"+{git_ref}:{_local_name(git_ref)}")
@@ -304,7 +315,7 @@ class MasterMirror:
         if any(self._directory.glob("refs/seen/*.lock")) or any(self._directory.glob("objects/pack/tmp_*")):
             return False
         try:
-            await self._git("log", "--quiet", "--no-walk", "--glob=refs/seen")
+            await self._git("log", "--quiet", "--no-walk", "--glob=refs/seen")  # reads the commit of every ref
         except GitError:
             return False
         return True
@@ -322,7 +333,7 @@ class MasterMirror:
             raise
 
     async def _remove(self) -> None:
-        await run_in_thread(shutil.rmtree, self._directory, True)
+        await run_in_thread(shutil.rmtree, self._directory, True)  # True is `ignore_errors`
 
     async def _git(self, *words: str, **given: Any) -> bytes:
         # GIT_DIR is explicit, because otherwise Git would use a parent repository if this one is damaged.
@@ -336,11 +347,10 @@ def remove_mirrors(directory: Path, names: Collection[str], needed: Collection[s
     """
     for name in names:
         with suppress(OSError):
-            if (
-                name.removesuffix(FOR_CALLS) not in needed
-                or (directory / name).stat().st_mtime < time.time() - _UNUSED_KEPT_S
-            ):
-                shutil.rmtree(directory / name)
+            mirror = directory / name
+            is_needed = name.removesuffix(FOR_CALLS) in needed
+            if not is_needed or mirror.stat().st_mtime < time.time() - _UNUSED_KEPT_S:
+                shutil.rmtree(mirror)
 
 
 def _local_name(git_ref: str) -> str:

@@ -84,7 +84,8 @@ class SharedContainer:
         self._owned_directories = own
         self._users = users
         self._mark_private = marked
-        self._keys = keys  # key prefixes of this container's commands; None matches all
+        # The keys of the commands that run in this container, without any retry suffix. None stands for all commands.
+        self._keys = keys
         self._archives = archives
         self._timed = timed
         self._starts_early = starts_early
@@ -97,7 +98,7 @@ class SharedContainer:
     async def start(self, command: StepCommand) -> RunningCommand:
         """Start a command in the container, or reattach to it if the journal shows that it was already started."""
         nonce = self._notes.read(_EXEC + command.key)
-        if nonce is None:
+        if nonce is None:  # a new command. Open the container outside `try`, which handles only one that existed.
             await self.opened()
         try:
             if nonce is None:
@@ -155,7 +156,7 @@ class SharedContainer:
         # If the channel breaks here, `running` finds out later whether the command arrived, and relaunches it if not.
         with contextlib.suppress(ChannelError):
             await self._launch(running, command)
-            running.relaunch = None
+            running.relaunch = None  # the launch succeeded, so it must not be repeated
         return running
 
     async def _reattach_command(self, command: StepCommand, nonce: str) -> RunningCommand:
@@ -183,6 +184,7 @@ class SharedContainer:
             arguments = [owner]
         if self._main_key:
             arguments = ["--main", self._main_key, *arguments]
+        # `create` fills in the image.
         spec = policy.ContainerSpec(
             image="", entrypoint=(supervisor.PATH, "init"), command=arguments, user="0", workdir="/"
         )
@@ -210,6 +212,7 @@ class SharedContainer:
         check_workspace_mount(self._notes)
 
     async def _install_supervisor(self, container: str, *others: bytes, is_ready: bool = False) -> None:
+        """Unpack the supervisor and the archives `others` in the container. `is_ready` adds the marker for "ready"."""
         archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)
         await self._engine.unpack(container, without_padding(*others, archive))
         self._notes.write(_SUPERVISOR + self._name, supervisor.version())
@@ -243,6 +246,7 @@ class SharedContainer:
             return True
         if status != "created":
             return False
+        # It has never started. A replacement lacks whatever the earlier commands left in the original.
         return not (is_replacement and self._has_run_commands())
 
     async def _launch(self, running: SupervisedCommand, command: StepCommand) -> None:

@@ -263,8 +263,10 @@ def init(
     refuse_unless_local_runs("the configuration of masters needs")
     from pistage.cli.commands.cluster.init_files import write_configuration
 
+    # `given` has the remaining options, such as `admin` and `tls_cert`. They all belong to --install.
     if is_install:
-        _install(directory, masters, {key: value for key, value in given.items() if value is not None}, is_dry=is_dry)
+        install_options = {key: value for key, value in given.items() if value is not None}
+        _install(directory, masters, install_options, is_dry=is_dry)
     elif is_dry or any(given.values()):
         raise click.UsageError("all options except --master need --install")
     elif directory is None:
@@ -328,7 +330,9 @@ def master_options(function: Callable[..., Any]) -> Callable[..., Any]:
         refuse_unless_local_runs("a master's data directory needs")
         return function(*args, settings=load(MasterConfig, flags=flags, file=config_file).settings, **kwargs)
 
-    return options.config_file_option(options.keys_as_options("master")(resolved))
+    # These decorators supply the arguments `flags` and `config_file` of `resolved`.
+    with_flags = options.keys_as_options("master")(resolved)
+    return options.config_file_option(with_flags)
 
 
 def _authorities(settings: MasterConfig) -> str:
@@ -376,8 +380,8 @@ def join(*, replace: bool, settings: MasterConfig) -> None:
     from pistage.master import recovery
     from pistage.master.consensus.bootstrap import advertised_url, peer_urls
 
-    own = advertised_url(settings)
-    others = sorted(peer_urls(settings) - {own})
+    own_url = advertised_url(settings)
+    others = sorted(peer_urls(settings) - {own_url})
     if not others:
         raise PistageError(
             Code.USAGE,
@@ -459,14 +463,14 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
     from pistage.master import recovery
     from pistage.master.consensus.bootstrap import advertised_url
 
-    own = advertised_url(settings)
+    own_url = advertised_url(settings)
     if not settings.data_dir.is_dir():
         raise recovery.no_master_in(settings.data_dir)
     with recovery.hold(settings.data_dir):
         with progress_meter() as progress:
-            progress("checking the state", 0, 0)
+            progress("checking the state", 0, 0)  # only a label, without the amounts done and in total
             files = _recoverable(settings.data_dir)
-        others = {url for url in (*files.masters.values(), *settings.peers) if url.rstrip("/") != own}
+        others = {url for url in (*files.masters.values(), *settings.peers) if url.rstrip("/") != own_url}
         log_end = (files.last_term, files.last_index)
         group_id = files.identity.group_id
         token = read_token(settings)
@@ -480,7 +484,7 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
                 " start them instead",
             )
         with progress_meter() as progress:
-            prepared = recovery.recover(settings.data_dir, own, progress)
+            prepared = recovery.recover(settings.data_dir, own_url, progress)
     _print_backup_location(prepared.aside)
     stdio.print_message(
         f"{settings.data_dir} is master {prepared.identity.node_id} now, the only master of its cluster"
@@ -521,5 +525,6 @@ def _explain_recovery(data_dir: Path, files: MasterFiles) -> None:
 
 
 def _print_backup_location(aside: Path | None) -> None:
+    """Print where the master's old data was moved. `aside` is None if nothing was moved."""
     if aside is not None:
         stdio.print_message(f"the old data is in {aside}; delete it when you no longer need it")

@@ -20,6 +20,7 @@ _TOKENS_MAX = 200  # more than any readable expression, and safe for the parser'
 _NESTING_MAX = 16
 _PARSE_FUEL_BYTES = 128  # per character; the budget allows about half a second of parsing
 _ENVIRONMENT = ImmutableSandboxedEnvironment(undefined=StrictUndefined, autoescape=False)
+#: A string in single or double quotes, in which a backslash escapes the next character.
 QUOTED_TEXT = r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\""""
 # One token: a quoted string, a name or keyword, a number, whitespace, or else `&&`, `||` or any single character.
 _TOKEN = re.compile(
@@ -52,6 +53,7 @@ _ALLOWED = (
     nodes.List,
     nodes.Tuple,
 )
+#: How the message "… not allowed in templates" starts for common constructs that are not in `_ALLOWED`.
 _REFUSED: dict[type[nodes.Node], str] = {
     nodes.Call: "calls are",
     nodes.Mul: "'*' is",
@@ -67,12 +69,13 @@ _REFUSED: dict[type[nodes.Node], str] = {
 def parse_expression(source: str, fuel: Fuel) -> Expression:
     """Parse an expression, with or without Go-style leading dots. Raise TemplateError if it is invalid or forbidden."""
     found = _NAME.fullmatch(source)
+    # Without a leading dot, a word such as `true` is a keyword, and not a name.
     if found and (found["dot"] or found["path"] not in _RESERVED):
         return _plain_name(found["path"].split("."))
     fuel.spend(len(source) * _PARSE_FUEL_BYTES)
-    python = _without_dots(source)
+    jinja_source = _without_dots(source)
     try:
-        parser = Parser(_ENVIRONMENT, python, state="variable")
+        parser = Parser(_ENVIRONMENT, jinja_source, state="variable")  # start as if after `{{`
         tree = parser.parse_expression()
         if not parser.stream.eos:
             raise TemplateError(f"the template '{source.strip()[:60]}' is not one expression", RAW_HINT)
@@ -101,6 +104,7 @@ def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ..
     waiting = [tree]
     while waiting:
         node = waiting.pop()
+        # The tree of `a.b.c` is ((a).b).c, so descend to the name, and collect the keys from last to first.
         path = []
         inner = node
         while isinstance(inner, nodes.Getattr | nodes.Getitem):
@@ -108,7 +112,7 @@ def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ..
                 path.append(inner.attr)
             elif isinstance(inner.arg, nodes.Const):
                 path.append(str(inner.arg.value))
-            else:
+            else:  # a computed key, as in `a[b]`, so search both sides separately
                 break
             inner = inner.node
         if isinstance(inner, nodes.Name) and inner.name in names:
@@ -138,11 +142,15 @@ def _plain_name(parts: list[str]) -> Expression:
     tree: nodes.Expr = nodes.Name(parts[0], "load")
     for part in parts[1:]:
         tree = nodes.Getattr(tree, part, "load")
-    return Expression(tree, frozenset(parts[:1]), frozenset())
+    return Expression(tree, frozenset(parts[:1]), frozenset())  # it reads one parameter, and guards none
 
 
 def _without_dots(source: str) -> str:
-    """Remove the leading dots of operands (`.a.b` becomes `a.b`) outside strings, and check length and nesting."""
+    """Convert an expression to Jinja2's syntax, and check its length and nesting.
+
+    Outside strings, operands lose their leading dots (`.a.b` becomes `a.b`), and `&&` and `||` become `and` and `or`. A
+    dot that follows an operand selects a field, and stays.
+    """
     pieces: list[str] = []
     is_operand_before = False
     depth = 0
@@ -177,7 +185,7 @@ def _check_token(kind: str | None, token: str, count: int, depth: int, source: s
         raise TemplateError("a number in a template has more than 64 digits")
     if kind == "sign" and token in "'\"":
         raise TemplateError("a string in a template has no closing quote", "close its quotes")
-    if kind == "text" and _ESCAPE.search(token.replace("\\\\", "")):
+    if kind == "text" and _ESCAPE.search(token.replace("\\\\", "")):  # an escaped backslash starts no further escape
         raise TemplateError("a string in a template contains an escape other than \\\\ \\' \\\" \\n \\r \\t")
 
 
@@ -201,8 +209,8 @@ def _check_allowed(tree: nodes.Node) -> None:
 
 
 def _check_filter(node: nodes.Filter) -> None:
-    known = {*FILTERS, "default", "d"}
-    has_special_arguments = node.dyn_args or node.dyn_kwargs or node.kwargs
+    known = {*FILTERS, "default", "d"}  # `d` is Jinja2's short form of `default`
+    has_special_arguments = node.dyn_args or node.dyn_kwargs or node.kwargs  # `*args`, `**kwargs` or `name=value`
     if node.name not in known or node.node is None or has_special_arguments:
         raise TemplateError(
             f"there is no filter '{node.name}' in templates" if node.name not in known else f"bad use of '{node.name}'",

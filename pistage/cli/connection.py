@@ -1,7 +1,8 @@
 """Connects CLI commands to the configured masters, to a running `pistage dev`, or to an embedded cluster.
 
 Without a configured server, the first process to lock the data directory is the "owner" and runs the cluster. Other
-processes connect to the owner's cluster as "guests".
+processes connect to the owner's cluster as "guests". To "found" a cluster, as in `may_found`, is to create it in a data
+directory that was never used.
 """
 
 from __future__ import annotations
@@ -171,11 +172,11 @@ async def connect(
                 )
                 return
             endpoint = await home.endpoint(needs_agent=needs_agent)
-            guest = stack.enter_context(ExitStack())
+            guest = stack.enter_context(ExitStack())  # a stack of its own, so that the lock can be released early
             # The guest lock keeps the owner from shutting down. Check the owner after taking it, as it may have exited.
             if endpoint is not None and guest.enter_context(home.guest_lock()) and home.is_owned_at(endpoint):
                 open_to_agent(home.agent_dir, open_paths)
-                token = given_token or _read(endpoint.token_file) or read_token(settings)
+                token = given_token or _token_if_readable(endpoint.token_file) or read_token(settings)
                 client = await stack.enter_async_context(client_of((endpoint.url,), token, project=settings.project))
                 connection = Connection(client=client)
                 with _watched_owner(home, endpoint, guest, connection):
@@ -194,10 +195,12 @@ def _no_cluster(config: Config[ClientConfig]) -> PistageError:
 
 def why_logins_are_ignored(config: Config[ClientConfig]) -> str:
     """Return which setting makes commands use a local cluster although the user has logged in to a server, or ""."""
-    chosen = [key for key in ("server", "data_dir") if config.origins.get(key, "default") != "default"]
-    if config.settings.server or not chosen or not os.access(logins_file(), os.F_OK):
+    # Setting `server` to an empty value, or setting `data_dir`, selects a local cluster.
+    explicit_keys = [key for key in ("server", "data_dir") if config.origins.get(key, "default") != "default"]
+    if config.settings.server or not explicit_keys or not os.access(logins_file(), os.F_OK):
         return ""
-    return f"saved logins are ignored, because {chosen[0]} ({config.origins[chosen[0]]}) selects a local cluster"
+    key = explicit_keys[0]
+    return f"saved logins are ignored, because {key} ({config.origins[key]}) selects a local cluster"
 
 
 def client_of(servers: Sequence[str], token: str | None, authorities: str = "", project: str | None = None) -> Client:
@@ -233,13 +236,16 @@ async def find(config: Config[ClientConfig]) -> Target | None:
     endpoint = await home.endpoint(needs_agent=False) if home.is_used() else None
     if endpoint is None:
         return None
-    return Target((endpoint.url,), _given_token(config) or _read(endpoint.token_file) or read_token(settings))
+    return Target(
+        (endpoint.url,), _given_token(config) or _token_if_readable(endpoint.token_file) or read_token(settings)
+    )
 
 
 def _given_token(config: Config[ClientConfig]) -> str | None:
     """Return the token from a flag, a variable or `--config`, which takes precedence over a local cluster's own token.
 
-    A token in the user's default configuration file applies to every command, and is meant for a server.
+    Return None for a token in the user's default configuration file. That applies to every command, and is meant for a
+    server.
     """
     origin = config.origins.get("token_file" if config.settings.token is None else "token")
     return None if origin == f"file {user_config_file()}" else read_token(config.settings)
@@ -258,7 +264,8 @@ async def _owned(
     """Start an embedded cluster as its owner, and connect to it. Closing `stack` shuts it down."""
     from pistage.cli.process.memory import long_lived
 
-    with long_lived():  # Imported here because only the owner of an embedded cluster needs these modules.
+    # Imported here because only the owner of an embedded cluster needs these modules.
+    with long_lived():
         import asyncio
 
         from pistage.cli.local import embedded
@@ -267,7 +274,7 @@ async def _owned(
 
         embedded.load_services(needs_agent=needs_agent)
 
-    start_logging(0, quiet=True, is_brief=True)
+    start_logging(verbose=0, quiet=True, is_brief=True)
     # This stack will hold the lock that keeps other commands from connecting. It is closed after the cluster, so that
     # none connects during the shutdown.
     leaving = stack.enter_context(ExitStack())
@@ -281,13 +288,16 @@ async def _owned(
 
     async def leave(kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         """Wait for unfinished runs and for guests before the shutdown. `kind` is None if the command succeeded."""
-        if kind is None and needs_agent:
-            await _finish_runs(client)
-        # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed. So
-        # still wait for the other commands that are connected to it.
+        if kind is None:
+            if needs_agent:
+                await _finish_runs(client)
+            await _wait_for_guests(leaving, home)
+            return
+        # A closed pipe (`pistage queue ls | head`) or a rejected request does not mean that the cluster failed. So a
+        # command without an agent still waits for the other commands that are connected to the cluster.
         is_refused = isinstance(error, PistageError) and error.code in _REFUSALS
         is_harmless = kind is BrokenPipeError or is_refused
-        if kind is None or (is_harmless and not needs_agent):
+        if is_harmless and not needs_agent:
             await _wait_for_guests(leaving, home)
 
     stack.push_async_exit(leave)
@@ -361,7 +371,8 @@ def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, con
     process was `pistage dev`, which may be restarted.
     """
     stop_watching = threading.Event()
-    orphaned = connection.orphaned = threading.Event()
+    orphaned = threading.Event()
+    connection.orphaned = orphaned
 
     def watch() -> None:
         while not stop_watching.wait(_OWNER_S):
@@ -380,5 +391,5 @@ def _watched_owner(home: LocalDataDir, endpoint: Endpoint, guest: ExitStack, con
         watcher.join()
 
 
-def _read(file: str) -> str | None:
+def _token_if_readable(file: str) -> str | None:
     return read_token_file(file) if os.access(file, os.R_OK) else None

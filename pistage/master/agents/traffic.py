@@ -57,7 +57,7 @@ class AgentSession(Mutable, kw_only=False):
     answers: dict[str, asyncio.Future[wire.ImageIds]] = field(default_factory=dict)  # pending responses, by request id
     file_check: JobFileCheck | None = None  # set if the agent does not compare the files of matrix jobs itself
     without_files: set[str] = field(default_factory=set)  # attempts known to need no `file_check`, until accepted
-    pongs: int = 0
+    pongs: int = 0  # the number of WebSocket pongs received
     pong_or_end: asyncio.Event = field(default_factory=asyncio.Event)  # set when a pong arrives or the session closes
     config_file: str = ""  # where an operator can change the agent's permissions, if the agent said so
 
@@ -116,6 +116,7 @@ class SessionTraffic:
 
     async def run(self) -> None:
         """Serve the session until the socket closes, an error occurs, or another session of the agent replaces it."""
+        # The session ends as soon as any of these returns.
         owned = [self._read(), self._write(), self._record(), self._acknowledge(), self._session.is_closing.wait()]
         if self._session.file_check:
             owned.append(self._write_deferred())
@@ -156,7 +157,7 @@ class SessionTraffic:
                     if self._must_register_again():
                         # The agent reconnects and is registered with all its capabilities.
                         self._session.is_closing.set()
-                    answer = partial(self._answer, wire.now_ms())
+                    answer = partial(self._answer, wire.now_ms())  # binds `heard_at`; the caller adds the number
                     self._heartbeats.heard(self._session.agent_id, number, answer)
                 case wire.ImageIds() as ids:
                     self._session.take_answer(ids)
@@ -177,14 +178,17 @@ class SessionTraffic:
         return session.is_early and version >= versions.OFFERS_SINCE
 
     async def _write(self) -> None:
-        """Send the messages. While an assignment is checked, only answers overtake it, so that the lease is renewed."""
+        """Send each outgoing message, or defer it if it needs a file check or must wait behind one.
+
+        Answers to the agent are never deferred, so that its lease is renewed during a slow check.
+        """
         while True:
             message = await self._session.outgoing.get()
             is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
             if self._session.file_check and isinstance(message, wire.Assign) and not _has_files(message):
                 self._session.without_files.add(message.attempt_id)
-            has_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
-            needs_check = has_jobs and self._session.file_check
+            has_files_of_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
+            needs_check = has_files_of_jobs and self._session.file_check
             must_keep_order = self._unsent and not is_answer
             if needs_check or must_keep_order:
                 self._unsent += 1
@@ -201,11 +205,16 @@ class SessionTraffic:
             self._unsent -= 1
 
     async def _with_files_checked(self, message: wire.ToAgent) -> wire.ToAgent | None:
-        """Return the message for an older agent. If an assignment's files conflict, end its attempt instead."""
+        """Return the message to send to an older agent.
+
+        If an assignment's files conflict, end its attempt instead, and return None.
+        """
         if not isinstance(message, wire.Assign) or self._session.file_check is None:
             return message
         if (result := await self._session.file_check.refusal_of(message.files)) is None:
-            return replace(message, files=tuple(replace(one, job="", is_counterpart=False) for one in message.files))
+            # There is no conflict. Clear the fields for the check, which this agent does not do itself.
+            files = tuple(replace(one, job="", is_counterpart=False) for one in message.files)
+            return replace(message, files=files)
         end = Finished(at=wire.now_ms(), attempt_id=message.attempt_id, fence=message.fence, result=result)
         await self._replica.propose(RecordEvents(events=(end,)))
         self._session.run_of.pop(message.attempt_id, None)
@@ -216,31 +225,40 @@ class SessionTraffic:
         while True:
             report = await self._reports.get()
             attempt_ids = dict.fromkeys(event.attempt_id for event in report.events)
-            foreign = [one for one in attempt_ids if not await self._is_own(one)]
-            own = tuple([await self._checked_return(one) for one in report.events if one.attempt_id not in foreign])
-            own = tuple([await self._with_omissions(one) for one in own])
-            if self._replica.command_version < versions.PHASES_SINCE:  # some master does not know these fields yet
-                own = tuple(replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in own)
-                own = tuple(replace(one, summary=None) if isinstance(one, Finished) else one for one in own)
-            refused = list(foreign)
-            digests: tuple[tuple[str, str, str], ...] = ()
+            # An agent may report only on attempts that are assigned to it.
+            foreign_ids = [one for one in attempt_ids if not await self._is_own(one)]
+            events = await self._prepared([event for event in report.events if event.attempt_id not in foreign_ids])
+            refused = list(foreign_ids)
+            digests: tuple[tuple[str, str, str], ...] = ()  # image digests; see `wire.Reported`
             if self._session.invited is not None and self._own_files is not None:
-                sent = own
-                own = await self._own_files.checked(self._session.invited, sent)
-                # Events that the ownership check replaced mark their attempts lost, so report those attempts as
-                # refused.
-                refused += [event.attempt_id for event in own if event not in sent]
-            if own:
-                outcome = await self._replica.propose(RecordEvents(events=own))
+                # The check of file ownership replaces an offending event with one that marks its attempt as lost.
+                unchecked = events
+                events = await self._own_files.checked(self._session.invited, unchecked)
+                refused += [event.attempt_id for event in events if event not in unchecked]
+            if events:
+                outcome = await self._replica.propose(RecordEvents(events=events))
                 refused += [str(attempt) for attempt in outcome.value["refused"]]  # type: ignore[attr-defined]
                 digests = tuple(outcome.value.get("digests", ()))  # type: ignore[arg-type]
             self._send(wire.Reported(number=report.number, refused=tuple(dict.fromkeys(refused)), digests=digests))
-            for event in own:
+            for event in events:
                 if isinstance(event, Finished):
                     self._session.run_of.pop(event.attempt_id, None)
 
+    async def _prepared(self, reported: list[AttemptEvent]) -> tuple[AttemptEvent, ...]:
+        """Adjust reported events before they are proposed: for returned tasks, older agents and older masters."""
+        events = [await self._checked_return(one) for one in reported]
+        events = [await self._with_omissions(one) for one in events]
+        if self._replica.command_version < versions.PHASES_SINCE:  # some master does not know these fields yet
+            events = [replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in events]
+            events = [replace(one, summary=None) if isinstance(one, Finished) else one for one in events]
+        return tuple(events)
+
     async def _with_omissions(self, event: AttemptEvent) -> AttemptEvent:
-        """Add a note if an older agent may omit a part of the task's files, and prevent reuse of its result."""
+        """Account for an older agent that may omit a part of the task's files.
+
+        The attempt's `Accepted` event gets a note about it. Its `Finished` event loses `observed`, without which the
+        result cannot be reused.
+        """
         check = self._session.file_check
         access = self._own_files
         if check is None or access is None or not isinstance(event, Accepted | Finished):
@@ -248,7 +266,7 @@ class SessionTraffic:
         if event.attempt_id in self._session.without_files:
             self._session.without_files.remove(event.attempt_id)
             return event
-        if isinstance(event, Finished) and event.observed is None:
+        if isinstance(event, Finished) and event.observed is None:  # the result is not reusable anyway
             return event
         try:
             omissions = await check.omissions_of(await access.files_of(self._session.agent_id, event.attempt_id))
@@ -362,4 +380,5 @@ class SessionTraffic:
 
 
 def _has_files(assign: wire.Assign) -> bool:
+    """Return whether a task receives files, or stores artifacts that a later run may reuse."""
     return bool(assign.files or (assign.task.reuse and assign.task.artifacts))

@@ -87,7 +87,8 @@ class RestoredContents:
         # After the archive has failed once, it is not contacted again for each run.
         self._archive_error: PistageError | None = None
         self.unreadable: list[UnreadableItem] = []
-        self.runs = self.artifacts = 0
+        self.runs = 0  # runs whose logs are complete
+        self.artifacts = 0  # artifacts that are complete
         self.later_runs = 0  # runs missing from the state whose logs are on disk or in the archive
 
     def bring_back(self, db: sqlite3.Connection, progress: ProgressCallback = ignore_progress) -> None:
@@ -101,7 +102,7 @@ class RestoredContents:
                 journal = stack.enter_context(closing(RestoreJournal(self._data_dir)))
                 self._bring_output(db, journal, progress)
                 self._bring_artifacts(db, journal, progress)
-            progress("finishing", 0, 0)
+            progress("finishing", 0, 0)  # this stage has no items to count
             for entry in (MasterPath.OUTPUT, MasterPath.BLOCKS):
                 copies.sync_tree(entry.within(self._data_dir))
         except OSError as error:
@@ -118,6 +119,8 @@ class RestoredContents:
     # --- output -------------------------------------------------------------------------------------------------
 
     def _bring_output(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
+        """Restore the logs of every run that the journal does not list as verified."""
+        # A marker names a run whose logs were deleted while the backup was being taken.
         markers = self._backup.glob(f"logs/*{copies.DROPPED}") if self._backup else ()
         dropped = sorted(path.stem for path in markers)
         if dropped:
@@ -126,7 +129,7 @@ class RestoredContents:
         seen = 0
 
         def is_wanted(run_id: str, finished_at: int | None) -> bool:
-            """Report progress, and count the run as restored instead of wanting it if the journal has it."""
+            """Return whether a run still has to be restored. Also report progress, and count a run that is skipped."""
             nonlocal seen
             progress(f"restoring the logs of {total:,} runs", seen, total)
             seen += 1
@@ -143,16 +146,16 @@ class RestoredContents:
                 locations = map(archived.get, run_ids)
                 members = map(self._find, run_ids)
                 results = threads.map(self._bring_run, batch, locations, members)
-                for run, (flaw, place) in zip(batch, results, strict=True):
+                for run, (flaw, new_place) in zip(batch, results, strict=True):
                     if flaw:
                         self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
                     else:
                         self.runs += 1
                         # An interrupted restore loses a newly found place, so the next one must not skip that run.
-                        if run.is_over and not place:
+                        if run.is_over and not new_place:
                             journal.add(self._journal_entry(run.id, run.finished_at))
-                    if place:
-                        restores.note_archived(db, run.id, self._url, place)
+                    if new_place:
+                        restores.note_archived(db, run.id, self._url, new_place)
                 journal.commit()
 
     def _journal_entry(self, run_id: str, finished_at: int | None) -> str:
@@ -162,12 +165,15 @@ class RestoredContents:
     def _bring_run(
         self, run: RunWithOutput, archived: tuple[str, str] | None, member: PackMember | None
     ) -> tuple[str, str]:
-        """Restore one run's logs. Return their flaw, and their place if the state does not record it yet, otherwise "".
+        """Restore one run's logs, and return (flaw, new place).
+
+        The new place is "" unless the logs were found at a place in the archive that the state does not know.
 
         `archived` is the archive's URL and the place according to the state. `member` locates the logs in the packs.
         """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
         flaw = copies.verify_logs(target, run)
+        # If the data directory's copy may be incomplete, try the backup's.
         fresh = target.with_suffix(".mending")
         shutil.rmtree(fresh, ignore_errors=True)
         may_be_incomplete = flaw or not run.is_over or not target.exists()
@@ -178,7 +184,8 @@ class RestoredContents:
             shutil.rmtree(fresh, ignore_errors=True)
         if flaw and self._backup is not None and member is not None:
             packs.mark_suspect(self._backup, member)
-        place = ""
+        # If there is still a flaw, try the archive.
+        new_place = ""
         try:
             if flaw and run.is_over:
                 found = archived or self._place_in_archive(run.id)
@@ -186,15 +193,15 @@ class RestoredContents:
                     url, found_place = found
                     self._bring_archived(run, url, found_place, target=target)
                     flaw = copies.verify_logs(target, run)
-                    place = "" if archived else found_place
-            if any(target.glob("*.stub")):
+                    new_place = "" if archived else found_place
+            if any(target.glob("*.stub")):  # a stub points to logs in the archive
                 self._raise_if_archive_failed()
                 copies.verify_archived_logs(target, reads_all=self._reads_all)
         except PistageError as error:
             if error.code is not Code.STORAGE:  # a damaged file does not mean that the whole archive is failing
                 self._archive_error = error
             flaw = error.message
-        return flaw, place
+        return flaw, new_place
 
     def _copy_saved_logs(self, run_id: str, member: PackMember | None, into: Path) -> bool:
         """Copy what is readable of a run's logs from the backup. Return False if the backup has none."""
@@ -215,10 +222,9 @@ class RestoredContents:
     def _place_in_archive(self, run_id: str) -> tuple[str, str] | None:
         """Search the archive for a run's logs that were uploaded after the backup was taken.
 
-        Return their location, or None.
+        Return the archive's URL and the place, or None.
 
-        Only a location that has the log index counts: the index is uploaded last, so it proves that the copy is
-        complete.
+        Only a place that has the log index counts: the index is uploaded last, so it proves that the copy is complete.
         """
         if not self._url:
             return None
@@ -250,13 +256,14 @@ class RestoredContents:
 
     def _bring_artifacts(self, db: sqlite3.Connection, journal: RestoreJournal, progress: ProgressCallback) -> None:
         total = backup_queries.count_artifacts(db)
-        flaws: dict[str, str] = {}
-        for number, (bundle, count) in enumerate(backup_queries.artifact_bundles(db), 1):
+        flaws: dict[str, str] = {}  # by bundle
+        # Artifacts with the same files share one bundle.
+        for number, (bundle, artifact_count) in enumerate(backup_queries.artifact_bundles(db), 1):
             progress(f"restoring {total:,} artifacts", self.artifacts + len(flaws), total)
             if flaw := self._bring_bundle(bundle, journal):
                 flaws[bundle] = flaw
             else:
-                self.artifacts += count
+                self.artifacts += artifact_count
             if number % _BATCH == 0:
                 journal.commit()
         journal.commit()
@@ -272,22 +279,28 @@ class RestoredContents:
 
         Return "" if it is complete, otherwise a description of what is missing.
         """
+        flaw = self._bring_blocks_of(bundle, journal)
+        if flaw and self._archive_error:  # the archive might have had the missing blocks
+            return f"{flaw}, and {self._archive_error.message}"
+        return flaw
+
+    def _bring_blocks_of(self, bundle: str, journal: RestoreJournal) -> str:
+        """Restore a bundle's root block and the blocks that it lists, and return the flaw."""
         try:
             root = self._bring_block(bytes.fromhex(bundle))
             digests = [] if root is None else copies.blocks_of(root)
         except (ValueError, PistageError):
             root = None
         if root is None:
-            flaw = "its index is missing"
-        else:
-            blocks = [copies.block_path(self._data_dir, digest) for digest in digests]
-            if all(map(Path.exists, blocks)) and _fingerprint(bundle, blocks) in journal:
-                return ""
-            lost = sum(self._bring_block(digest) is None for digest in digests)
-            if not lost:
-                journal.add(_fingerprint(bundle, blocks))
-            flaw = f"{lost} of its {len(digests)} blocks are missing" if lost else ""
-        return f"{flaw}, and {self._archive_error.message}" if flaw and self._archive_error else flaw
+            return "its index is missing"
+        blocks = [copies.block_path(self._data_dir, digest) for digest in digests]
+        if all(map(Path.exists, blocks)) and _fingerprint(bundle, blocks) in journal:
+            return ""
+        lost = sum(self._bring_block(digest) is None for digest in digests)
+        if lost:
+            return f"{lost} of its {len(digests)} blocks are missing"
+        journal.add(_fingerprint(bundle, blocks))
+        return ""
 
     def _bring_block(self, digest: bytes) -> bytes | None:
         """Make sure that the data directory has an intact block. Return it decompressed, or None if it is lost."""
@@ -314,11 +327,15 @@ class RestoredContents:
 
 def _fingerprint(name: str, paths: list[Path]) -> str:
     """Return a journal entry for verified files. It changes if any of them is added, removed or modified."""
-    return f"{name} {len(paths)} {max((path.lstat().st_ctime_ns for path in paths), default=0)}"
+    last_changed_ns = max((path.lstat().st_ctime_ns for path in paths), default=0)
+    return f"{name} {len(paths)} {last_changed_ns}"
 
 
 def _has_packs(backup: Path) -> bool:
-    """Return whether a backup has packs to read. Raise PistageError `storage` if they are useless without a catalog."""
+    """Return whether a backup has packs (tar files of logs and blocks) with an intact catalog of their contents.
+
+    Raise PistageError `storage` if the catalog is damaged or missing, and the packs have not been extracted by hand.
+    """
     if packs.has_intact_catalog(backup):
         return True
     unpacked_files = chain(backup.glob("logs/*/index"), backup.glob("files/*"))

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from pistage.api_types.logins import TerminalToken
     from pistage.client import Client
 
+#: An invitation link, such as `https://ci.example.org/login#CODE`. Anything from a slash after the code is ignored.
 _LINK: Final = re.compile(r"(?P<server>https?://[^#\s]+)/login#(?P<code>[\w-]+)(/\S*)?")
 
 
@@ -49,13 +50,20 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
     if link is not None and user is not None:
         raise click.UsageError("--user cannot be used with an invitation link")
     file = options.logins_file()
-    servers, invitation = _parse_invitation(link, config) if link is not None else (_servers_in(config), None)
+    invitation: str | None = None
+    if link is None:
+        servers = _servers_in(config)
+    else:
+        servers, invitation = _parse_invitation(link, config)
     previous_login = login_for(servers, read_logins(file))
+    # `config.origins` tells where each setting came from. A CA certificate from the saved logins may belong to another
+    # cluster, so it does not count as configured. Only that of a previous login to these servers is reused.
     is_ca_configured = config.origins["tls_ca"] not in {"default", origin_of_login(file)}
     if is_ca_configured:
         authorities = read_authority(config.settings)
     else:
         authorities = previous_login.tls_ca if previous_login else ""
+    # Only `--project` restricts the token. A default project from a file or a variable does not.
     project = config.settings.project if config.origins["project"] == "flag" else None
     write_logins(file, read_logins(file))  # Check that the file is writable before a single-use invitation is spent.
 
@@ -65,6 +73,7 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
             if invitation is None and user is None:
                 return await _log_in_by_code(client, project, has_browser=has_browser)
             _warn_if_in_clear(servers)
+            # Without `--user`, this is an invitation, for which the user chooses a password.
             password = _new_password() if user is None else _password(f"Password of {terminal.one_line(user)}: ")
             return await client.log_in(password, user=user, invitation=invitation, project=project)
 
@@ -93,6 +102,7 @@ def logout_verb(*, config: Config[ClientConfig]) -> None:
     write_logins(file, [one for one in logins if one is not login])
     signals.run(_revoke(login._replace(tls_ca=read_authority(config.settings))))
     stdio.print_message(f"{login.user} is logged out of {', '.join(login.servers)}")
+    # If the saved logins chose the server, the next login in the file takes over. Tell the user.
     if config.origins["server"] != origin_of_login(file):
         return
     remaining = read_logins(file)
@@ -144,6 +154,7 @@ async def _require_login_support(client: Client) -> None:
 
 
 async def _log_in_by_code(client: Client, project: str | None, *, has_browser: bool | None) -> TerminalToken:
+    """Show a code, and poll until the user has confirmed it in a browser. `has_browser` is None to auto-detect."""
     device_login = await client.begin_device_login(project)
     url = terminal.one_line(device_login.get("url") or client.server + device_login["path"])
     stdio.print_message(f"your code is {device_login['code']}", bold=True)
@@ -195,7 +206,7 @@ def _print_login_summary(login: SavedLogin, token: TerminalToken) -> None:
     expires_at = token["expires_at"]
     until = f", until {expires_at[:10]}" if expires_at else ""
     stdio.print_message(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
-    default_config = options.load_client(None, {})
+    default_config = options.load_client(None, {})  # what a command without `--config` or other options would use
     if login_for(default_config.settings.server, [login]) is None or not default_config.settings.server:
         reason = why_logins_are_ignored(default_config) or "commands are configured for another cluster"
         stdio.print_message(f"note: {reason}; add --server {login.servers[0]}", fg="yellow")

@@ -59,16 +59,23 @@ async def show_schedule(
 
 def _gaps(timeline: Timeline, row: Row, count: int) -> list[ScheduleGap]:
     periods = timeline.gaps(row["created_at"], last_past_time(row), count)
-    gaps = [(one.scheduled_time(""), one.state) for one in periods]
-    return [{"previous": time.previous, "at": time.at, "date": time.date, "state": state} for time, state in gaps]
+    gaps: list[ScheduleGap] = []
+    for period in periods:
+        time = period.scheduled_time(schedule_id="")  # only its times are shown, so it needs no id
+        gaps.append({"previous": time.previous, "at": time.at, "date": time.date, "state": period.state})
+    return gaps
 
 
 async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> ScheduleAnswer:
+    """Convert a schedule to its API form, with its next `count` times."""
     schedule: Schedule = codec.from_json(Schedule, row["spec"])
     last = await schedule_queries.fires(snapshot, row["id"], 1)
+    # The next times follow those that were already processed. Subtracting 1 ms includes a time that is due right now.
     since = max(row["decided_until"], wire.now_ms() - 1)
     backfill = await schedule_queries.backfill_progress(snapshot, row["id"])
     limit, window_ms = schedule.catch_up_bounds
+    # `stopped` is the reason why the schedule is stopped, if it is, and `stop` has the details. For a schedule of a
+    # repository, the stop is looked up at the repository.
     stopped = await dependent_queries.stop_reason_of_schedule(snapshot, row)
     owned_kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
     is_standalone = row["definition"].endswith(STANDALONE_SCHEDULE_SUFFIX)
@@ -123,15 +130,17 @@ def backfill_view(record: Backfill) -> BackfillAnswer:
 def next_times(schedule: Schedule, since: int, count: int) -> list[str]:
     """Return the next `count` scheduled times after `since`, without jitter."""
     try:
-        timer = Timer.of(schedule, 0.0)
+        timer = Timer.of(schedule, share=0.0)  # no share of the jitter
     except CronError:  # this machine does not know the time zone
         return []
     times: list[str] = []
-    at: int | None = since
-    while len(times) < count and at is not None:
-        at = next_after(timer.cron, timer.zone, at)
-        if at is not None:
-            times.append(rfc3339(at))
+    previous = since
+    while len(times) < count:
+        at = next_after(timer.cron, timer.zone, previous)
+        if at is None:  # the schedule never fires again
+            break
+        times.append(rfc3339(at))
+        previous = at
     return times
 
 
@@ -173,6 +182,7 @@ async def show_rule(replica: Replica, project: str, name: str) -> FollowingDefin
 
 
 async def rule_view(snapshot: Snapshot, row: Row, count: int = 1) -> FollowingDefinition:
+    """Convert an `after` rule to its API form, with its latest `count` firings."""
     rule: AfterRule = codec.from_json(AfterRule, row["spec"])
     return {
         "id": row["id"],

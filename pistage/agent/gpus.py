@@ -58,13 +58,13 @@ def _of_nvidia(root: Path) -> tuple[Gpu, ...]:
 
 
 def _of_amd(root: Path) -> tuple[Gpu, ...]:
-    if not (root / KFD[1:]).exists():
+    if not (root / KFD.removeprefix("/")).exists():
         return ()  # without it the card can display, but not compute
     texts = [_text(node) for node in (root / "sys/class/kfd/kfd/topology/nodes").glob("*/properties")]
     if texts:
         matches = map(_RENDER_NODE.search, texts)
         minors = sorted(int(match[1]) for match in matches if match)
-    else:
+    else:  # without the driver's topology files, go by the device nodes
         suffixes = (node.name.removeprefix("renderD") for node in (root / "dev/dri").glob("renderD*"))
         minors = sorted(int(suffix) for suffix in suffixes if suffix.isdigit())
     return tuple(Gpu(vendor="amd", id=f"/dev/dri/renderD{minor}", index=i) for i, minor in enumerate(minors))
@@ -104,6 +104,7 @@ def gpus_to_offer(found: Sequence[Gpu], wanted: int | None) -> tuple[Gpu, ...]:
     """
     if wanted is None:
         return tuple(found)
+    # The engine must know the additional GPUs by the same kind of name as the detected ones: CDI names or indexes.
     prefix = CDI_GPU_PREFIX if found and found[0].engine_name.startswith(CDI_GPU_PREFIX) else ""
     unseen = (
         Gpu(vendor="nvidia", id=str(index), index=index, engine_name=f"{prefix}{index}")
@@ -121,9 +122,9 @@ def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, 
     match has_any:
         case "nvidia":
             ids = ",".join(gpu.id for gpu in gpus)
-            return {"CUDA_VISIBLE_DEVICES": ids, "NVIDIA_VISIBLE_DEVICES": ids or "void"}
+            return {"CUDA_VISIBLE_DEVICES": ids, "NVIDIA_VISIBLE_DEVICES": ids or "void"}  # NVIDIA's word for no GPU
         case "amd":
-            # HIP numbers only the GPUs that ROCR leaves visible, so its list always starts at 0.
+            # AMD's API (HIP) numbers only the GPUs that its runtime (ROCR) leaves visible, so that list starts at 0.
             indexes = ",".join(str(gpu.index) for gpu in gpus)
             return {"ROCR_VISIBLE_DEVICES": indexes, "HIP_VISIBLE_DEVICES": ",".join(map(str, range(len(gpus))))}
         case None:
@@ -163,8 +164,8 @@ class GpuPool:
 
         A GPU may be given by its id or by its Container Device Interface (CDI) name.
         """
-        ids_of = {name: gpu.id for gpu in self._gpus.values() for name in _cdi_names(gpu)}
-        self._holders[holder] = tuple(ids_of.get(one, one) for one in ids)
+        ids_by_cdi_name = {name: gpu.id for gpu in self._gpus.values() for name in _cdi_names(gpu)}
+        self._holders[holder] = tuple(ids_by_cdi_name.get(one, one) for one in ids)
 
     def holders(self, prefix: str) -> list[str]:
         """Return the names under which GPUs are currently allocated, limited to names that start with `prefix`."""

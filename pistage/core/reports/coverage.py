@@ -62,7 +62,10 @@ class CoverageReport:
         return of_marks + of_blocks
 
     def reader(self, path: str = "", written_ns: int = 0) -> CoverageReader:
-        """Return a parser that adds the report at `path`. Reports with different paths need `merge_files`."""
+        """Return a parser that adds the report at `path`. `written_ns` is not used for coverage.
+
+        The source files of reports with different paths are counted separately until `merge_files` is called.
+        """
         self._path = path
         self.bases = ()
         return CoverageReader(self)
@@ -116,7 +119,9 @@ class CoverageReport:
         if place not in self._blocks and len(self._blocks) >= _BLOCKS_MAX:
             raise ReportError("covers too many blocks")
         self.marked += 1
-        self._blocks[place] = max(self._blocks.get(place, -statements), statements if is_covered else -statements)
+        signed_count = statements if is_covered else -statements
+        # A covered block has a positive count, so `max` keeps it covered.
+        self._blocks[place] = max(self._blocks.get(place, signed_count), signed_count)
 
 
 class CoverageReader:
@@ -172,9 +177,9 @@ class _Xml:
 
     def __init__(self, report: CoverageReport) -> None:
         self._report = report
-        self._open: list[tuple[str, Mapping[str, str]]] = []
-        self._file: str | None = None
-        self._source = ""
+        self._open: list[tuple[str, Mapping[str, str]]] = []  # name and attributes of each open element, root first
+        self._file: str | None = None  # the source file of the next <line> elements, or None to ignore them
+        self._source = ""  # the text of the current <source> element, which names a source directory
         self._events = XmlEvents(self._begin, self._end, self._write)
 
     def feed(self, data: bytes) -> None:
@@ -207,10 +212,12 @@ class _Xml:
             self._source = ""
 
     def _write(self, text: str) -> None:
-        if self._open[-1][0] == "source":
+        innermost, _ = self._open[-1]
+        if innermost == "source":
             self._source = (self._source + text)[:PATH_CHARS_MAX]
 
     def _line(self, attributes: Mapping[str, str]) -> None:
+        """Record a <line>. Cobertura has `number` and `hits`, JaCoCo `nr` and `ci`, and Clover `num` and `count`."""
         number = attributes.get("number") or attributes.get("nr") or attributes.get("num", "")
         # Clover also lists the first line of each method, and for Java it has true and false counts for a condition
         # instead of one count.
@@ -255,7 +262,7 @@ class _Lcov(_Lines):
 
     def read(self, line: bytes) -> None:
         if line.startswith(b"SF:"):
-            self._file = line[3:].decode("utf-8", "replace")
+            self._file = line.removeprefix(b"SF:").decode("utf-8", "replace")
             self._is_in_record = True
         elif line == b"end_of_record":
             self._is_in_record = False

@@ -89,8 +89,7 @@ class SecretStore:
         supports_secrets = self._replica.command_version > versions.FIRST
         if not supports_secrets or not self._keys:
             return False
-        current_fingerprint = next(iter(self._keys))
-        return self._others_have(current_fingerprint)
+        return self._others_have(self._current_key.fingerprint)
 
     async def refuse_foreign_key(self) -> None:
         """Raise PistageError `usage` if this master's keys cannot decrypt the stored secrets.
@@ -119,6 +118,9 @@ class SecretStore:
         If `value` is None, the existing value is retained. The callback `rule` receives the secret's current access
         rule and returns the new access rule.
 
+        `is_renewal` gives the secret back to a repository or branch that was suspended because its name may have been
+        reused. A `create_key` makes the request create-only, and identifies its retries, which have no effect.
+
         Raises PistageError `conflict` if this master has no cluster key, or if a request with a `create_key` would
         replace the secret. Raises `not_found` if a new secret has no value.
         """
@@ -130,7 +132,7 @@ class SecretStore:
                 newest = await secret_queries.newest_data_key(snapshot)
                 floor = await counted_from(snapshot)
                 if create_key and await create_only_queries.has_created(snapshot, create_key):
-                    return
+                    return  # this is a retry of a request that has succeeded
                 if create_key and known is not None:
                     raise _exists(name)
                 if value is None:
@@ -149,7 +151,8 @@ class SecretStore:
                     new_key=new_key,
                     is_renewal=is_renewal,
                     keeps_value=keeps_value,
-                    # Older masters reject the command too if the secret appears meanwhile, because of its version.
+                    # Older masters lack this field. If the secret was created meanwhile, they still reject the
+                    # command, because its version number is then no longer the next one.
                     create_key=create_key if self._replica.command_version >= versions.REPOSITORY_VALUES_SINCE else "",
                 )
             )
@@ -201,7 +204,7 @@ class SecretStore:
         """
         if not self._keys:
             raise self.missing_key()
-        key = next(iter(self._keys.values())).derive(_NAMES)
+        key = self._current_key.derive(_NAMES)
         return hmac.new(key, value.encode(), hashlib.sha256).hexdigest()[:32]
 
     @asynccontextmanager
@@ -325,8 +328,13 @@ class SecretStore:
 
     # --- keys ----------------------------------------------------------------------------------------------------
 
+    @property
+    def _current_key(self) -> ClusterKey:
+        """Return the cluster key that is used for encrypting. This master must have a key."""
+        return next(iter(self._keys.values()))
+
     def _create_data_key(self) -> DataKey:
-        wrapping = next(iter(self._keys.values()))
+        wrapping = self._current_key
         key_id = wire.new_id()
         key = os.urandom(KEY_BYTES)
         self._opened[key_id] = key
@@ -352,6 +360,10 @@ class SecretStore:
         return self._opened[key_id]
 
     def _sealed(self, key_id: str, value: bytes, project: str, name: str, version: int) -> SealedSecret:
+        """Encrypt a value with the data key `key_id`, which must already be in `_opened`.
+
+        The project, name and version are associated data: decryption fails unless it is given the same ones.
+        """
         sealed = seal(self._opened[key_id], value, project, name, version)
         return SealedSecret(project=project, name=name, version=version, data_key=key_id, sealed=sealed)
 

@@ -25,10 +25,12 @@ _Rule = tuple[str, str, str]
 _NOT: Final = "!"
 _SEPARATORS: Final = re.compile(r"[,;\s]+")
 _RARE: Final = "\ue000"  # a character that no pattern contains
-_VARIABLE: Final[_Rule] = (r".*\$[\w{(].*", "has a variable, which is not expanded", "write the name itself")
+_HAS_VARIABLE: Final = "has a variable, which is not expanded"
+_WRITE_NAME: Final = "write the name itself"
+#: The rules for branch and tag names, which apply to every event.
 _OF_NAMES: Final[Sequence[_Rule]] = (
     (r".*[,;].*", "is read as one name", "write a list: {parts}"),
-    _VARIABLE,
+    (r".*\$[\w{(].*", _HAS_VARIABLE, _WRITE_NAME),  # $NAME, ${NAME} or $(command)
     (
         r"(?:refs/)?(?:remotes/[^/]+|origin)/(.+)",
         "names a remote, but the Git provider has no such prefix",
@@ -89,10 +91,11 @@ _RULES: Final[dict[str, Sequence[_Rule]]] = {
     "paths": (
         (r".*[,;].*", "is read as one path", "write a list: {parts}; for a comma in a name, write [,]"),
         (r".*\s.*", "is read as one path", "write a list: {parts}; for a space in a name, write [ ]"),
-        (r"\$[A-Z_]{2}.*|.*\$\{.*", *_VARIABLE[1:]),
+        (r"\$[A-Z_]{2}.*|.*\$\{.*", _HAS_VARIABLE, _WRITE_NAME),  # $HOME at the start, or ${NAME} anywhere
         (r"(?:~|\.git)(?:/.*)?", "is not among the files of a commit", "write a path from the root of the repository"),
         (r"(.+)/\.\.\.", "ends with '...', which is not a wildcard", "write '{1}' to match the whole directory"),
         (r":(?:!|\(exclude\))(.+)", "is a Git pathspec", "write '!{1}'"),
+        # An extended glob, such as `@(a|b)`.
         (r".*[@+!]\(.*\).*", "is not a plain pattern", "write it with *, ?, [0-9] and **"),
     ),
 }
@@ -108,7 +111,7 @@ def check_events(report: DocumentReport, node: Node | None, events: Events | Non
     filters = {str(kind): one for kind, one in events.filters.items()} | {"paths": events.paths}
     for key, one in filters.items():
         value = node.get(key)
-        if one is not None and value is not None and one != NameFilter():
+        if one is not None and value is not None and one != NameFilter():  # the default filter needs no check
             _check_patterns(report, value, one, key, f"on.{key}")
             _check_exclusions(report, value, one, key)
     for event, files in events.changed.items():
@@ -155,7 +158,7 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
     A list that starts with `!` implicitly starts with `**`.
     """
     later: list[tuple[str, re.Pattern[str]]] = []  # the exclusions after the current pattern; the loop goes backwards
-    matches_anything = False
+    matches_anything = False  # some pattern after the current one still has an effect
     # Each pattern with its node. The implicit `**` has none.
     patterns: list[tuple[ScalarNode | None, str]] = [*_written(node, names)]
     if names.patterns[0].startswith(_NOT):
@@ -164,6 +167,8 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
         if pattern.startswith(_NOT):
             later.append((pattern, expression_of(pattern.removeprefix(_NOT), is_whole=key != "paths")))
             continue
+        # A path without `*` is taken for a directory if a later pattern excludes something below it, as in
+        # [docs, '!docs/old']. Its samples are then files in that directory.
         is_plain_path = key == "paths" and "*" not in pattern
         is_directory = is_plain_path and any(one.startswith(f"{_NOT}{pattern}/") for one, _ in later)
         samples = _samples_of(f"{pattern}/**" if is_directory else pattern)
@@ -172,7 +177,7 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
         elif item is not None:
             message = f"everything that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
             report.warn(item, NEVER_MATCHES, message, "the last match decides: put it after the '!', or narrow that")
-        elif not matches_anything:
+        elif not matches_anything:  # the implicit `**` is excluded, and no written pattern adds anything
             report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
 
 
@@ -187,7 +192,8 @@ def _samples_of(pattern: str) -> Iterator[str]:
     to exclude every match.
     """
     members = {one: _members_of(one) for one in dict.fromkeys(CHARACTER_CLASS.findall(pattern))}
-    # Each sample has a text for `*`, and a number of directories for `**`.
+    # Each sample has a text for `*`, and a number of directories for `**`. `_RARE` stands for an arbitrary character,
+    # which only a wildcard in an exclusion can match. `pick` makes each sample use another member of a character class.
     for pick, (star, depth) in enumerate(((_RARE, 1), (_RARE * 20, 8), ("", 0), (_RARE, 0))):
         text = _with_members(pattern, members, pick)
         parts: list[str] = []

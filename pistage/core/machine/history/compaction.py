@@ -21,15 +21,21 @@ from pistage.core.plans.secrets import KEPT_PASSWORD
 _UNPLACED: Final = (
     "(SELECT COUNT(*) FROM task INDEXED BY task_unplaced WHERE unplaced_at IS NOT NULL AND run_id = run.id)"
 )
-# The arguments of `json_object`: each state, then the number of tasks in it. The counts come from indexes, without
-# reading the task rows. A matrix counts as one task until its jobs are created, and then only the jobs count, so the
-# second query subtracts the matrices that have jobs. The same applies to a call and its members.
+# What to add to the count of a state, in order to move the unplaced tasks from `running` to `queued`.
+_CORRECTIONS: Final = {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}
+# The arguments of `json_object`. For each state, they have this form:
+#
+#     'STATE', (tasks in the state) - (matrices and calls in the state that have been expanded) [correction]
+#
+# A matrix counts as one task until its jobs are created, and then only the jobs count. The same applies to a call and
+# its members. Both have `legs_max`; a job names its matrix in `leg_of`, and a member names its call in `call_of`. The
+# counts come from indexes, without reading the task rows.
 _COUNTED: Final = ", ".join(
     f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
     f" - (SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
     " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position"
     " UNION ALL SELECT 1 FROM task AS member WHERE member.run_id = matrix.run_id AND member.call_of = matrix.position))"
-    + {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}.get(state, "")
+    + _CORRECTIONS.get(state, "")
     for state in State
 )
 #: SQL expression: the number of tasks of `run` in each state, as a JSON object.
@@ -46,11 +52,16 @@ DETAILS_BYTES: Final = f"""
  + (SELECT COUNT(*) * {_EVENT_BYTES} FROM (
       SELECT 1 FROM event WHERE run_id = run.id LIMIT {limits.COMPACTED_BYTES_MAX // _EVENT_BYTES + 1})))
 """
+# Selects a finished run that is not compacted yet. Only a compacted run has `task_counts`.
 _RUN: Final = f"""
 SELECT {TASK_COUNTS}, {DETAILS_BYTES}, source FROM run
 WHERE id = ? AND finished_at IS NOT NULL AND task_counts IS NULL
 """
-# Passwords must stay where `ReplaceTexts` can overwrite them, until the cluster is able to encrypt them.
+# Selects a row if a task of the run has an unencrypted registry password. Such passwords must stay where `ReplaceTexts`
+# can overwrite them, until the cluster is able to encrypt them.
+# - `instr` is a cheap test that avoids parsing most tasks, and `json_valid` guards against a damaged one.
+# - `json_tree` yields each value (`atom`) with its `key` and the `path` of its object.
+# - A value that starts with `KEPT_PASSWORD` is only a reference to an encrypted password.
 _HAS_PLAIN_PASSWORD: Final = f"""
 SELECT 1 FROM task WHERE run_id = ? AND instr(spec, '"password":"') AND EXISTS (
   SELECT 1 FROM json_tree(IIF(json_valid(spec), spec, '{{}}'))
@@ -62,6 +73,7 @@ WITH RECURSIVE retried (id) AS (
   {} UNION SELECT retry_of FROM retried JOIN run USING (id) WHERE retry_of IS NOT NULL)
 SELECT id FROM retried
 """
+# Selects the column `{}` of the unfinished runs.
 _UNFINISHED: Final = "SELECT {} FROM run WHERE state IN ('pending', 'queued', 'running')"
 # Selects the runs that unfinished runs read: those that they retry, and those whose tasks they have taken over.
 _IN_USE: Final = f"""
@@ -83,7 +95,7 @@ def compact(tx: Transaction, command: c.CompactRuns) -> dict[str, object]:
             continue
         task_counts, size, source = row
         if run_id in in_use:
-            _postpone(tx, run_id, tx.at)
+            _postpone(tx, run_id, tx.at)  # try again after the usual wait
         elif size > limits.COMPACTED_BYTES_MAX or tx.db.execute(_HAS_PLAIN_PASSWORD, (run_id,)).fetchone():
             _postpone(tx, run_id, INSTANT_MAX)
         else:
@@ -108,5 +120,8 @@ def reconsider(tx: Transaction, run_id: str) -> None:
 
 
 def _postpone(tx: Transaction, run_id: str, to: int) -> None:
-    """Restart the wait before a run is compacted at the time `to`. INSTANT_MAX postpones it until `reconsider`."""
+    """Make the wait before a run's compaction start anew at the time `to`.
+
+    With INSTANT_MAX, the run is not compacted until `reconsider` is called.
+    """
     tx.db.execute("UPDATE run SET postponed_to = ? WHERE id = ?", (to, run_id))

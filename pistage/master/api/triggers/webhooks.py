@@ -119,7 +119,8 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         if errors:
             raise _refusal(errors[0].message, errors[0].hint, map(finding_view, findings))
         warnings = [*map(finding_view, findings), *await self._refuse_unless_runnable(sent, webhook, project)]
-        secret_if_new = secrets.token_urlsafe(32)
+        # This secret is used if the request has none, and the webhook is either new or must get a new secret.
+        generated_secret = secrets.token_urlsafe(32)
         owner = self.callers.owner_of(request)
         is_renewed = await self._needs_new_secret(project, name, sent.secret)
         # Masters of the first release cannot store the exact spelling of a number such as 3.10.
@@ -132,15 +133,15 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
             known_by=self.callers.known_by_of(request, self.replica.command_version),
             name=name,
             webhook=replace(webhook, **to_stored(webhook.parameters, is_exact=is_exact)),
-            secret=secret_if_new if is_renewed else sent.secret,
-            secret_if_new=secret_if_new,
+            secret=generated_secret if is_renewed else sent.secret,  # None keeps an existing webhook's secret
+            secret_if_new=generated_secret,
             source=source,
             action=sent.action,
             create_key=create_key_of(request),
         )
         is_new = bool((await self.credentials.put_webhook(command)).value["is_new"])
         is_secret_generated = is_renewed or (is_new and sent.secret is None)
-        secret_field: WebhookAnswer = {"secret": secret_if_new} if is_secret_generated else {}
+        secret_field: WebhookAnswer = {"secret": generated_secret} if is_secret_generated else {}
         shown = await self._shown(project, name)
         return http.answer(
             shown | {"is_new": is_new, "warnings": warnings} | secret_field, status=201 if is_new else 200
@@ -180,6 +181,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         an invalid constant or a missing parameter.
         """
         planner = self.planner
+        # `inputs` get their values from each delivery's payload. `parameters` are the fixed values in `with`.
         given = dict(webhook.inputs) | dict(webhook.parameters)
         submission = Submission(sent.definition or "", sent.action, given, from_payload=tuple(webhook.inputs))
         found = await planner.lint(submission, project)
@@ -188,7 +190,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         text = sent.definition
         if sent.action is not None:
             text = (await planner.find_action(sent.action, project)).text
-        declared = await asyncio.to_thread(declared_inputs, text or "")
+        declared = await asyncio.to_thread(declared_inputs, text or "")  # None if the pipeline declares no `inputs`
         if declared is not None:
             _refuse_secret(declared, webhook.parameters)
             faults = check_inputs(declared, webhook.parameters, pending=tuple(webhook.inputs)).faults
@@ -252,15 +254,15 @@ async def _stop_reason(snapshot: Snapshot, row: Row) -> str:
 
 async def _view(snapshot: Snapshot, row: Row) -> WebhookAnswer:
     webhook: Webhook = codec.from_json(Webhook, row["spec"])
-    definition = None
+    pipeline_name = None
     if row["action"] is None:
-        definition, _ = await asyncio.to_thread(name_and_notify, row["source"])
+        pipeline_name, _ = await asyncio.to_thread(name_and_notify, row["source"])
     return {
         "id": row["id"],
         "name": row["name"],
         "project": row["project"],
         "path": http.in_project(f"/hooks/{quote(row['name'], safe='')}", row["project"]),
-        "definition": definition,
+        "definition": pipeline_name,
         "action": row["action"],
         "owner": row["owner"],
         "stopped": await _stop_reason(snapshot, row),

@@ -160,7 +160,8 @@ def state_after_answer(status: int) -> NoticeState:
     """
     if 200 <= status < 300:
         return NoticeState.DELIVERED
-    return NoticeState.WAITING if status >= 500 or status in (408, 425, 429) else NoticeState.GIVEN_UP
+    is_temporary = status >= 500 or status in (408, 425, 429)  # Request Timeout, Too Early, Too Many Requests
+    return NoticeState.WAITING if is_temporary else NoticeState.GIVEN_UP
 
 
 def explanation_in(response_body: bytes) -> str:
@@ -178,9 +179,12 @@ def retry_delay_ms(tries: int, share: float, asked_ms: int | None = None) -> int
     number from 0 to 1. `asked_ms` is the delay that the recipient requested, up to one hour, and is a minimum.
     """
     quadruplings = min(tries - 1, 30)
-    uncapped_ms: int = limits.NOTICE_WAIT_MIN_MS << (2 * quadruplings)
-    wait = round(min(limits.NOTICE_WAIT_MAX_MS, uncapped_ms) * (0.8 + 0.4 * share))
-    return wait if asked_ms is None else max(wait, min(asked_ms, limits.NOTICE_RETRY_AFTER_MAX_MS))
+    uncapped_ms: int = limits.NOTICE_WAIT_MIN_MS << (2 * quadruplings)  # each shift by two bits multiplies by four
+    jitter = 0.8 + 0.4 * share
+    backoff_ms = round(min(limits.NOTICE_WAIT_MAX_MS, uncapped_ms) * jitter)
+    if asked_ms is None:
+        return backoff_ms
+    return max(backoff_ms, min(asked_ms, limits.NOTICE_RETRY_AFTER_MAX_MS))
 
 
 #: Anything other than printable ASCII, and the punctuation that a URL must percent-encode.
@@ -225,7 +229,7 @@ def _problem_of_parts(parts: SplitResult, host: str) -> str | None:
     if not _HOST_AND_PORT.fullmatch(parts.netloc) or any(len(label) > 63 for label in host.split(".")):
         return "has no valid host"
     try:
-        literal_in(host)
+        literal_in(host)  # called only for its error
     except ValueError:
         return "has a host that is neither a name nor an address; write addresses as 192.0.2.7 or [2001:db8::7]"
     return None

@@ -49,32 +49,39 @@ class ContainerTools:
         self._directory = directory
         self._has_secrets = has_secrets
         self._ca_bundle = executor.provisions.ca_bundle
-        # A file written through the container. Mounting a cache uses it to check the overlay and to learn the owner.
+        # The path of a file that `_write_ca_bundle` creates in the container. When a cache is mounted, this known file
+        # serves to check the container's overlay and to learn which user owns its files.
         self._witness = f"{tools_directory(tools.step.tools)}/ca.pem"
         self._facts: dict[Tool, ToolFacts] = {}
-        self._bundles: dict[ToolEnvironment, str] = {}  # "" if there is no cache
+        self._bundles: dict[ToolEnvironment, str] = {}  # "" if there is no cache; absent if not yet looked up
         self._installed: set[ToolEnvironment] = set()
         self._errors: dict[ToolEnvironment, ExecutionError] = {}
 
     async def provide(self, sets: Collection[ToolSet]) -> dict[ToolSet, ProvidedTools | ExecutionError]:
-        """Provide the tools of each step, or return why they are missing. Raise ExecutionError if all are.
+        """Provide the tools of each step, or return why they are missing.
 
-        Call `ToolInstallation.probe` first.
+        Raise ExecutionError for a failure that affects all steps. Call `ToolInstallation.probe` first.
         """
         every = sorted({tool for tools in sets for tool in tools})
-        await all_of((self._write_ca_bundle(sets), *map(self._look_up, every)))  # the container may have to start
-        outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
+        # The first write may have to wait for the container to start, so look into the caches meanwhile.
+        await all_of((self._write_ca_bundle(sets), *map(self._look_up, every)))
         await self._learn_facts(every)
+
+        # A set has failed if one of its tools could not be installed alone. Only the others are laid out.
         errors = {tools: self._error_among(map(ToolEnvironment.of, tools)) for tools in sets}
         failed = {tools: error for tools, error in errors.items() if error}
+        # `layout` maps each set to its `places`, which map each of its tools to an environment.
         layout = lay_out([tools for tools in sets if tools not in failed], self._facts)
         links = links_of(layout, self._facts)
         environments = list(dict.fromkeys(one for places in layout.values() for one in places.values()))
         await self._keep_only(environments)
-        await self._tools.write({}, links)
+        await self._tools.write({}, links)  # no files, only the links
+
+        outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
         for tools, error in failed.items():
             former = await self._restore_former(tools, error)
             outcomes[tools] = error if former is None else former
+
         await self._provide_environments(environments)
         complete = [places for places in layout.values() if not self._error_among(places.values())]
         await self._tools.link_libraries([one for places in complete for one in libraries_to_link(places, self._facts)])
@@ -97,7 +104,8 @@ class ContainerTools:
             with self._noting_error(alone):
                 progress = f" ({number} of {len(unknown)})" if len(unknown) > 1 else ""
                 packages = await self._install(alone, progress)
-                self._facts[tool] = packages.facts_of(tool[0])
+                name, _version = tool
+                self._facts[tool] = packages.facts_of(name)
 
     async def _look_up(self, tool: Tool) -> None:
         """Learn a tool's facts from the caches: first look for its environment with plain facts, then for its facts."""
@@ -112,7 +120,7 @@ class ContainerTools:
 
     async def _keep_only(self, environments: Collection[ToolEnvironment]) -> None:
         """Remove what was installed only to learn its facts, and store the facts that no other cache implies."""
-        for alone in self._installed:
+        for alone in self._installed:  # so far, only `_learn_facts` has installed anything
             (tool,) = alone.tools
             if not self._facts[tool].is_plain or alone not in environments:
                 await self._caches.store_facts(self._facts_hash_of(tool), self._facts[tool])
@@ -142,8 +150,9 @@ class ContainerTools:
         await self.show(f"storing tools: {_names_in(environment)}")
         self._bundles[environment] = await self._caches.store(self._tools, environment, self._hash_of(environment))
 
-    async def _install(self, environment: ToolEnvironment, count: str = "") -> InstalledPackages:
-        await self.show(f"installing tools{count}: {_names_in(environment)}")
+    async def _install(self, environment: ToolEnvironment, progress: str = "") -> InstalledPackages:
+        """Install an environment. `progress`, such as " (1 of 3)", is added to the status that users see."""
+        await self.show(f"installing tools{progress}: {_names_in(environment)}")
         if not self._tools.has_installer:
             channel = channels_in(self._executor.provisions.installer_env)[-1]
             build = MICROMAMBA_BUILDS[self._tools.machine]
@@ -158,6 +167,7 @@ class ContainerTools:
         if error.failure is not FailureClass.PULL:
             return None
         whole = ToolEnvironment(root=tools_directory(tools), tools=tools)
+        # This is the `files_hash` that 0.6 computed, from the directory without its leading slash.
         files_hash = f"{TOOLS_KEY}-{self._tools.identity_of(whole.root[1:])}:"
         if not (bundle := await self._caches.find(files_hash)):
             return None
@@ -165,17 +175,20 @@ class ContainerTools:
             return None
         versions = (await self._tools.read(f"{whole.prefix}/.versions")).decode(errors="replace")
         packages = {one.rsplit("-", 2)[0] for one in versions.split()}  # each word is NAME-VERSION-BUILD
-        unnamed = packages - {name for name, _ in tools}
+        dependencies = packages - {name for name, _ in tools}
         # All programs of such an environment precede the image's, so a language that came only as a dependency would
         # replace that of the image.
-        if LANGUAGES & unnamed:
+        if LANGUAGES & dependencies:
             return None
         if self._executor.provisions.ca_bundle:
             await self._tools.trust_in_java([whole], self._ca_bundle)
         return ProvidedTools(bundles={files_hash: bundle})
 
     def _hash_of(self, environment: ToolEnvironment) -> str:
-        """Return an environment's `files_hash`. That of a lone tool shows whether its facts are plain."""
+        """Return an environment's `files_hash`. That of a lone tool shows whether its facts are plain.
+
+        Facts that are not known yet count as plain, which is the guess that `_look_up` tries first.
+        """
         is_plain = len(environment.tools) == 1 and self._facts.get(environment.tools[0], ToolFacts()).is_plain
         identity = self._tools.identity_of([environment.root, match_specs(environment.tools), is_plain])
         return f"{TOOLS_LAYOUT}{identity}:"

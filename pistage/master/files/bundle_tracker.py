@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 #: Bundles or blocks per step.
 PAGE: Final = 500
-#: Names are digests, so the first few bundles are a random sample of all.
+#: The number of bundles in a spot check. Names are digests, so the first few bundles are a random sample of all.
 SAMPLE: Final = 32
 #: For this long, a master remembers work for the archive in case it becomes the leader.
 ARCHIVE_WORK_KEPT_S: Final = 86_400.0
@@ -56,7 +56,8 @@ class BundleTracker:
         self._changed: set[str] = set()
         self._reported: set[str] = set()  # bundles already reported as lost
         self._lock = asyncio.Lock()
-        self.fetched = self.deferred = 0
+        self.fetched = 0
+        self.deferred = 0
         replica.on_applied(self._on_applied)
         replica.on_installed(index.invalidate)
 
@@ -82,21 +83,25 @@ class BundleTracker:
                     await self._update(names[-PAGE:])
                     del names[-PAGE:]
             finally:
-                self._changed.update(names)
+                self._changed.update(names)  # after an error, keep the unprocessed names for the next call
 
     async def knows_all_blocks(self) -> bool:
         """Return whether the index has the blocks of every artifact. Until then, nothing may be deleted."""
         unread = await self._blocks.run(lambda: self.index.failed(1, is_unread=True))
-        return self.index.compared_to is None and not unread
+        is_comparison_complete = self.index.compared_to is None
+        return is_comparison_complete and not unread
 
     async def compare(self) -> None:
-        """Compare the next page of bundles with the state, unless all have been compared."""
+        """Compare the next page of bundles with the state, unless all have been compared.
+
+        `index.compared_to` is the name of the last bundle compared. It is "" at the start, and None at the end.
+        """
         after = self.index.compared_to
         if after is not None:
             invalidations = self.index.invalidations
             last = await self.check(after, is_thorough=False)
             if self.index.invalidations == invalidations:  # otherwise the comparison has been restarted meanwhile
-                self.index.compared_to = last or None  # None means that it is complete
+                self.index.compared_to = last or None  # `check` returns "" after the final page
 
     async def compare_all(self) -> None:
         """Finish the comparison with the state, without pauses."""
@@ -131,10 +136,10 @@ class BundleTracker:
                 if error is not None and error.code in TRANSIENT_CODES:
                     self._files.damaged.add(digest)
         while names := await self._blocks.run(lambda: self.index.failed(PAGE, is_unread=is_unread)):
-            fetched = self.fetched
+            fetched_before = self.fetched
             async with self._lock:
                 await self._update(names)
-            if self.fetched == fetched:
+            if self.fetched == fetched_before:
                 return
 
     async def _update(self, names: Sequence[str]) -> None:
@@ -145,17 +150,14 @@ class BundleTracker:
             # For each bundle that is in use: the time of its newest artifact, or None if only caches use it.
             stored = await file_queries.stored_bundles(snapshot, names)
         if self.index.has_archive:
-            since_ms = self._replica.now_ms() - ARCHIVE_WORK_KEPT_S * 1000
-            recent = [name for name, at in stored.items() if (at or 0) > since_ms]
-            new = [name for name in recent if DIGEST.fullmatch(name)]
-            queued = dict.fromkeys(map(bytes.fromhex, new), time.time())
-            await self._blocks.run(self.index.enqueue, BlockQueue.ARCHIVE, queued)
-        incomplete: list[str] = []
+            await self._queue_for_archive(stored)
+        incomplete: list[str] = []  # `_read` fills this while `record` consumes it
         await self._blocks.run(self.index.record, self._read(names, stored, incomplete))
         errors: dict[str, PistageError] = {}
         for begin in range(0, len(incomplete), _FETCHED_AT_ONCE):
             some = incomplete[begin : begin + _FETCHED_AT_ONCE]
-            for name, (digests, error) in zip(some, await asyncio.gather(*map(self._repair, some)), strict=True):
+            results = await asyncio.gather(*map(self._repair, some))
+            for name, (digests, error) in zip(some, results, strict=True):
                 # Lost caches are ignored: the next step that uses one stores it again.
                 is_artifact = stored[name] is not None
                 if error is not None and (is_artifact or error.code in TRANSIENT_CODES):
@@ -166,6 +168,14 @@ class BundleTracker:
                 await self._blocks.run(self.index.record, [(name, recorded)], has_failed)
         self.deferred += sum(error.code in TRANSIENT_CODES for error in errors.values())
         await self._report_errors(names, errors)
+
+    async def _queue_for_archive(self, stored: Mapping[str, int | None]) -> None:
+        """Queue the bundles of recent artifacts for the archive. `stored` is as in `_update`."""
+        since_ms = self._replica.now_ms() - ARCHIVE_WORK_KEPT_S * 1000
+        recent = [name for name, at in stored.items() if (at or 0) > since_ms]
+        valid = [name for name in recent if DIGEST.fullmatch(name)]
+        queued = dict.fromkeys(map(bytes.fromhex, valid), time.time())
+        await self._blocks.run(self.index.enqueue, BlockQueue.ARCHIVE, queued)
 
     def _read(
         self, names: Sequence[str], stored: Mapping[str, int | None], incomplete: list[str]
@@ -201,11 +211,11 @@ class BundleTracker:
         except ValueError:
             return [], PistageError(Code.INVALID, f"{name[:100]!r} is not a digest")
         missing = await self._blocks.run(self._missing, digests)
-        first = None
+        first_error = None
         for begin in range(0, len(missing), _FETCHED_AT_ONCE):
             errors = await asyncio.gather(*map(self._fetch, missing[begin : begin + _FETCHED_AT_ONCE]))
-            first = first or next(filter(None, errors), None)
-        return digests, first
+            first_error = first_error or next(filter(None, errors), None)
+        return digests, first_error
 
     async def _root(self, digest: bytes) -> bytes:
         """Read a root block, and store it here. Every master stores every root, to build its index from local data."""

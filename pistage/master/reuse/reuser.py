@@ -76,7 +76,8 @@ class ReuseDecider:
 
         Return whether any decision was proposed through Raft.
         """
-        return any([await self._decide(run_id) for run_id in await self._due()])
+        proposed = [await self._decide(run_id) for run_id in await self._due()]
+        return any(proposed)
 
     async def _due(self) -> list[str]:
         async with self._replica.reader.single() as snapshot:
@@ -85,11 +86,13 @@ class ReuseDecider:
         return [run_id for run_id, is_held in runs.items() if not is_held]
 
     def _is_new(self, outcome: Outcome) -> bool:
+        """Return whether a command may have brought new work: tasks became due, or a concurrency group has room."""
         if outcome.has_due_tasks:
             return True
         return self._has_held and any(isinstance(one, RunEnded) for one in outcome.changes)
 
     async def _decide(self, run_id: str) -> bool:
+        """Decide for one batch of a run's due tasks, and propose the decisions. Return False if none was due."""
         async with self._slots.hold(run_id):
             async with self._replica.reader.snapshot() as snapshot:
                 due = await reuse_queries.due_tasks(snapshot, run_id, _TASKS_AT_ONCE)
@@ -130,10 +133,14 @@ class _Round:
 
         On any error, the decision is that the task runs. No exception is raised, because that would crash this leader
         and then each new leader in turn.
+
+        `decision` is filled in step by step, so that a miss keeps what was learned up to that point. A hit has a
+        `source_id`, and a miss has a `reason`.
         """
         decision = ReuseDecision(run_id=self._run["id"], position=due["position"])
         try:
             task = await asyncio.to_thread(resolved_task, due)
+            # Older masters do not know the fields `patterns`, `failure` and `files_key`.
             checks_patterns = self._replica.command_version >= versions.FAILED_ATTEMPTS_SINCE
             if checks_patterns:
                 patterns, failure = await self._keys.check_patterns(task, due["pass_name"])
@@ -144,8 +151,8 @@ class _Round:
                 decision = replace(decision, files_key=keyed.files_key)
             if decision.failure:
                 return replace(decision, reason="a pattern of reuse.paths is stale")
-            if reason := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
-                return replace(decision, reason=reason, inputs=keyed.key.inputs)
+            if why_fresh := _reason_to_be_fresh(self._run, keyed.task, is_test=bool(due["is_test"])):
+                return replace(decision, reason=why_fresh, inputs=keyed.key.inputs)
             found, pull_number = await self._look_up(keyed)
             source_id, reason = await self._check_result(keyed, found, self._owners[due["position"]])
             if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
@@ -164,12 +171,15 @@ class _Round:
 
     async def _look_up(self, keyed: KeyedTask) -> tuple[_Found | None, int | None]:
         """Find a result with the task's key. If the result belongs to a merged pull request, also return its number."""
-        wanted = (self._run["id"], keyed.key.key, self._replica.now_ms())
+        run_id = self._run["id"]
+        key = keyed.key.key
+        now_ms = self._replica.now_ms()
         async with self._replica.reader.snapshot() as snapshot:
-            found = await reuse_queries.result(snapshot, *wanted)
+            found = await reuse_queries.result(snapshot, run_id, key, now_ms)
             if found is not None or self._proof is None:
                 return found, None
-            offered = await reuse_queries.results_if_merged(snapshot, *wanted)
+            offered = await reuse_queries.results_if_merged(snapshot, run_id, key, now_ms)
+        # These results are from other refs. One counts only if it is proven that its pull request was merged.
         for one in offered:
             number = await self._proof.number_of(one["git_ref"], one["git_commit"])
             if number is not None:
@@ -203,11 +213,13 @@ class _Round:
     async def _has_same_tools(self, task: Task, source: Row, owner: CacheOwner) -> bool:
         """Return whether the task would restore exactly the tools with which the result `source` was produced.
 
-        Besides images, the result's `images` lists each cache of tools that it used, as `files_hash` and bundle.
+        The result's `images` has two kinds of entries. One maps an image's name to its id. The other maps the
+        `files_hash` of a cache of tools, which starts with `TOOLS_KEY`, to the bundle that was used.
         """
         async with self._replica.reader.snapshot() as snapshot:
             for files_hash, bundle in json.loads(source["images"]).items():
-                if files_hash.startswith(TOOLS_KEY) and files_hash not in task.images:
+                is_of_tools = files_hash.startswith(TOOLS_KEY) and files_hash not in task.images
+                if is_of_tools:
                     # Pistage 0.6 installed a step's tools together, so a dependency of one of them may have replaced
                     # the image's language. Such a result is not reused.
                     if not files_hash.startswith(TOOLS_LAYOUT):
@@ -223,7 +235,7 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
     repository = await repository_queries.with_id(snapshot, row["repository_id"]) if row["repository_id"] else None
     plan: Plan = codec.from_json(Plan, row["plan"])
     git = plan.git
-    if git is not None and git.remote is not None:  # it is compared only with the default branch
+    if git is not None and git.remote is not None:  # a remote run is compared only with the default branch
         git = replace(git, branch=git.default_branch)
     passes = None
     if git is not None:
@@ -256,6 +268,7 @@ def _reason_to_be_fresh(run: Row, task: Task, *, is_test: bool) -> str:
     if run["is_scheduled"]:
         return "a scheduled run always runs its tasks"
     is_fresh = task.reuse is not None and task.reuse.is_fresh
-    if is_test or (is_fresh and run["is_pushed"]):  # in the run of a push, only `with_skips` sets `is_fresh`
+    # A push has no --fresh. There, `is_fresh` can only come from `with_skips`, for a task that follows a deployment.
+    if is_test or (is_fresh and run["is_pushed"]):
         return "it follows a deployment, which may have changed what it tests"
     return "the run was started with --fresh or `schedule run`" if is_fresh else ""

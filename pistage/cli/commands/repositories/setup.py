@@ -117,7 +117,9 @@ def add_repository(
     comments: bool | None = None,
     fmt: str = "table",
 ) -> None:
-    body: dict[str, Any] = {"forks": forks, "poll_s": poll_s} | ({"move": True} if is_move else {})
+    body: dict[str, Any] = {"forks": forks, "poll_s": poll_s}
+    if is_move:
+        body["move"] = True
     lists = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
     lists |= {"token_branches": token_branch, "token_tags": token_tag}
     # An omitted option keeps its list. The value '' sends an empty list, which clears it.
@@ -130,7 +132,7 @@ def add_repository(
         body["forge"], body["path"] = _forge_and_path(target)
     else:
         body["url"] = url
-    lasting = "a repository can start runs at any time"
+    lasting = "a repository can start runs at any time"  # why a temporary, in-process cluster will not do
     is_pattern = "*" in target
     if is_pattern or follows:
         is_for_one_repository = url or name or is_move
@@ -138,7 +140,7 @@ def add_repository(
             raise PistageError(Code.USAGE, "expected a pattern such as 'git/shop/*', without --url, --name and --move")
         call_cluster(config, lambda client: add_matching(client, body, follows=follows, fmt=fmt), lasting=lasting)
         return
-    repository = name or body.get("path", target)
+    repository = name or body.get("path", target)  # with --url there is no path, and `target` is the name
 
     async def put(client: Client) -> tuple[AddedRepository, list[str]]:
         return await client.put_repository(repository, body), await fetch_risks(client)

@@ -1,6 +1,8 @@
 """Skips the parts of a plan that a remote run may not execute, and records why.
 
-This only spares the user failures. The checks of every untrusted run still apply to what remains.
+A remote run executes a user's uploaded working tree, and is untrusted. It may not deploy, for example, so a task with
+`deploys` is skipped instead of failing. This is a convenience, not a security boundary: the checks of every untrusted
+run still apply to what remains.
 """
 
 from __future__ import annotations
@@ -67,6 +69,7 @@ class _Skipper:
         return tuple(replace(one, is_whole=one.task in skipped) for one in causes)
 
     def without_forbidden(self, task: Task) -> Task:
+        """Skip a task that deploys or waits for other runs, and the steps that publish or lack a secret."""
         if task.skip_reason is not None:
             return task
         if task.deploys is not None:
@@ -87,8 +90,10 @@ class _Skipper:
             return replace(step, skip_reason=causes[step.id].sentence) if step.id in causes else step
 
         task = replace(task, body=with_steps(task.body, narrowed))
-        first = next(iter(causes.values()))
-        return self._skipped(task, first.need, first.name) if len(causes) == len(live) else task
+        if len(causes) < len(live):
+            return task
+        first = next(iter(causes.values()))  # no step is left, so skip the whole task for the first step's cause
+        return self._skipped(task, first.need, first.name)
 
     def _cause_for(self, step: Step, task: Task) -> Withheld | None:
         if step.publish is not None and step.as_build is not None and step.as_build.may_push:
@@ -102,10 +107,10 @@ class _Skipper:
         return Withheld(task=task.name, need=WithheldNeed.SECRET, name=secret)
 
     def without_unaccepted(self, plan: Plan) -> Plan:
-        """Skip the tasks and matrix jobs that some agent would run if the run were trusted, but none runs otherwise."""
+        """Skip the tasks and matrix jobs that have suitable agents, none of which accepts untrusted runs."""
         tasks = []
-        for task, text in zip(plan.tasks, demands_of(plan), strict=True):
-            demand = from_json(text)
+        for task, demand_json in zip(plan.tasks, demands_of(plan), strict=True):
+            demand = from_json(demand_json)
             if task.variants and task.skip_reason is None:
                 jobs = [self._unless_accepted(job, demand_of_variant(job, (), demand)) for job in task.variants]
                 tasks.append(replace(task, variants=tuple(jobs)))
@@ -130,6 +135,7 @@ class _Skipper:
         # Maps each task that comes after a skipped deployment or wait to that deployment or wait.
         after = {test: name for name in outside for test in tests_of(name, needs, outside, plan.callers)}
         skipped = {one.task for one in self._causes if _is_skipped(tasks[one.task])}
+        # Each newly skipped task can have dependents of its own, so repeat until none is found.
         while found := dict(_dependents(flow, after, skipped)):
             skipped |= found.keys()
             tasks |= {name: self._skipped(tasks[name], WithheldNeed.TASK, source) for name, source in found.items()}
@@ -175,16 +181,20 @@ def _is_skipped(task: Task) -> bool:
 def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bool:
     """Return whether the run fails if no step runs and nothing is reused.
 
-    It does if skipping could hide that nothing was tested. The exception is an edit that leaves tasks unchanged: that
-    run may pass without a step, provided that only deployments and their dependents were withheld.
+    It does if skipping could hide that nothing was tested. There is one exception. If tasks were skipped because the
+    user's edit does not touch their files, the run may pass without a step, provided that only deployments and their
+    dependents were withheld.
     """
     if any(one.need not in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld):
         return True
     has_unchanged = planned.has_unchanged_tasks or any(one.relies_on for one in planned.plan.fingerprints)
-    return not has_unchanged and (planned.has_external_skips or bool(withheld))
+    if has_unchanged:
+        return False
+    return planned.has_external_skips or bool(withheld)
 
 
 def _warnings(withheld: Sequence[Withheld]) -> Iterator[Finding]:
+    """Yield one warning for each distinct cause, naming the first task. Tasks that merely depend on one get none."""
     firsts: dict[str, Withheld] = {}
     for one in withheld:
         if one.need is not WithheldNeed.TASK:

@@ -65,7 +65,7 @@ class AgentDefaults(Frozen):
         """Combine the setting with the agent's environment. Raise PistageError `usage` for an invalid CA file."""
         defaults = settings.step_defaults
         inherited = _proxy_variables(environ) if defaults.inherit else {}
-        configured = {**defaults.env, **_proxy_variables(defaults.env)}
+        configured = {**defaults.env, **_proxy_variables(defaults.env)}  # adds the other spelling of proxy variables
         is_behind_proxy = any(inherited.get(name) for name in PROXIES)
         notes = []
         if settings.runtime in WITH_IMAGES:
@@ -103,8 +103,9 @@ class AgentDefaults(Frozen):
         for name, value in self.env.items():
             public = value
             for login in _logins_in(name, value):
-                public = public.replace(f"{login}@", "").replace(f"/t/{login}/", "/")
-            if name.lower() in (*PROXIES, NO_PROXY) or not any(password in public for password in passwords):
+                public = public.replace(f"{login}@", "").replace(f"/t/{login}/", "/")  # the second form is Conda's
+            is_proxy_variable = name.lower() in (*PROXIES, NO_PROXY)  # kept even if its host contains a password's text
+            if is_proxy_variable or not any(password in public for password in passwords):
                 env[name] = public
         return replace(self, env=env)
 
@@ -123,12 +124,13 @@ def load_system_bundle() -> bytes:
 
 
 def _logins_in(name: str, value: str) -> list[str]:
+    """Return the credentials in a variable's value. Each is `user:password`, or a lone token or password."""
     is_proxy = name.lower().endswith("_proxy")
     patterns = [_PROXY_LOGIN] if is_proxy else [_URL_LOGIN, _URL_TOKEN, _JAVA_PASSWORD]
     if name == "CONDA_CHANNELS":
         patterns.append(_CONDA_TOKEN)
     logins = (login for pattern in patterns for login in pattern.findall(value))
-    return [login for login in logins if login != ":"]  # ":" selects Kerberos
+    return [login for login in logins if login != ":"]  # `http://:@proxy` selects Kerberos, and has no secret
 
 
 def _proxy_variables(env: Mapping[str, str]) -> dict[str, str]:
@@ -144,7 +146,8 @@ def _proxy_variables(env: Mapping[str, str]) -> dict[str, str]:
 def _is_local(proxy: str) -> bool:
     """Return whether the proxy `[scheme://][login@]host[:port]` has an address that means this machine."""
     with suppress(ValueError):
-        host = urlsplit("//" + re.split("@|://", proxy)[-1]).hostname or ""
+        host_and_port = re.split("@|://", proxy)[-1]
+        host = urlsplit("//" + host_and_port).hostname or ""
         return is_loopback(host) or host in {"0.0.0.0", "::"}
     return False
 
@@ -157,7 +160,7 @@ def _bundle(file: Path | None, trusted: list[str], *, is_behind_proxy: bool) -> 
     """
     if file is not None:
         configured = read_certificates(file, what="step_defaults.ca")
-        tls_trusting(configured, what=f"step_defaults.ca {file}")
+        tls_trusting(configured, what=f"step_defaults.ca {file}")  # raises if the certificates are invalid
         trusted = [*trusted, *_CERTIFICATE.findall(configured)]
     if not trusted and not is_behind_proxy:
         return b""

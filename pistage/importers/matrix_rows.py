@@ -39,12 +39,12 @@ class MatrixRows:
         lists = {name: list(dict.fromkeys(row[name] for row in self.rows)) for name in self.names}
         rows = [row | ({"may_fail": True} if job in may_fail else {}) for job, row in enumerate(self.rows)]
         has_all_combinations = prod(map(len, lists.values())) == len({tuple(row.values()) for row in self.rows})
-        if has_all_combinations:
+        if has_all_combinations:  # `include` then only marks the jobs that may fail
             return lists | ({"include": [rows[job] for job in may_fail]} if may_fail else {})
         included = []
         for row in rows:
             filled = {name: value for name, value in row.items() if value}
-            included.append(filled or row)
+            included.append(filled or row)  # omit empty values, unless that leaves nothing
         return {"include": included}
 
     def name_of(self, texts: ByJob) -> str | None:
@@ -62,14 +62,18 @@ class MatrixRows:
         """Return a condition on matrix values that is true for the matrix jobs in `wanted`, and false for the rest of
         `jobs`.
         """
-        if len(wanted) in {0, len(jobs)}:
-            return "true" if wanted else "false"
+        if not wanted:
+            return "false"
+        if len(wanted) == len(jobs):
+            return "true"
         names = self._deciding({job: str(job in wanted) for job in jobs})
-        if len(names) > 1:
+        if len(names) > 1:  # one alternative for each wanted job, such as `.matrix.os == 'a' and .matrix.v == '1'`
             return either(both(among(f".matrix.{name}", [self.rows[job][name]]) for name in names) for job in wanted)
-        taken = [self.rows[job][names[0]] for job in wanted]
-        others = [self.rows[job][names[0]] for job in jobs if job not in wanted]
-        expression = f".matrix.{names[0]}"
+        # One variable decides. List its wanted values or exclude the others, whichever is shorter.
+        name = names[0]
+        taken = [self.rows[job][name] for job in wanted]
+        others = [self.rows[job][name] for job in jobs if job not in wanted]
+        expression = f".matrix.{name}"
         return among(expression, taken) if len(set(taken)) <= len(set(others)) else negated(among(expression, others))
 
     def template(self, texts: ByJob) -> str:
@@ -84,13 +88,17 @@ class MatrixRows:
         forms = {job: self._forms(text, name, self.rows[job][name]) for job, text in texts.items()}
         form_counts = Counter(form for of_job in forms.values() for form in of_job)
         default_form, _ = form_counts.most_common(1)[0]
-        others: dict[str, list[int]] = {}
+        others: dict[str, list[int]] = {}  # the jobs that the default does not suit, by their text
         for job in texts:
             if default_form not in forms[job]:
                 others.setdefault(escaped(texts[job]), []).append(job)
-        # Each branch starts with `if`, so the separator turns all but the first into `elif`.
-        branches = "el".join(f"if {self.condition(jobs, texts)} %}}{text}{{% " for text, jobs in others.items())
-        return f"{{% {branches}else %}}{default_form}{{% endif %}}" if others else default_form
+        if not others:
+            return default_form
+        branches = ""
+        for text, jobs in others.items():
+            keyword = "elif" if branches else "if"
+            branches += f"{{% {keyword} {self.condition(jobs, texts)} %}}{text}"
+        return f"{branches}{{% else %}}{default_form}{{% endif %}}"
 
     def _forms(self, text: str, name: str, value: str) -> list[str]:
         """Return candidate templates that render to `text` in a job whose matrix variable `name` is `value`.

@@ -73,7 +73,9 @@ class CommandGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         starts_with_option = bool(args) and args[0].startswith("-")
-        if starts_with_option or ctx.resilient_parsing:  # other command lines are spared the cost of the options
+        # Setting the key makes `get_params` add the connection options. A line that starts with a command skips that
+        # work.
+        if starts_with_option or ctx.resilient_parsing:
             ctx.meta.setdefault(_GIVEN_OPTIONS, {})
         if ctx.resilient_parsing:
             args = _without_word_breaks(args)
@@ -87,7 +89,7 @@ class CommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         name = args[0] if args else ""
         flag = name.partition("=")[0]
-        # An option takes the command's place only after `--`. Click's own error would show its value, such as a token.
+        # In `pistage -- --token=SECRET ps`, the option takes the command's place. Click's error would show its value.
         if flag in _CONNECTION_PARAMETERS and not ctx.resilient_parsing:
             raise click.UsageError(f"expected a command after `--`, got {flag}; leave `--` out", ctx)
         is_command_name = bool(name) and not name.startswith("-")
@@ -189,6 +191,7 @@ def _passed_options(ctx: click.Context, name: str, command: click.Command, rest:
     own_flags = {one.name: one.opts[0] for one in command.params if isinstance(one, click.Option)}
     arguments = []
     for flag, value in given.items():
+        # The command's spelling of this option. It is usually `flag`, and None if the command lacks the option.
         own_flag = own_flags.get(_CONNECTION_PARAMETERS[flag])
         if own_flag == flag:
             arguments += [flag, value]
@@ -197,7 +200,8 @@ def _passed_options(ctx: click.Context, name: str, command: click.Command, rest:
         elif own_flag is None:
             raise click.UsageError(f"`{ctx.command_path} {name}` does not take {flag}; leave the option out", ctx)
         else:
-            # Only `forge add` renames an option. A wrong guess would send a token to the wrong party.
+            # Only `forge add` renames an option: there, `--token` is the Git provider's token. A wrong guess would send
+            # a token to the wrong party.
             problem = f"{flag} is ambiguous before `{ctx.command_path} {name}`"
             advice = f"after `{name}`, use {own_flag} for the Pistage token and {flag} for the Git provider's token"
             raise click.UsageError(f"{problem}; {advice}", ctx)

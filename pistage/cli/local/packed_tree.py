@@ -35,6 +35,7 @@ _GIT_AVERAGES: Final = (64 * limits.KIB, *_FILE_AVERAGES)
 
 #: Receives the size of each working file that was found so far, and raises an error if they are too large.
 CheckSizes = Callable[[Mapping[str, int]], None]
+#: Returns the content of one entry, in pieces of any size.
 _Source = Callable[[], Iterable[bytes]]
 
 
@@ -56,7 +57,7 @@ class PackedTree:
         manifest = TreeManifest(
             repositories=tuple(one.described for one in repositories), has_submodules=has_submodules, has_lfs=has_lfs
         )
-        self._add_rows(MANIFEST, {b"": manifest.pack()})
+        self._add_rows(MANIFEST, {b"": manifest.pack()})  # a single part, which needs no name
         for number, repository in enumerate(repositories):
             self._add_git_files(number, repository)
         files = [entry for repository in repositories for entry in self._working_files(repository)]
@@ -93,7 +94,7 @@ class PackedTree:
                 path = git_file(number, f"pack-{one.depth}")
                 self._add(path, one.pack.parts, partial(_read_pack, one.pack))
                 history = f"{os.fsdecode(repository.described.prefix)}.git for checkout.depth: {one.depth}"
-                self.sizes[history] = self.sizes.pop(path)
+                self.sizes[history] = self.sizes.pop(path)  # messages show this name instead of the internal path
 
     def _add_rows(self, path: str, rows: Mapping[bytes, bytes]) -> None:
         """Add a file that consists of the values of `rows`. The keys only name the parts for `_add`."""
@@ -124,7 +125,7 @@ class PackedTree:
                 self._sources[place] = file.pieces
             elif (target := repository.links.get(path)) is not None:
                 entries.append(BundleEntry(path=place, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
-            else:
+            else:  # a submodule
                 entries.append(BundleEntry(path=place, kind=FileKind.DIRECTORY, mode=0o755))
             self.sizes[prefix + path] = self.sizes.get(prefix + path, 0) + entries[-1].size
         return entries
@@ -181,12 +182,12 @@ async def _pack_repositories(
         if check_sizes is not None:
             check_sizes(sizes)
 
-    with_submodules = frozenset(one.depth for one in checkouts if one.has_submodules)
+    submodule_depths = frozenset(one.depth for one in checkouts if one.has_submodules)
     want = partial(
-        WantedRepository, has_submodules=bool(with_submodules), has_lfs=any(one.has_lfs for one in checkouts)
+        WantedRepository, has_submodules=bool(submodule_depths), has_lfs=any(one.has_lfs for one in checkouts)
     )
-    depths = frozenset(one.depth for one in checkouts or [Checkout()])
-    waiting = [want(prefix="", commit=git.commit, remote_name=remote_name, depths=depths)]
+    main_depths = frozenset(one.depth for one in checkouts or [Checkout()])
+    waiting = [want(prefix="", commit=git.commit, remote_name=remote_name, depths=main_depths)]
     packed = []
     for number, wanted in enumerate(waiting):  # submodules are appended during the loop
         directory = scratch / str(number)
@@ -196,13 +197,17 @@ async def _pack_repositories(
         submodules = packed[-1].submodules
         for path in submodules.fetched:
             commit = await LocalRepository(repository.top / path, _GIT_S).head()
-            depths = with_submodules if submodules.is_shallow(path) else frozenset({0})  # 0: the full history
+            depths = submodule_depths if submodules.is_shallow(path) else frozenset({0})  # 0: the full history
             waiting.append(want(prefix=f"{wanted.prefix}{path}/", commit=commit, remote_name="origin", depths=depths))
     return packed
 
 
 def _with_submodule_changes(repositories: Sequence[PackedRepository]) -> Listing:
-    """Return the main listing, in which a submodule with changes has an id of its own, as it would after a commit."""
+    """Return the main listing, in which a submodule with changes has an id of its own, as it would after a commit.
+
+    That id names no real commit. It is a hash of the submodule's recorded id and of the listings of all repositories
+    within it, so it changes whenever their files do.
+    """
     main, *submodules = repositories
     algorithm = "sha256" if main.described.is_sha256 else "sha1"
     listing = dict(main.listing)

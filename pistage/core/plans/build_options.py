@@ -66,11 +66,13 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
     logins = dict(_login(one, env) for one in build.logins)
     # Hide the secrets and passwords from here on. An entry of `args` without a value takes it from `env`, and the
     # caller of an action could use that to turn a password into a build argument.
-    private = {*dict(build.secrets).values(), *(one.password for one in build.logins)}
+    secret_variables = dict(build.secrets).values()
+    password_variables = (one.password for one in build.logins)  # `password` is the name of a variable
+    private = {*secret_variables, *password_variables}
     env = {name: value for name, value in env.items() if name not in private}
     context = workspace_path(workdir, _text(build.context, env))
     dockerfile = _text(build.dockerfile, env)
-    cache = _text(build.cache, env).strip()
+    cache = _text(build.cache, env).strip()  # "false" for no cache, "" or "true" for the default, or an image's name
     options = BuildOptions(
         context=context,
         dockerfile=workspace_path(workdir, dockerfile) if dockerfile else f"{context}/Dockerfile",
@@ -107,7 +109,7 @@ def without_incomplete_names(build: Build, env: Mapping[str, str]) -> tuple[Buil
         return build, []
     kept = tuple(BuildValue(text=tag) for tag in tags if tag not in removed)
     kept_cache = BuildValue() if cache in removed else build.cache
-    return replace(build, tags=kept, push=Build().push, cache=kept_cache), removed
+    return replace(build, tags=kept, push=Build().push, cache=kept_cache), removed  # the default `push` is false
 
 
 def push_logins_of(task: Task, secrets: Iterable[str]) -> list[str]:
@@ -187,7 +189,11 @@ def _text(value: BuildValue, env: Mapping[str, str]) -> str:
 def _pairs(
     values: Sequence[BuildValue], env: Mapping[str, str], defaults: Mapping[str, str] | None = None
 ) -> Iterator[tuple[str, str]]:
-    """Yield names and values. As in `docker build`, a lone name takes its value from `defaults`, if they are given."""
+    """Yield the names and values of `args` or `labels`. A value either has its own name, or holds NAME=VALUE lines.
+
+    As in `docker build`, a line with only a NAME takes its value from `defaults`, and is omitted if it is not among
+    them. If `defaults` is None, its value is "".
+    """
     for value in values:
         if value.name:
             yield value.name, _text(value, env)

@@ -130,7 +130,11 @@ def _evaluated(expression: Expression, names: Mapping[str, Value], fuel: Fuel) -
 
 
 class _Parser(Mutable, kw_only=False):
-    """Splits a template into segments. `_open` is the stack of `if` blocks that have not ended yet."""
+    """Splits a template into segments. `_open` is the stack of `if` blocks that have not ended yet.
+
+    `names` collects the parameters that the expressions read. `guarded` collects those that may lack a value, because
+    they are used with `| default(…)` or `is defined`.
+    """
 
     text: str
     fuel: Fuel
@@ -154,6 +158,7 @@ class _Parser(Mutable, kw_only=False):
         return Template(self.segments, frozenset(self.names - self.guarded), frozenset(self.guarded))
 
     def _literal(self, literal: str, following: re.Match[str] | None) -> None:
+        """Add literal text. `following` is the `{{` or `{%` after it, whose `-` strips the text's trailing blanks."""
         if following is not None and self.text.startswith("-", following.end()):
             literal = literal.rstrip()
         if literal:
@@ -170,9 +175,11 @@ class _Parser(Mutable, kw_only=False):
     def _braces(self, found: re.Match[str]) -> tuple[int, bool]:
         """Parse one `{{ … }}` or `{% … %}`. Return its end offset and whether to strip the following whitespace."""
         is_tag = found.group() != "{{"
-        end = self._end_of(found.end(), "%}" if is_tag else "}}")
-        inner = self.text[found.end() : end]
-        strips_following = inner.endswith("-") and len(inner) > 1
+        closer = "%}" if is_tag else "}}"
+        inner_end = self._end_of(found.end(), closer)
+        end = inner_end + len(closer)
+        inner = self.text[found.end() : inner_end]
+        strips_following = inner.endswith("-") and len(inner) > 1  # a lone `-` belongs to the opening braces
         whitespace_controls = ("-", "+") if is_tag else ("-",)
         if inner.startswith(whitespace_controls):
             inner = inner[1:]
@@ -181,13 +188,14 @@ class _Parser(Mutable, kw_only=False):
         if is_tag:
             word, _, rest = inner.strip().partition(" ")
             if word == "raw":
-                return self._raw(end + 2, strips_following)
+                return self._raw(end, strips_following)
             self._tag(word, rest)
         else:
             self._target.append(self._expression(inner, "{{ }}"))
-        return end + 2, strips_following
+        return end, strips_following
 
     def _end_of(self, start: int, closer: str) -> int:
+        """Return the offset of the first `closer` that is outside quotes. `start` is just after the opening braces."""
         at = start
         while at < len(self.text):
             if self.text.startswith(closer, at):
@@ -200,13 +208,15 @@ class _Parser(Mutable, kw_only=False):
         raise TemplateError(f"the template that starts with '{excerpt}' does not end with '{closer}'", RAW_HINT)
 
     def _raw(self, start: int, strips_following: bool) -> tuple[int, bool]:
+        """Add the text from `start` up to `{% endraw %}` as a literal. The result is as for `_braces`."""
         end = _ENDRAW.search(self.text, start)
         if end is None:
             raise TemplateError("a '{% raw %}' has no '{% endraw %}'", "end it with {% endraw %}")
         literal = self.text[start : end.start()]
         literal = literal.lstrip() if strips_following else literal
-        self._target.append(literal.rstrip() if end.group(1) else literal)
-        return end.end(), bool(end.group(2))
+        dash_before, dash_after = end.groups()
+        self._target.append(literal.rstrip() if dash_before else literal)
+        return end.end(), bool(dash_after)
 
     def _tag(self, word: str, rest: str) -> None:
         match word:
@@ -226,7 +236,7 @@ class _Parser(Mutable, kw_only=False):
                     raise TemplateError(f"'{{% {word} %}}' comes after '{{% else %}}'", "put it before {% else %}")
                 branches.append((condition, []))
             case "endif":
-                self._innermost(word)
+                self._innermost(word)  # raises if no `if` is open
                 self._open.pop()
             case _:
                 raise TemplateError(

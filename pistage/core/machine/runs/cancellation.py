@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Container, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.core import commands as c
 from pistage.core import limits
@@ -33,14 +33,37 @@ from pistage.errors import Code, PistageError
 CANCEL_REASON: Final = """
 COALESCE(task.cancel_reason, CASE WHEN task.cleanup_until IS NULL THEN run.cancel_reason END)
 """
-# The unfinished tasks of a run. `is_split` is true for a matrix or a call that has started its jobs or members.
+
+
+class _OpenTask(NamedTuple):
+    """An unfinished task: a row of `_OPEN_TASKS`."""
+
+    position: int
+    name: str
+    state: str
+    attempt_id: str  # this and the next column are NULL unless the task is running
+    agent_id: str
+    leg_of: int | None  # for a matrix job, the position of its matrix
+    is_split: int  # 1 for a matrix or a call that has started its jobs or members
+
+
+class _GraphTask(NamedTuple):
+    """The columns of a task that decide whether it is cleanup work."""
+
+    name: str
+    needs: str  # a JSON list of task names
+    run_when: str
+    attempts: int
+    position: int
+
+
 _OPEN_TASKS = """
 SELECT task.position, task.name, task.state, attempt.id, attempt.agent_id, task.leg_of,
   task.legs_max IS NOT NULL AND task.late_state IS 'known' AS is_split FROM task
 LEFT JOIN attempt ON attempt.id = task.attempt_id AND task.state = 'running'
 WHERE task.run_id = ? AND task.finished_at IS NULL ORDER BY task.position
 """
-# A repeated request never extends the grace period.
+# A repeated request never extends the grace period. `MIN` is NULL if the task has no deadline yet.
 _CANCEL_TASK = """
 UPDATE task SET cancel_reason = COALESCE(cancel_reason, :reason),
   cleanup_until = COALESCE(MIN(cleanup_until, :until), :until)
@@ -59,7 +82,8 @@ SELECT call.position, call.name, call.fails_fast = 1 AND call.state = 'pending'
 FROM task JOIN task AS call ON call.run_id = task.run_id AND call.position = task.call_of
 WHERE task.run_id = ? AND task.position = ? AND task.may_fail IS NOT 1
 """
-_SPARE_TASK = "UPDATE task SET cleanup_until = :until WHERE run_id = :run_id AND position = :position"
+# Gives a cleanup task its deadline, without cancelling it.
+_LIMIT_CLEANUP = "UPDATE task SET cleanup_until = :until WHERE run_id = :run_id AND position = :position"
 
 
 def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
@@ -81,12 +105,13 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
     """Cancel a run without a person's request. Rollbacks, running deployments and their tests finish.
 
-    The cleanup tasks of such a run get no deadline, because its expiry would cancel the whole run.
+    If any task is spared, so are the cleanup tasks, and they get no deadline, because its expiry would cancel the whole
+    run. Older command versions give them one.
     """
     if spared := deployments.uninterruptible_tasks(tx, run_id):
         if command_version(tx.db) >= versions.TEST_WAITS_SINCE:
             cleaning = _cleanup_tasks(tx, run_id, spared)
-            spared |= {position for position, name, *_ in tx.db.execute(_OPEN_TASKS, (run_id,)) if name in cleaning}
+            spared |= {task.position for task in _open_tasks(tx, run_id) if task.name in cleaning}
         _cancel_tasks(tx, run_id, reason, spared, is_final=False)
     else:
         cancel_now(tx, run_id, reason)
@@ -94,12 +119,12 @@ def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
 
 def cancel_overdue(tx: Transaction, run_id: str, reason: Reason) -> None:
     """Cancel a run that has exceeded its `run_timeout`, except the tasks that `cancel_outdated` spares."""
-    if command_version(tx.db) < versions.TEST_WAITS_SINCE:
+    if command_version(tx.db) < versions.TEST_WAITS_SINCE:  # older masters spare nothing
         cancel_now(tx, run_id, reason)
         return
-    # A `cancel_reason` of the run would also stop the spared tasks.
+    # Use the column `reason`, because a `cancel_reason` of the run would also stop the spared tasks.
     tx.db.execute("UPDATE run SET reason = ? WHERE id = ?", (stored_reason(tx, reason), run_id))
-    tx.runs[run_id] = None
+    tx.runs[run_id] = None  # adds the run to the ordered set of changed runs
     cancel_outdated(tx, run_id, reason)
 
 
@@ -117,16 +142,16 @@ def _cancel_tasks(
     tx: Transaction, run_id: str, reason: Reason | str, spared: Container[int], *, is_final: bool
 ) -> None:
     """Cancel a run's unfinished tasks, except at the positions in `spared`. Cleanup tasks only get a deadline."""
-    until = _cleanup_until(tx, run_id, is_final=is_final)
+    until = _cleanup_until(tx, run_id, is_final=is_final)  # None at command version 1, which has no cleanup work
     stored = stored_reason(tx, reason)
     cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id, spared)
     running: list[CancelAttempt] = []
-    for position, name, state, attempt_id, agent_id, _, is_split in tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall():
+    for position, name, state, attempt_id, agent_id, _leg_of, is_split in _open_tasks(tx, run_id):
         about = {"run_id": run_id, "position": position, "reason": stored, "until": until}
         if position in spared:
             continue
         if name in cleaning:
-            tx.db.execute(_SPARE_TASK, about)
+            tx.db.execute(_LIMIT_CLEANUP, about)
         elif is_split:
             pass  # a matrix finishes when its jobs do
         elif state != State.RUNNING:
@@ -138,6 +163,10 @@ def _cancel_tasks(
     running.sort(key=lambda effect: effect.attempt_id)
     tx.effects += running
     settle(tx, run_id)
+
+
+def _open_tasks(tx: Transaction, run_id: str) -> list[_OpenTask]:
+    return [_OpenTask(*row) for row in tx.db.execute(_OPEN_TASKS, (run_id,))]
 
 
 def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
@@ -155,7 +184,7 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
         raise PistageError(
             Code.NOT_FOUND, f"run {command.run_id} has no task {command.task!r}", hint="see pistage show"
         )
-    position, stored_state, cancel_reason, attempt_id, is_matrix_or_call = row
+    position, stored_state, cancel_reason, attempt_id, is_split = row  # see `_OpenTask` for `is_split`
     key = TaskKey(command.run_id, position, command.task)
     state = State(stored_state)
     is_cancelling = cancel_reason is not None
@@ -167,10 +196,10 @@ def cancel_task(tx: Transaction, command: c.CancelTask) -> dict[str, object]:
     about = {"run_id": command.run_id, "position": position, "reason": stored, "until": until}
     tx.db.execute(_CANCEL_TASK, about)
     tx.record(command.run_id, "task_cancelling", task=command.task, reason=stored, owner=command.owner)
-    members = calls.positions_within(tx, key) if is_matrix_or_call else None
-    if members:
+    members = calls.positions_within(tx, key) if is_split else None
+    if members:  # a call
         cancel_some(tx, command.run_id, members, reason, is_final=command.is_final)
-    elif is_matrix_or_call:
+    elif is_split:  # a matrix
         cancel_matrix_jobs(tx, key, reason, is_final=command.is_final)
         settle(tx, command.run_id)
     elif state is State.RUNNING:
@@ -186,22 +215,22 @@ def cancel_some(
     tx: Transaction, run_id: str, positions: Container[int | None], reason: Reason | str, *, is_final: bool = False
 ) -> None:
     """Cancel some tasks of a run with their matrix jobs. Those with `when: always` get their grace period."""
-    rows = tx.db.execute(_OPEN_TASKS, (run_id,)).fetchall()
-    others = {position for position, *_, leg_of, _ in rows if position not in positions and leg_of not in positions}
-    _cancel_tasks(tx, run_id, reason, others, is_final=is_final)
+    tasks = _open_tasks(tx, run_id)
+    spared = {task.position for task in tasks if task.position not in positions and task.leg_of not in positions}
+    _cancel_tasks(tx, run_id, reason, spared, is_final=is_final)
 
 
 def cancel_other_items(tx: Transaction, failed: TaskKey) -> None:
     """Apply `fail_fast` in the calls around a task that has failed. Its own item continues, as it would alone."""
-    key = failed
-    while row := tx.db.execute(_FAILING_CALL, key.id).fetchone():
+    member = failed  # moves outward: the failed task, then each call around it
+    while row := tx.db.execute(_FAILING_CALL, member.id).fetchone():
         position, name, fails_fast = row
-        item = key
-        key = TaskKey(item.run_id, position, name)
+        call = TaskKey(member.run_id, position, name)
         if fails_fast:
-            others = calls.positions_within(tx, key) - calls.positions_within(tx, item) - {item.position}
-            tx.db.execute("UPDATE task SET fails_fast = 2 WHERE run_id = ? AND position = ?", key.id)
-            cancel_some(tx, key.run_id, others, ReasonCode.FAIL_FAST.of(job=failed.name))
+            others = calls.positions_within(tx, call) - calls.positions_within(tx, member) - {member.position}
+            tx.db.execute("UPDATE task SET fails_fast = 2 WHERE run_id = ? AND position = ?", call.id)
+            cancel_some(tx, call.run_id, others, ReasonCode.FAIL_FAST.of(job=failed.name))
+        member = call
 
 
 def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: Reason | str) -> None:
@@ -219,8 +248,7 @@ def cancel_matrix_jobs(tx: Transaction, matrix: TaskKey, reason: Reason | str, *
     """
     until = _cleanup_until(tx, matrix.run_id, matrix.name, is_final=is_final)
     stored = stored_reason(tx, reason)
-    rows = tx.db.execute(_OPEN_TASKS, (matrix.run_id,)).fetchall()
-    for position, name, state, attempt_id, agent_id, leg_of, _ in rows:
+    for position, name, state, attempt_id, agent_id, leg_of, _is_split in _open_tasks(tx, matrix.run_id):
         if leg_of != matrix.position:
             continue
         about = {"run_id": matrix.run_id, "position": position, "reason": stored, "until": until}
@@ -262,17 +290,15 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     rows = tx.db.execute(
         "SELECT name, needs, run_when, attempts, position FROM task WHERE run_id = ? ORDER BY position", (run_id,)
     ).fetchall()
-    always = set()
-    for name, _, run_when, _, position in rows:
-        if run_when == When.ALWAYS and position not in spared:
-            always.add(name)
+    tasks = [_GraphTask(*row) for row in rows]
+    always = {task.name for task in tasks if task.run_when == When.ALWAYS and task.position not in spared}
     if not always:
         return frozenset()
-    needs = {name: json.loads(text) for name, text, *_ in rows}
+    needs = {task.name: json.loads(task.needs) for task in tasks}
     callers = calls.callers_in(tx, run_id)
-    started = {name for name, _, _, attempts, _ in rows if attempts}
+    started = {task.name for task in tasks if task.attempts}
     started |= {call for name in started for call in calls_around(name, callers)}
-    # A called pipeline cleans up only after its own tasks, as it does alone.
+    # A called pipeline cleans up only after its own tasks, as it does alone. Keep only dependencies in the same call.
     for name, own in needs.items():
         needs[name] = [one for one in own if callers.get(one) == callers.get(name)]
     cleaning = always & dependents_of(started, needs)

@@ -65,10 +65,11 @@ async def backup_at(snapshot: Snapshot) -> int:
 async def failing_repositories(snapshot: Snapshot) -> list[tuple[str, str, str]]:
     """Return the project, name and kind of fault of each repository whose pushes cannot start runs."""
     found = []
-    # Look up the stop reason only once for the repositories that depend on the same users.
+    # A repository stops if the users that it depends on have lost their role. Repositories with the same owner and
+    # `known_by` share one lookup, except that each repository of an organization is checked on its own.
     stops: dict[tuple[str, str, str | None, str], str] = {}
-    for project, name, owner, known_by, own_id, has_problem in await snapshot.rows(_REPOSITORIES):
-        key = (project, owner, known_by, own_id)
+    for project, name, owner, known_by, id_if_of_organization, has_problem in await snapshot.rows(_REPOSITORIES):
+        key = (project, owner, known_by, id_if_of_organization)
         if key not in stops:
             stops[key] = await stop_reason(snapshot, DependentKind.REPOSITORY, project, name, owner)
         if stops[key] or has_problem:
@@ -89,11 +90,13 @@ async def reservations(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(_RESERVATIONS)
 
 
-#: The fifth column is the repository's id if it belongs to an organization, so that it is checked on its own, or "".
+#: `known_by` lists the other users who created the owner's API token. The next column is the repository's id if it
+#: belongs to an organization, and otherwise ''.
 _REPOSITORIES: Final = """
 SELECT project, name, owner, known_by, IIF(organization_id = '', '', id), problem != '' FROM repository
 ORDER BY project, name
 """
+#: `once` is 'fresh' or 'spent' for an agent that runs only one task, and NULL for any other.
 _OFFERS: Final = f"""
 SELECT id, is_draining, slots, cpus_milli, memory_bytes, projects, {ONCE} AS once,
   CASE WHEN json_valid(info) THEN json_extract(info, '$.labels') END AS labels

@@ -61,6 +61,10 @@ class StepRunner:
     After an agent restart, `run` is called for every step again. It continues from the progress in the journal, so a
     finished step does not run twice. `cases` are the `when` conditions under which a step may outlast a stop as a
     cleanup step.
+
+    There are two sets of masks. `_added_masks.base` has only the attempt's secrets. A step's log starts from these,
+    and applies each value of `::add-mask::` from the position at which it was added. `masks` has the secrets and all
+    values added so far, for text that has no such position.
     """
 
     def __init__(
@@ -95,7 +99,7 @@ class StepRunner:
         self._stops = brake
         self._added_masks = added
         self._report = report
-        self.masks = Masks(())  # secrets to mask in logs and results; set when the attempt starts
+        self.masks = Masks(())  # set when the attempt starts, and again whenever a step adds a mask
         self.shells = AttemptShells(executor, self._shell_command)
         self.holds = holds = AttemptHolds(entry, brake, report)
         self._variables = variables = ExportedVariables(entry, executor, secrets.title_of, added)
@@ -147,9 +151,7 @@ class StepRunner:
         self._runner.shorten_grace(grace_s)
 
     def stream_keys(self) -> Iterator[StreamKey]:
-        """Return the identifiers of the steps' stdout and stderr logs that the agent is currently sending to the
-        master.
-        """
+        """Return the keys of the stdout and stderr logs that the steps are currently sending to the master."""
         return (key for output in list(self._logs.values()) for key in output.keys)
 
     async def wait_idle(self) -> None:
@@ -176,18 +178,18 @@ class StepRunner:
         return result.failure is FailureClass.FAILURE and result.exit_code == limits.NOT_YET
 
     def after_first_failure(self, timeout: Result) -> Result:
-        """Return the result of the task's `timeout`, whose reason starts with an earlier failure if there is one."""
+        """Return `timeout`, the result of a task that timed out, with any earlier failure put before its reason."""
         if not self._progress.failures:
             return timeout
         _, first_result = self._progress.failures[0]
-        if first_result.reason == timeout.reason:
+        if first_result.reason == timeout.reason:  # the first failure is the timeout itself
             return timeout
         ending = f"; in addition, {timeout.reason}"
         beginning = self.first_failure().reason[: max(0, limits.REASON_CHARS_MAX - len(ending))]
         return replace(timeout, reason=beginning + ending) if beginning else timeout
 
     def unlabelled(self, result: Result) -> Result:
-        """Return the step's own result if `result` is `first_failure`, or else `result`."""
+        """Remove the step's name that `first_failure` has added to `result`. Return any other result as it is."""
         if self._progress.failures and result == self.first_failure():
             _, step_result = self._progress.failures[0]
             return step_result
@@ -207,15 +209,11 @@ class StepRunner:
         return True
 
     def has_begun(self, node: Node) -> bool:
-        """Return whether any step has started in `node`, which is a single step or a sequential or parallel group of
-        steps.
-        """
+        """Return whether any step has started in `node`, which is a step or a group of steps."""
         return any(step.id in self._progress.started for step in _steps_of(node))
 
     def has_ended(self, node: Node) -> bool:
-        """Return whether every step has finished in `node`, which is a single step or a sequential or parallel group of
-        steps.
-        """
+        """Return whether every step in `node`, a step or a group of steps, is finished: its result was reported."""
         return all(step.id in self._progress.finished for step in _steps_of(node))
 
     def is_due(self, node: Node) -> bool:
@@ -228,19 +226,29 @@ class StepRunner:
     async def run(self, step: Step, *, skip_reason: str | None, cases: Cases = NO_CASES) -> bool:
         """Run a step and report its result. Return whether later steps may treat it as a success."""
         if (known := self._progress.finished.get(step.id)) is not None:
-            if self._caches.is_saving(step):  # an earlier agent process was interrupted
-                return await self._wrap_up(step, known.result, cases)
-            # An earlier agent process finished all steps of this container, which may still have processes.
-            if step.publish is None and step.context not in self._steps_left:
-                self._steps_left[step.context] = 0  # adds the key, so that the container is retired only once
-                self._executor.retire(self._assign.task.context_of(step))
-            return self._record_if_failed(step, known.result)
+            return await self._recall_finished(step, known.result, cases)
         reason = skip_reason or step.skip_reason
         if reason is not None:
-            return await self._finish(step, results.skipped(reason), None)
+            return await self._finish(step, results.skipped(reason), active=None)
+        # A stop skips the step, unless it is "resumed", which means that an earlier agent process has started it.
         if self._stops.is_over(cases) and step.id not in self._progress.resumed:
-            await self._finish(step, results.skipped(self.note_stop().result(cases).reason), None)
+            stop_reason = self.note_stop().result(cases).reason
+            await self._finish(step, results.skipped(stop_reason), active=None)
             return False
+        return await self._execute(step, cases)
+
+    async def _recall_finished(self, step: Step, result: Result, cases: Cases) -> bool:
+        """Handle a step that an earlier agent process has finished. Return whether it counts as a success."""
+        if self._caches.is_saving(step):  # that process was interrupted while it saved the step's cache
+            return await self._wrap_up(step, result, cases)
+        # If that process finished all steps of the container, it may not have retired it. A `publish` step has none.
+        if step.publish is None and step.context not in self._steps_left:
+            self._steps_left[step.context] = 0  # adds the key, so that the container is retired only once
+            self._executor.retire(self._assign.task.context_of(step))
+        return self._record_if_failed(step, result)
+
+    async def _execute(self, step: Step, cases: Cases) -> bool:
+        """Start a step, or continue a resumed one, and report its result. Return whether it counts as a success."""
         is_new = step.id not in self._progress.started
         if is_new and (step.cache is not None or self._tools.are_needed(step)):
             await self._caches.restore(step, cases)
@@ -275,7 +283,7 @@ class StepRunner:
         """
         step = active.step
         output = active.output
-        result: Result | None = None
+        result: Result | None = None  # stays None only if the master refuses the log
         try:
             if not self._stops.is_over(cases):  # otherwise the stop is the step's result
                 self._tools.begin(step)
@@ -303,8 +311,9 @@ class StepRunner:
         return active.with_hint(result, self._assign.task, has_containers=self._has_containers)
 
     async def _prepare_build(self, active: ActiveStep, cases: Cases) -> None:
-        # The log of a build that an earlier agent process started needs its masks even after a stop.
-        async with nullcontext() if active.step.id in self._progress.resumed else self._stops.scope(cases=cases):
+        # A stop interrupts the preparation, except for a resumed build: its log still needs the passwords as masks.
+        is_resumed = active.step.id in self._progress.resumed
+        async with nullcontext() if is_resumed else self._stops.scope(cases=cases):
             build = active.build = await self._commands.prepare_build(active.step, self.masks)
         active.output.tail_bytes = BUILD_TAIL_BYTES
         if build.passwords:
@@ -321,9 +330,10 @@ class StepRunner:
         The returned result is `result`, except that a success becomes a failure if a collected value is invalid.
         """
         step = active.step
-        # A build names its image before the agent has pushed or stored it.
+        # A build writes its image's name before the image is pushed or stored, so its outputs count only on success.
         if result.state is State.LOST or (step.build and result.state is not State.SUCCEEDED):
             return result
+        # `as_build` is set for `build` and `publish` steps.
         may_have_summary = step.id in self._progress.started and active.may_have_summary and step.as_build is None
         if may_have_summary and not self._added_masks.has_overflowed:
             await collect_summary(self._entry, self._executor, step, self.masks)

@@ -57,12 +57,13 @@ class Members:
     def __init__(self, replica: Replica, peers: Peers, data_dir: Path, *, seeds: Sequence[str]) -> None:
         self._replica = replica
         self._peers = peers
-        self._seeds = {seed.rstrip("/") for seed in seeds}
+        self._seeds = {seed.rstrip("/") for seed in seeds}  # the configured URLs at which to look for the cluster
         self._joining = asyncio.Lock()
-        self._knows_versions = asyncio.Event()  # set for good once, as leader, it knows all versions or gives up
-        self.registered: Mapping[str, Registration] = {}
+        # Set when this master, as leader, knows every member's command version or stops waiting. Never cleared.
+        self._knows_versions = asyncio.Event()
+        self.registered: Mapping[str, Registration] = {}  # by node id
         self.is_removed = False  # whether this master knows that it was removed from the cluster
-        self._moved_from = ""  # the URL at which it was registered before this start, if different
+        self._moved_from = ""  # this master's URL before this start, or "" if it has not changed
         # This file holds the URL of another process with this master's id.
         self._duplicate_path = MasterPath.DUPLICATE_URL.within(data_dir)
         peers.learn_urls(replica.identity.founders)
@@ -74,7 +75,8 @@ class Members:
         while True:
             index = self._replica.applied_index
             await self._refresh()
-            if not self._replica.membership.members and self._replica.leader is None:
+            has_yet_to_join = not self._replica.membership.members and self._replica.leader is None
+            if has_yet_to_join:
                 refusal = await self._key_refusal()
                 if refusal is not None:
                     self._replica.stop(refusal)
@@ -102,7 +104,7 @@ class Members:
             await asyncio.sleep(_REFRESH_EVERY_S)
 
     def _has_lost_contact(self) -> bool:
-        contact_s = self._replica.leader_contact_s
+        contact_s = self._replica.leader_contact_s  # the time since a leader was last heard from; None if never
         return self._replica.leader is None and (contact_s is None or contact_s > _ASK_EVERY_S)
 
     async def _query_known_masters(self) -> None:
@@ -116,6 +118,7 @@ class Members:
         ours = self._replica.identity
         answers = [one for one in hellos if isinstance(one, PeerHello) and one.group_id == ours.group_id]
         self._peers.learn_urls({one.node_id: one.url for one in answers})
+        # A master that lists no members has not joined yet, so its answer says nothing about this one.
         is_removed = any(one.members and ours.node_id not in one.members for one in answers)
         if is_removed and not self.is_removed:
             log.error("this master was removed from the cluster: stop it, or add it again with `pistage cluster join`")
@@ -143,6 +146,7 @@ class Members:
         if not ours.cluster_keys:
             return None
         hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(self._seeds - {ours.url})))
+        # The item for a peer that shares a key with this master is None.
         errors = [key_mismatch_error(ours, one) for one in hellos if isinstance(one, PeerHello) and one.cluster_keys]
         return errors[0] if errors and all(errors) else None
 
@@ -167,9 +171,13 @@ class Members:
         await self._refresh()
         ours = self._peers.hello()
         registered = self.registered.get(self._replica.node_id)
-        last_url = self._replica.identity.founders.get(ours.node_id, "") if registered is None else registered.url
-        if self._duplicate_path.exists():  # found earlier, when this master was already registered at its new URL
+        if self._duplicate_path.exists():
+            # `watch_for_duplicate` found one before this start. By then the registration already had the new URL.
             last_url = self._duplicate_path.read_text(encoding="utf-8")
+        elif registered is not None:
+            last_url = registered.url
+        else:
+            last_url = self._replica.identity.founders.get(ours.node_id, "")
         self._moved_from = "" if last_url == ours.url else last_url
         if self._moved_from and await has_duplicate(self._peers.http, ours, self._moved_from):
             raise duplicate_id_error(self._moved_from)
@@ -252,7 +260,8 @@ class Members:
         This takes one election timeout, after which a master that has just died is detected as unreachable.
         """
         node = self._replica.node
-        election_timeout_ms = self._replica.elapsed_ms(node.now - node.settings.election_ticks)
+        one_timeout_ago = node.now - node.settings.election_ticks  # `elapsed_ms` converts the ticks since then
+        election_timeout_ms = self._replica.elapsed_ms(one_timeout_ago)
         await asyncio.sleep(election_timeout_ms / 1000)
 
     def _common_version(self) -> int | None:
@@ -274,7 +283,8 @@ class Members:
     async def _promote(self) -> None:
         """Ask Raft to promote each live learner that has received entries. Raft refuses one that is still behind."""
         for learner in self._replica.membership.learners:
-            if self._replica.live_followers.get(learner):
+            replicated_index = self._replica.live_followers.get(learner, 0)
+            if replicated_index > 0:
                 await self._replica.change_membership(raft.Change(kind=raft.ChangeKind.PROMOTE, node_id=learner))
                 log.info("master=%s has caught up and is now a voter", learner)
 
@@ -326,9 +336,7 @@ class Members:
         log.info("master=%s was removed", node_id)
 
     def _url_of(self, node_id: str) -> str | None:
-        """Return a master's URL from the replicated state, or else the URL that it announced in its handshake, or None
-        if neither is known.
-        """
+        """Return a master's URL from the replicated state, or else from its handshake, or None if it is unknown."""
         if node_id == self._replica.node_id:
             return self._peers.hello().url
         return self.registered[node_id].url if node_id in self.registered else self._peers.url_of(node_id)

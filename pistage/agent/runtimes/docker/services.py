@@ -44,6 +44,9 @@ class Services:
 
     A service is normally the main process of its container. Those listed in `kept` are instead run by Pistage's step
     supervisor, like steps.
+
+    `name` is always the name of a service's container, such as `NETWORK-s0`, and `service.name` is its name in the
+    pipeline. The callback `create` creates a container, and takes its name without the network's prefix.
     """
 
     def __init__(
@@ -63,7 +66,7 @@ class Services:
         self._network = network
         self._is_podman = is_podman
         self._launched: dict[str, float] = {}  # the monotonic time of each container's launch
-        self._checks: dict[str, HealthCheck | None] = {}
+        self._checks: dict[str, HealthCheck | None] = {}  # the pipeline's check, or else the image's; None for neither
         self.kept: dict[str, SupervisedService] = {}  # keyed by container name
 
     async def start(self) -> None:
@@ -73,7 +76,7 @@ class Services:
 
     async def launch_those_that_need_nothing(self) -> None:
         """Start the services that need no supervisor or files, so that they can become ready during the checkout."""
-        names = [name for name, service in self._services.items() if _needs_nothing(service)]
+        names = [name for name, service in self._services.items() if _can_start_early(service)]
         await all_of(self.launch(name) for name in names)
 
     async def complaints(self) -> Sequence[str]:
@@ -100,7 +103,7 @@ class Services:
     async def fetch_image(self, service: Service) -> dict[str, Any]:
         """Return the description of a service's image, with the HEALTHCHECK that only Podman's own API reports."""
         image = await self._images.ensure(service.image, service.auth)
-        if not self._is_podman or _image_check(image):
+        if not self._is_podman or _healthcheck_config(image):
             return image
         native = await self._engine.json("GET", f"libpod/images/{image['Id'].removeprefix('sha256:')}/json")
         return image | {"Config": {**(image.get("Config") or {}), "Healthcheck": native.get("Healthcheck")}}
@@ -109,17 +112,17 @@ class Services:
         """Start the service container `name`, unless it was already started."""
         if name in self._launched:
             return
-        self._launched[name] = time.monotonic()
+        self._launched[name] = time.monotonic()  # set before any await, so that a concurrent call returns above
         service = self._services[name]
         image = await self.fetch_image(service)
-        self._checks[name] = health_check_of(service) or _check_of(image)
+        self._checks[name] = health_check_of(service) or _image_check_timing(image)
         spec = policy.ContainerSpec(
             image=service.image,
             command=service.command,
             env=service_environment(service),
             user=service.user or "",
             health=self._checks[name],
-            image_check=_image_check(image),
+            image_check=_healthcheck_config(image),
         )
         await self._create(name.removeprefix(f"{self._network}-"), spec)
         try:
@@ -129,7 +132,7 @@ class Services:
                 raise
             reason = f"service {service.name} could not be started: {error.message}"
             raise ExecutionError(FailureClass.FAILURE, reason) from None
-        self._launched[name] = time.monotonic()
+        self._launched[name] = time.monotonic()  # the time for health checks counts from here, without the image pull
 
     def has_check(self, name: str) -> bool:
         """Return whether the launched service container `name` has a health check."""
@@ -140,7 +143,7 @@ class Services:
         service = self._services[name]
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S), running(self._trigger_checks(name)):
-                await self._ready(name, service)
+                await self._poll_until_ready(name, service)
         except TimeoutError:
             what = f"was not ready within {limits.SERVICE_READY_TIMEOUT_S} s"
             check = _health_check_output(await self._state(name))
@@ -149,7 +152,9 @@ class Services:
 
     async def _trigger_checks(self, name: str) -> None:
         """Ask Podman to run a service's health check at each interval. Without systemd, it runs none by itself."""
-        while self._is_podman:
+        if not self._is_podman:
+            return
+        while True:
             check = self._checks.get(name)
             if check is None:
                 return
@@ -165,13 +170,14 @@ class Services:
         check = service.health
         return check is not None and time.monotonic() - self._launched[name] >= check.interval_s * check.retries
 
-    async def _ready(self, name: str, service: Service) -> None:
+    async def _poll_until_ready(self, name: str, service: Service) -> None:
         while True:
             state = await self._state(name)
             if is_removed(state):
                 raise ExecutionError(FailureClass.LOST, f"service {service.name} {_REMOVED}")
             if (complaint := await self._complaint(name, service, state, is_starting=True)) is not None:
                 raise ExecutionError(FailureClass.FAILURE, complaint)
+            # A running container without any health check is ready. If the pipeline has one, wait for its result.
             health = (state.get("Health") or {}).get("Status") or "none"
             if health == "healthy" or (health == "none" and service.health is None):
                 return
@@ -183,9 +189,9 @@ class Services:
         """Return a message if a service container has failed, or None otherwise.
 
         The message includes the service's last output. Set `is_starting` if the service is not ready yet, which changes
-        two rules. First, exit code 0 then counts as a failure. Second, an "unhealthy" status then counts only if the
-        pipeline file configures the health check. Without such a check, the service has until the timeout to become
-        ready.
+        two rules. First, exit code 0 then counts as a failure. Second, an "unhealthy" status then counts only once the
+        time of the pipeline's health check is up. Without such a check, the service has until the timeout to become
+        ready. `state` is the container's state, if the caller has already fetched it.
         """
         state = await self._state(name) if state is None else state
         health = state.get("Health") or {}
@@ -217,6 +223,7 @@ def refuse_links_over_volumes(service: Service, image: Mapping[str, Any]) -> Non
     """Raise `ExecutionError` if a service's symlink would replace an image `VOLUME`, which the engine always mounts."""
     volumes = (image.get("Config") or {}).get("Volumes") or ()
     for link in service.links:
+        # `link.target` is the symlink's path in the container. No volume may be at that path or below it.
         if any(f"{volume}/".startswith(f"{link.target}/") for volume in volumes):
             reason = f"its image has a VOLUME in {link.target}; mount ./{link.source}, or each of its files, below that"
             raise ExecutionError(FailureClass.FAILURE, reason)
@@ -243,13 +250,13 @@ def _health_check_output(state: Mapping[str, Any]) -> bytes:
     return str(checks[-1].get("Output", "")).encode(errors="replace")
 
 
-def _image_check(image: Mapping[str, Any]) -> Mapping[str, Any]:
+def _healthcheck_config(image: Mapping[str, Any]) -> Mapping[str, Any]:
     return (image.get("Config") or {}).get("Healthcheck") or {}
 
 
-def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:
+def _image_check_timing(image: Mapping[str, Any]) -> HealthCheck | None:
     """Return the timing for an image's own HEALTHCHECK, or None if it has none or says `HEALTHCHECK NONE`."""
-    check = _image_check(image)
+    check = _healthcheck_config(image)
     test = check.get("Test")
     if not test or test[0] == "NONE":
         return None
@@ -257,5 +264,5 @@ def _check_of(image: Mapping[str, Any]) -> HealthCheck | None:
     return own_check(interval_ns / 1e9, check.get("Retries") or 0)
 
 
-def _needs_nothing(service: Service) -> bool:
+def _can_start_early(service: Service) -> bool:
     return not (service.memory_bytes or service.secrets or service.mounts or service.links)

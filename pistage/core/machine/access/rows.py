@@ -20,10 +20,14 @@ from pistage.core.machine.outcome import AccessChange, Transaction
 REVOKED_TOKEN: Final = "revoked_token"
 #: The `meta` key for the digest of the cluster token that new agents may not join with.
 CLOSED_TOKEN: Final = "closed_token"
+#: Selects a row if ?1 is the current or former name of a user.
 IS_NAME_OF_USER: Final = "SELECT 1 FROM user WHERE name = ?1 UNION ALL SELECT 1 FROM former_user WHERE name = ?1"
-#: SQL expression: when the groups of a `user` row expire, or NULL for a user without single sign-on (`subject`).
-#: They expire a fixed time after the last login, `groups_at`. Before command version 5, that column was not set, so the
-#: time of the newest role from a group stands in for it, or else the time of the `user` row.
+#: SQL expression: when the groups of a `user` row expire. It is NULL for a user without single sign-on, who has no
+#: `subject`. Groups expire `GROUPS_AGE_MS` after the user's last login, which is the first known of these times:
+#:
+#: - `groups_at`, which was not set before command version 5.
+#: - The time of the user's newest role from a group.
+#: - The time of the `user` row.
 GROUPS_UNTIL: Final = f"""IIF(subject IS NULL, NULL, {limits.GROUPS_AGE_MS} + COALESCE(
   groups_at, (SELECT MAX(member.at) FROM member WHERE member.user = user.name AND is_by_group), user.at
 ))"""
@@ -36,13 +40,18 @@ _PROJECTS: Final = "SELECT name, is_public, is_strict FROM project"
 def all_access_changes(db: sqlite3.Connection) -> Iterator[AccessChange]:
     """Yield the changes that fill an empty cache with all access control data in the state."""
     for row in db.execute(_USERS):
-        yield AccessChange("account", row[0], _account(db, row))
+        account = _account(db, row)
+        yield AccessChange("account", account.name, account)
     for row in db.execute(_TOKENS):
-        yield AccessChange("token", row[1], _token(row))
+        token = _token(row)
+        yield AccessChange("token", token.digest, token)
     for row in db.execute(_SESSIONS):
-        yield AccessChange("session", row[0], _session(row))
+        session = _session(row)
+        yield AccessChange("session", session.digest, session)
     for row in db.execute(_PROJECTS):
-        yield AccessChange("project", row[0], _project(row))
+        project = _project(row)
+        yield AccessChange("project", project.name, project)
+    # This change has only a key: the digest of the revoked cluster token, or "" if none is revoked.
     yield AccessChange("revoked_token", meta.get(db, REVOKED_TOKEN) or "")
 
 
@@ -107,7 +116,7 @@ def remove_tokens(tx: Transaction, where: str, parameters: Sequence[object]) -> 
     """Delete the tokens that match an SQL condition, also from the masters' caches. Return how many were deleted."""
     found = tx.db.execute(f"SELECT digest FROM token WHERE {where} ORDER BY digest", parameters).fetchall()
     tx.db.executemany("DELETE FROM token WHERE digest = ?", found)
-    tx.access += [AccessChange("token", digest) for (digest,) in found]
+    tx.access += [AccessChange("token", digest, value=None) for (digest,) in found]
     return len(found)
 
 
@@ -115,11 +124,11 @@ def remove_sessions(tx: Transaction, where: str, parameters: Sequence[object]) -
     """Delete the browser sessions that match an SQL condition, also from the masters' caches."""
     found = tx.db.execute(f"SELECT digest FROM login WHERE {where} ORDER BY digest", parameters).fetchall()
     tx.db.executemany("DELETE FROM login WHERE digest = ?", found)
-    tx.access += [AccessChange("session", digest) for (digest,) in found]
+    tx.access += [AccessChange("session", digest, value=None) for (digest,) in found]
 
 
 def _account(db: sqlite3.Connection, row: Sequence[Any]) -> Account:
-    name, kind, is_operator, groups, until = row
+    name, kind, is_operator, groups, groups_until = row
     memberships = db.execute("SELECT project, role FROM member WHERE user = ? ORDER BY project", (name,))
     roles: dict[str, Role] = {}
     for project, role in memberships:  # a user may have a role both directly and from a group; the higher one counts
@@ -131,20 +140,19 @@ def _account(db: sqlite3.Connection, row: Sequence[Any]) -> Account:
         is_operator=bool(is_operator),
         roles=roles,
         groups=tuple(json.loads(groups)),
-        groups_until=until,
+        groups_until=groups_until,
         former_names=former_names(db, name),
     )
 
 
 def _token(row: Sequence[Any]) -> Token:
     token_id, digest, user, project, role, ends_at, used_at, owner, known_by, scope = row
-    narrowed = None if role is None else Role(role)
     return Token(
         id=token_id,
         digest=digest,
         user=user,
         project=project,
-        role=narrowed,
+        role=None if role is None else Role(role),
         ends_at=ends_at,
         used_at=used_at,
         makers=tuple(credential_holders(owner, known_by)),
@@ -153,8 +161,10 @@ def _token(row: Sequence[Any]) -> Token:
 
 
 def _session(row: Sequence[Any]) -> Session:
-    return Session(digest=row[0], owner=row[1], used_at=row[2], ends_at=row[3], is_invited=bool(row[4]))
+    digest, owner, used_at, ends_at, is_invited = row
+    return Session(digest=digest, owner=owner, used_at=used_at, ends_at=ends_at, is_invited=bool(is_invited))
 
 
 def _project(row: Sequence[Any]) -> Project:
-    return Project(name=row[0], is_public=bool(row[1]), is_strict=bool(row[2]))
+    name, is_public, is_strict = row
+    return Project(name=name, is_public=bool(is_public), is_strict=bool(is_strict))

@@ -3,6 +3,10 @@
 `known` is the provider that is stored under the request's name, if any. `same` is that provider too, but only if the
 request is for the same server: at the same URL, or at a new URL after a move that the user has confirmed with `--move`.
 Settings carry over only from `same`. Stored credentials are never sent to a new URL of the provider.
+
+A provider's `login` lets users log in to Pistage with their accounts there, through an OAuth application. Its `groups`
+map the provider's organizations and teams to roles. A login without groups is stored, but turned off. "App" means a
+GitHub App.
 """
 
 from __future__ import annotations
@@ -72,14 +76,15 @@ class ForgeConnection(Mutable):
     async def prepare(self, known: Forge | None, stack: AsyncExitStack) -> None:
         """Test the credentials, and update the provider's applications. `stack` undoes creations after an error."""
         same = await self._find_same_server(known)
+        # The login to set up is the request's. Without one, it is the stored login, or None if there is none.
         login = self.sent.login
-        if login is None and self.is_move and same and same.login:
+        if login is None and self.is_move and same and same.login:  # a stored login moves with its provider
             login = ForgeLoginBody(groups=same.login.groups)
         await self.store.refuse_bad_login(self.project, self.name, self.forge.url, login.groups if login else None)
-        create = None
+        create_application = None  # creates the OAuth application, if the credentials allow that
         async with provider_errors_as_conflict():
             if self.sent.password:
-                create = await self._create_tokens(stack)
+                create_application = await self._create_tokens(stack)
             api = self.remotes.api_of(self.forge, self.credentials)
             await api.check()
             if self.is_move and same is not None:
@@ -88,10 +93,10 @@ class ForgeConnection(Mutable):
         if same is not None:
             await self._keep_stored_settings(same)
         self.forge = self.store.with_public_url(self.forge)
-        if login is None and self.forge.login and has_login(self.forge):
+        if login is None and self.forge.login and has_login(self.forge):  # kept by `_keep_stored_settings`
             login = ForgeLoginBody(groups=self.forge.login.groups)
         if login is not None:
-            await self._prepare_login(api, login, same, create or _creator_at_gitlab(self.forge, api))
+            await self._prepare_login(api, login, same, create_application or _creator_at_gitlab(self.forge, api))
         await self._configure_app_hook(api)
         if known is not None:
             self._warn_of_losses(known)
@@ -104,7 +109,7 @@ class ForgeConnection(Mutable):
         return warnings + await _scope_warnings(api, self.credentials)
 
     async def _find_same_server(self, known: Forge | None) -> Forge | None:
-        """Return the stored provider, unless the request names another server."""
+        """Return the stored provider, or None if the request names another server. Set `is_move` for a new URL."""
         if known is None or known.kind is not self.forge.kind:
             return None
         if known.url == self.forge.url:
@@ -130,7 +135,8 @@ class ForgeConnection(Mutable):
         sso = self.store.settings.sso
         if sso is None or provider_of(sso.issuer) != provider_of(former_url):
             return
-        # A server has one issuer. If that is the new URL, nobody can log in at the former one.
+        # A server reports a single OIDC issuer. If that is still not the new URL, logins continue at the former one.
+        # Otherwise they fail until `sso.issuer` is changed.
         self.keeps_logins = await LoginProbe(self.remotes.session, self.forge).fetch_issuer() != self.forge.url
         if self.keeps_logins:
             self.warnings.append(f"logins stay at {former_url}, which the masters' setting sso.issuer names")
@@ -138,6 +144,7 @@ class ForgeConnection(Mutable):
             self.warnings.append(f"users cannot log in until the masters' setting sso.issuer names {self.forge.url}")
 
     async def _create_tokens(self, stack: AsyncExitStack) -> CreateApplication:
+        """Create tokens with the request's Gitea password. Return a function that creates an OAuth application."""
         from pistage.master.repositories.forges.gitea_account import GiteaAccount  # noqa: PLC0415 - rarely needed
 
         account = GiteaAccount(self.remotes.session, self.forge, self.sent.username, self.sent.password)
@@ -148,34 +155,38 @@ class ForgeConnection(Mutable):
 
     async def _note_expiries(self, api: ForgeApi) -> None:
         replica = self.store.replica
-        dated = await with_expiries(self.forge, api, self.credentials, replica.now_ms())
-        self.warnings += expiry_warnings(self.name, dated, replica.now_ms())
-        if replica.command_version >= versions.TOKEN_EXPIRY_SINCE:
-            self.forge = dated
+        forge_with_expiries = await with_expiries(self.forge, api, self.credentials, replica.now_ms())
+        self.warnings += expiry_warnings(self.name, forge_with_expiries, replica.now_ms())
+        if replica.command_version >= versions.TOKEN_EXPIRY_SINCE:  # older masters cannot store the expiry times
+            self.forge = forge_with_expiries
 
-    async def _keep_stored_settings(self, known: Forge) -> None:
-        """Add what new credentials do not replace: the patterns, the login, and the webhook of the same App."""
-        self.forge = replace(self.forge, followed=known.followed)
+    async def _keep_stored_settings(self, same: Forge) -> None:
+        """Copy the stored settings that new credentials do not replace.
+
+        These are the patterns of followed repositories, the login and, if the App is the same, its webhook.
+        """
+        self.forge = replace(self.forge, followed=same.followed)
         try:
             stored = (await self.remotes.load_forge(self.project, self.name)).credentials
         except PistageError:  # credentials whose cluster key is lost must be replaceable
             return
-        self.forge = replace(self.forge, login=known.login)
+        self.forge = replace(self.forge, login=same.login)
         if not self.is_move:
             self.credentials = replace(self.credentials, client_secret=stored.client_secret)
-        if self.forge.app_id == known.app_id:
+        if self.forge.app_id == same.app_id:
             self.forge = replace(
                 self.forge,
-                install_url=known.install_url.replace(known.url, self.forge.url, 1),
-                hook_url=known.hook_url,
-                is_hook_confirmed=known.is_hook_confirmed,
+                install_url=same.install_url.replace(same.url, self.forge.url, 1),
+                hook_url=same.hook_url,
+                is_hook_confirmed=same.is_hook_confirmed,
             )
             self.credentials = replace(self.credentials, hook_secret=stored.hook_secret)
 
     async def _prepare_login(
         self, api: ForgeApi, login: ForgeLoginBody, same: Forge | None, create: CreateApplication | None
     ) -> None:
-        if self.sent.login is None and self.forge.login and not self.is_move:
+        """Check `login` against the provider, and add it to `forge` and `credentials`."""
+        if self.sent.login is None and self.forge.login and not self.is_move:  # the stored login is unchanged
             ids = self.forge.login.organization_ids
         else:  # the login is new or has moved, or it was not kept because its client secret is unreadable
             ids = await fetch_organization_ids(api, login.groups, same or self.forge)
@@ -191,6 +202,8 @@ class ForgeConnection(Mutable):
             async with provider_errors_as_conflict():
                 login = await setup.with_application(login, create)
         if self.is_move and self.forge.login and not login.client_secret:
+            # The stored client secret does not move, and there is no new one. That is an error for a login that is in
+            # use. One that is turned off is dropped.
             if login.groups:
                 message = "the login's stored client secret is not sent to a new address"
                 raise PistageError(Code.INVALID, message, hint="enter it again under Replace tokens in the console")
@@ -202,6 +215,7 @@ class ForgeConnection(Mutable):
             self.forge = self.store.with_redirect_problem(self.forge)
 
     async def _configure_app_hook(self, api: ForgeApi) -> None:
+        """Point the App's webhook, if it has one, at this cluster's current public URL."""
         if not self.forge.hook_url:
             return
         from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use
@@ -209,8 +223,9 @@ class ForgeConnection(Mutable):
         assert isinstance(api, GitHubApi)
         base = self.store.settings.public_url or public_url_known_to(self.forge)
         url = base + http.in_project(FORGE_HOOK_PATH + self.name, self.project)
+        secret = "" if self.is_move else self.credentials.hook_secret  # "" leaves the secret at GitHub unchanged
         try:
-            await api.configure_hook(url, "" if self.is_move else self.credentials.hook_secret)
+            await api.configure_hook(url, secret)
         except PistageError as error:
             self.warnings.append(f"the App's webhook could not be set to {url}: {error.message}")
         else:
@@ -220,7 +235,8 @@ class ForgeConnection(Mutable):
         if known.has_clone_token and not self.forge.has_clone_token:
             self.warnings.append("the clone token was removed, because none was given")
         renews_hooks = self.store.replica.command_version >= versions.RECONNECTS_SINCE
-        if known.hook_url and not (self.forge.hook_url or renews_hooks):
+        has_lost_app_hook = known.hook_url and not self.forge.hook_url
+        if has_lost_app_hook and not renews_hooks:
             self.warnings.append("the App's webhook is out of use: repeat `pistage repo add` for each repository")
         if has_login(known) and not self.forge.login:
             self.warnings.append(
@@ -276,6 +292,7 @@ async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[
     warnings = []
     with suppress(PistageError, TimeoutError):  # older servers do not report scopes
         async with asyncio.timeout(_SCOPES_S):
+            # `fetch_may_write` returns None if it cannot tell.
             if credentials.token and await api.fetch_may_write(credentials.token) is False:
                 warnings.append("the token cannot write, so Pistage can neither post statuses nor create webhooks")
             try:
@@ -312,6 +329,7 @@ def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:
 
 
 def _creator_at_gitlab(forge: Forge, api: ForgeApi) -> CreateApplication | None:
+    """Return a function that creates an OAuth application at GitLab, or None for any other provider."""
     if forge.kind is not ForgeKind.GITLAB:
         return None
     from pistage.master.repositories.forges.gitlab import GitLabApi  # noqa: PLC0415 - imported on first use

@@ -1,12 +1,16 @@
 """Resolves image tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply.
 
-Only the answer "unchanged" may come from the agent's own request, which `direct_checks` sends.
+As a shortcut, the agent may ask the registry itself whether a tag is unchanged (see `direct_checks`). Any other answer
+must come from the engine.
 
 A "pin" is an immutable reference to an image. It is `NAME@DIGEST` for an image from a registry, and the image id for
 one that was built on this machine. `local` is the pin of the engine's current copy, or "" if it has none.
 
 A copy is "untraced" if it has a digest, but nothing proves that it came from a registry. It is treated as built
 locally until `_is_from_registry` has found that digest in the registry.
+
+The callback `on_answer` (also `on_moved`) is called when the tag turns out to have moved, before a download. The caller
+then stops applying the lookup's timeout, which is not meant for downloads.
 """
 
 from __future__ import annotations
@@ -72,15 +76,14 @@ class EngineSource:
         self.digests_prove_origin = True
         self.is_podman = False
         self._untraced: dict[str, str] = {}  # image name -> digest of a local copy of unknown origin
-        self.untraced: Container[str] = self._untraced
+        self.untraced: Container[str] = self._untraced  # a read-only view of its names
 
     async def close(self) -> None:
         """Close the connections to registries."""
         await self._registries.close()
 
     async def find_local(self, name: str, *, is_pulled: bool = False) -> str:
-        """Return an immutable reference (a digest or an image id) to the local copy of an image, or "" if there is
-        none.
+        """Return the pin of the local copy of an image, or "" if there is none.
 
         Pass `is_pulled` after a pull, to record that the local copy came from the registry and was not built on this
         machine.
@@ -95,13 +98,15 @@ class EngineSource:
         if digest_in(name):
             return name
         digests = _digests_of(image, name)
-        if digests and self._known.get(name) not in digests:
+        if not digests:  # it was built on this machine
+            return str(image.get("Id"))
+        if self._known.get(name) not in digests:  # the origin of this copy has not been established yet
             is_from_registry = is_pulled or self.digests_prove_origin or self._own.has_pulled(name, image["Id"])
             if not is_from_registry:
                 self._untraced[name] = digests[0]
                 return str(image["Id"])
             self._known.put(name, digests[0])
-        return with_digest(name, self._known.get(name)) if digests else str(image.get("Id"))
+        return with_digest(name, self._known.get(name))
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Look up an image tag in its registry, and return an immutable reference to its current version.
@@ -109,14 +114,15 @@ class EngineSource:
         If the engine has a local copy, the lookup is done by pulling, which costs only a HEAD request if the tag has
         not moved. An image that was built locally is never replaced, because other pipelines rely on it.
         """
-        if digest_in(local):
+        if digest_in(local):  # the copy came from a registry: try the direct check, and pull if it fails or is slow
+            confirm = partial(self._confirm, name, auth, local, on_answer)
             update = partial(self._update_and_compare, name, auth, local, on_answer)
-            return await hedged(partial(self._confirm, name, auth, local, on_answer), update)
+            return await hedged(confirm, update)
         if local and (digest := self._untraced.get(name)):
             if not await self._is_from_registry(name, auth, digest, on_answer):
                 return local
             return await self._update_and_compare(name, auth, with_digest(name, digest), on_answer)
-        return await self._fetch_pin(name, auth, "", on_answer)
+        return await self._fetch_pin(name, auth, known="", on_moved=on_answer)  # no copy from a registry to update
 
     async def note_pulled(self, name: str, auth: RegistryAuth | None) -> None:
         """Prepare direct checks of `name`, which the engine has just pulled with `auth`."""
@@ -213,7 +219,7 @@ class EngineSource:
             try:
                 await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=on_line)
             except EngineError as error:
-                if not statuses:
+                if not statuses:  # the lookup itself failed, so this becomes a RegistryError
                     raise
                 # Progress does not prove that the tag has moved: Docker 29 asks for the signatures of an unchanged
                 # image, and Podman downloads its configuration. The digest decides, if the registry still reports it.
@@ -221,21 +227,27 @@ class EngineSource:
                 if is_current:
                     progress.is_from_registry = False
                     return local
-                if is_current is None and _DOWNLOAD not in statuses:
+                if is_current is None and _DOWNLOAD not in statuses:  # no sign of a new image: also a failed lookup
                     raise
                 raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
-            has_reported_layers = bool(statuses & _LAYER_STATUSES)
-            image = await self._images.engine.image(name) if has_reported_layers else None
-            if image is not None:
-                if digest_in(local) in _digests_of(image, name):  # Podman reports layers for an unchanged image, too
-                    progress.is_from_registry = False
-                else:
-                    self._own.note_pull(name, image["Id"])
+            if statuses & _LAYER_STATUSES:
+                await self._note_download(name, local, progress)
+        # The engine reports the result in a status such as "Digest: sha256:…".
         digest = next((one.removeprefix("Digest: ") for one in statuses if one.startswith("Digest: ")), "")
         if not digest:
             return await self.find_local(name, is_pulled=True)
         self._known.put(name, digest)
         return with_digest(name, digest)
+
+    async def _note_download(self, name: str, local: str, progress: PullProgress) -> None:
+        """After a pull that reported layers, record the image as pulled by this agent, unless it is still `local`."""
+        image = await self._images.engine.image(name)
+        if image is None:
+            return
+        if digest_in(local) in _digests_of(image, name):  # Podman reports layers for an unchanged image, too
+            progress.is_from_registry = False
+        else:
+            self._own.note_pull(name, image["Id"])
 
     async def _is_current(self, name: str, auth: RegistryAuth | None, local: str) -> bool | None:
         """Return whether the registry's digest of `name` is one of the local copy's, or None if it reports none."""
@@ -250,6 +262,7 @@ class EngineSource:
 
 @contextmanager
 def _as_registry_error() -> Iterator[None]:
+    """Convert an engine's error to a RegistryError, whose status is guessed from the message, or 0 if unknown."""
     try:
         yield
     except EngineError as error:
@@ -265,7 +278,10 @@ def _report_download(on_download: Callable[[], None], line: Mapping[str, Any]) -
 
 
 def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:
-    """Return whether `name`, such as an image id, leads to an unpushed image without naming its owner."""
+    """Return whether `name` is another name, such as the image id, for an image that a step built and did not push.
+
+    Such an image may be used only by the name that the build's output `image` gave it, which `built_digest` recognizes.
+    """
     tags = image.get("RepoTags")
     if built_digest(name) or not tags:
         return False
@@ -298,4 +314,6 @@ def note_pull_line(progress: PullProgress, line: Mapping[str, Any]) -> None:
             progress.sizes[layer] = max(0, detail.get("total", 0))
             progress.received[layer] = detail.get("current", 0)
         case "Download complete" | "Extracting" if layer in progress.sizes:
-            progress.sizes[layer] = progress.received[layer] = progress.sizes[layer] or detail.get("total", 0)
+            size = progress.sizes[layer] or detail.get("total", 0)  # 0 means that the size was not reported yet
+            progress.sizes[layer] = size
+            progress.received[layer] = size

@@ -97,7 +97,7 @@ class NetworksAndVolumes:
         Those that belong to the active attempts and runs, whose ids are in `attempts` and `runs`, are not removed.
         """
         labels = {f"pistage.{key}": value for key, value in labels.items()}
-        for container in sorted(await self._engine.listed("containers", _filters(labels)), key=is_engine):
+        for container in await self._containers_in_removal_order(labels):
             if container["Labels"].get("pistage.attempt") not in attempts:
                 await self._engine.remove(container["Id"])
         for kind in ("networks", "volumes"):
@@ -120,11 +120,15 @@ class NetworksAndVolumes:
     async def remove_owned(self, owner: WorkOwner) -> None:
         """Remove the containers, networks and volumes whose labels match `owner` exactly."""
         labels = {"pistage.run": owner.run_id}
-        for container in sorted(await self._engine.listed("containers", _filters(labels)), key=is_engine):
+        for container in await self._containers_in_removal_order(labels):
             if _owner_in(container["Labels"]) == owner and _has_our_name(container):
                 await self._engine.remove(container["Id"])
         for kind in ("networks", "volumes"):
             await self._remove(kind, labels, lambda own_labels: _owner_in(own_labels) == owner)
+
+    async def _containers_in_removal_order(self, labels: Mapping[str, str]) -> Sequence[Mapping[str, Any]]:
+        """List the containers with these labels. Private engines come last, because the others use their network."""
+        return sorted(await self._engine.listed("containers", _filters(labels)), key=is_engine)
 
     async def _remove(
         self, kind: str, labels: Mapping[str, str], should_remove: Callable[[Mapping[str, str]], bool]
@@ -140,7 +144,7 @@ class NetworksAndVolumes:
                 if kind == "networks":
                     await self._engine.remove_network(listed["Id"])
                 else:
-                    if directory := local_directory(listed):
+                    if directory := local_directory(listed):  # release what the agent has mounted in the volume
                         mounts.release(directory)
                     await self._engine.remove_volume(listed["Name"])
             except EngineError as error:
@@ -191,6 +195,7 @@ def _has_our_name(container: Mapping[str, Any]) -> bool:
 
 
 def _is_live(labels: Mapping[str, str], attempts: Collection[str], runs: Collection[str]) -> bool:
+    """Return whether a network or volume belongs to an active attempt or, if it has no attempt, to an active run."""
     if (attempt := labels.get("pistage.attempt")) is not None:
         return attempt in attempts
     return labels.get("pistage.run") in runs

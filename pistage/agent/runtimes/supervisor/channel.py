@@ -29,7 +29,8 @@ from pistage.core import limits
 _HEAD: Final = struct.Struct(">cBI")
 # The kinds of frames. The comments say what the header's value means.
 _OPEN: Final = b"O"  # the size of USER PROGRAM WORD…, which follows; in the response, 0 or an error number
-_INPUT, _OUTPUTS = b"0", (b"1", b"2")  # the size of the data that follows
+_INPUT = b"0"  # standard input: the size of the data that follows
+_OUTPUTS = (b"1", b"2")  # standard output and standard error: likewise
 _CREDIT: Final = b"A"  # the peer may send this many more bytes
 _EXIT: Final = b"X"  # the exit code, after all output
 _CLOSE: Final = b"C"  # closes the program's streams; the response frees the slot
@@ -45,12 +46,16 @@ _CLOSED: Final = "the channel to its container was closed"
 _PING_S: Final = 15.0
 _PINGS_MAX: Final = 4  # pings are counted instead of seconds, so that a stall of the agent does not look like a hang
 
-#: Limits one wait for progress.
+#: Returns a context manager, such as a timeout, that is entered around each wait for progress.
 WaitLimit = Callable[[], AbstractAsyncContextManager[object]]
 
 
 class OpenChannels:
-    """Runs the channels to containers until each ends with its container. `begin` starts a background task."""
+    """Runs the channels to containers until each ends with its container.
+
+    `broken` is the exception type to raise for a channel that has ended. `begin` starts a background task, or returns
+    None if the agent is stopping.
+    """
 
     def __init__(
         self, broken: type[Exception], begin: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None] | None]
@@ -73,6 +78,7 @@ class OpenChannels:
         connect: Callable[[], Awaitable[ShellPipes]],
         is_paused: Callable[[], Awaitable[bool]] | None = None,
     ) -> SupervisorChannel:
+        """Return a channel with a free slot to a container, and open one with `connect` if necessary."""
         async with self._locks.setdefault(container, asyncio.Lock()):
             if (channel := self.find(container)) is None:
                 channel = SupervisorChannel(await connect(), self._broken)
@@ -87,7 +93,8 @@ class OpenChannels:
         for task, (its_container, channel) in self._running.items():
             if its_container == container and not channel.end_reason:
                 channel.end_reason = _CLOSED
-                task.get_loop().call_soon(task.cancel)  # only a task that has started closes its connection
+                # Let the task start first. If it were cancelled before that, it would never close its connection.
+                task.get_loop().call_soon(task.cancel)
 
     async def close(self) -> None:
         cancelled = [task for task in self._running if task.cancel()]
@@ -102,8 +109,9 @@ class SupervisorChannel:
         self._pipes = pipes
         self.broken = broken
         self._slots: dict[int, ChannelProcess] = {}
-        self._pings = 0  # ping intervals since the last frame arrived; while it is not 0, each write includes a ping
-        self._unanswered = 0  # ping frames that were sent and still await their response
+        # The ping intervals since the last frame arrived. While it is not 0, each write includes a ping.
+        self._silent_intervals = 0
+        self._unanswered_pings = 0  # ping frames that were sent and still await their response
         self.received_bytes = 0
         self.has_frames = asyncio.Event()  # set when there is something to send
         self.end_reason = ""
@@ -133,20 +141,22 @@ class SupervisorChannel:
             await self._pipes.close()
 
     async def _ping(self, is_paused: Callable[[], Awaitable[bool]] | None) -> None:
-        while self._pings <= _PINGS_MAX:
+        """Have pings sent, and raise ConnectionError if the container stays silent although it is not paused."""
+        while self._silent_intervals <= _PINGS_MAX:
             await asyncio.sleep(_PING_S)
-            if self._pings and is_paused and await is_paused():
-                self._pings = 0
-            self._pings += 1
+            if self._silent_intervals and is_paused and await is_paused():
+                self._silent_intervals = 0
+            self._silent_intervals += 1
             self.has_frames.set()
         raise ConnectionError(f"its container has not answered for {_PINGS_MAX * _PING_S:g} s")
 
     async def _write_frames(self) -> None:
-        while await self.has_frames.wait():
+        while True:
+            await self.has_frames.wait()
             self.has_frames.clear()
             frames = b"".join([process.take_frames() for process in self._slots.values()])
-            if self._pings:
-                self._unanswered += 1
+            if self._silent_intervals:
+                self._unanswered_pings += 1
                 frames += _HEAD.pack(_PING, 0, 0)
             await self._pipes.write(frames)
 
@@ -169,14 +179,14 @@ class SupervisorChannel:
                     text = unread[at : at + 400].partition(b"\0")[0].decode(errors="replace")
                     raise ConnectionError(f"unexpected output: {text}")
                 at = end + 1
-                self._pings = 0
+                self._silent_intervals = 0
             unread = unread[at:]
 
     def _accept(self, kind: bytes, number: int, value: int, data: bytes) -> bool:
         """Apply a frame for the slot `number`, and return whether it was valid."""
         if kind == _PING:
-            self._unanswered -= 1
-            return self._unanswered >= 0
+            self._unanswered_pings -= 1
+            return self._unanswered_pings >= 0
         if (process := self._slots.get(number)) is None:
             return False
         if kind == _CLOSE and process.is_closed:
@@ -192,9 +202,10 @@ class ChannelProcess:
         self.channel = channel
         self._number = number
         self._frames: list[bytes | memoryview] = []
-        self._output: deque[SupervisorCommandOutput] = deque()  # the supervisor waits while it fills the window
-        self._credit = 0  # credit for output that has been granted
-        self._owed = _OUTPUT_WINDOW  # credit that is still to be granted
+        # Unread output. The window bounds it, because the supervisor waits once its credit is used up.
+        self._output: deque[SupervisorCommandOutput] = deque()
+        self._credit = 0  # credit for output that the supervisor was granted and has not used
+        self._owed = _OUTPUT_WINDOW  # credit for output that the next `take_frames` will grant
         self._queued = 0  # bytes of input that wait in `_frames`
         self._sent = 0  # bytes of input that were sent, but that the supervisor has not confirmed
         self._start_error: int | None = None  # None until the supervisor responds, and 0 if the program has started
@@ -215,7 +226,7 @@ class ChannelProcess:
         if not self._output:
             return None
         self._owed += len(self._output[0].data) + _FRAME_COST
-        if self._owed >= _OUTPUT_WINDOW // 4:
+        if self._owed >= _OUTPUT_WINDOW // 4:  # grant credit in batches, not for each frame
             self.channel.has_frames.set()
         return self._output.popleft()
 
@@ -231,6 +242,7 @@ class ChannelProcess:
             await self._until(lambda: self._queued + self._sent == 0, limit)
 
     async def read(self) -> bytes:
+        """Return the next output, or b"" once the program has exited or the channel has ended."""
         with suppress(self.channel.broken):
             if output := await self.read_out():
                 return output.data
@@ -272,7 +284,7 @@ class ChannelProcess:
         elif kind in _OUTPUTS and is_running and 0 < value <= self._credit - _FRAME_COST:
             self._credit -= value + _FRAME_COST
             self._output.append(SupervisorCommandOutput(int(kind), data))
-        elif kind == _CREDIT and 0 < value <= self._sent:
+        elif kind == _CREDIT and 0 < value <= self._sent:  # the supervisor has passed on this much input
             self._sent -= value
         elif kind == _EXIT and is_running and value < 256:
             self.code = value
@@ -287,6 +299,7 @@ class ChannelProcess:
             self.channel.has_frames.set()
 
     async def _until(self, is_reached: Callable[[], bool], limit: WaitLimit = nullcontext) -> None:
+        """Wait until `is_reached` returns true. Raise the channel's `broken` error if that can no longer happen."""
         while not is_reached():
             if self._start_error:
                 raise self.channel.broken(f"its container could not start a process (error {self._start_error})")

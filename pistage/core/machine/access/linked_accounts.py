@@ -39,15 +39,17 @@ UNION SELECT user FROM (
 WHERE :login != '' AND (name = :login OR instr(name, :login || '@') = 1
   OR (kind = 'sso' AND name GLOB '*[0-9]' AND rtrim(name, '0123456789') = :login || '-'))
 """
-#: Selects the user named :login, and the users with a link to :login at this provider that they did not make.
+#: Selects the user named :login, and the users who are linked to :login at this provider, except by `is_self` links.
 _HAS_LOGIN: Final = """
 SELECT user FROM linked_account
 WHERE login = :login AND NOT is_self AND provider IN ('https://' || :place, 'http://' || :place)
 UNION SELECT name FROM user WHERE name = :login
 """
-#: Selects the users of the JSON list ?4 whose links at the provider ?1 (see `place_of`) prove that the account with the
-#: id ?2 and the lowercase login ?3 is not theirs. `MAX(condition)` means "for any of the user's links": one link has an
-#: id and was not made by the user, and no link names this account.
+#: Selects the users of the JSON list ?4 who provably have another account at the provider ?1 (see `place_of`) than the
+#: one with the id ?2 and the lowercase login ?3. Without an id, nothing is proved. `MAX(condition)` means that the
+#: condition holds for at least one of the user's links there. Both parts of HAVING are needed:
+#: 1. Some link has an account id, and is not one that the user made.
+#: 2. No link names this account: neither by its id nor, if the link has no id, by its login.
 WITH_OTHER_ACCOUNT: Final = """
 SELECT user FROM linked_account
 WHERE user IN (SELECT value FROM json_each(?4)) AND provider IN ('https://' || ?1, 'http://' || ?1) AND ?2 != ''
@@ -105,7 +107,10 @@ def has_other_account(db: sqlite3.Connection, user: str, *, forge_url: str, acco
 
 
 def origins_of(db: sqlite3.Connection, user: str, provider: str, account_id: str) -> set[bool]:
-    """Return the values of `is_self` among the links between a user and an account."""
+    """Return the values of `is_self` among the links between a user and an account.
+
+    The set has True if the user made a link, and False if one was made otherwise. It is empty if there is no link.
+    """
     return {bool(is_self) for (is_self,) in db.execute(_LINKS_OF_ACCOUNT, (user, provider_of(provider), account_id))}
 
 
@@ -164,7 +169,7 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
     provider = provider_of(command.provider)
     issuer, _, sso_id = _subject_of(tx, name).partition(" ")
     logs_in_there = bool(issuer) and provider_of(issuer) == provider
-    if command.keeps_link:
+    if command.keeps_link:  # only stop the account from logging in
         if logs_in_there and command.account_id == sso_id:
             _end_login(tx, name)
         return
@@ -173,7 +178,8 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
     # Otherwise the next sign-on with the account would store it again, as a trusted link.
     own_ids = sorted({account_id for account_id, is_self in removed if is_self})
     tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in own_ids])
-    selects_sso_account = command.account_id in {"", sso_id} and not command.login  # "" selects all accounts
+    # A command without an id and a login selects all accounts at the provider.
+    selects_sso_account = command.account_id in {"", sso_id} and not command.login
     if logs_in_there and (selects_sso_account or sso_id in own_ids):
         _end_login(tx, name)
     elif not removed:
@@ -194,9 +200,10 @@ def _allow_login(tx: Transaction, command: c.LinkAccount) -> None:
         raise PistageError(Code.CONFLICT, "you already log in with another account, and only one can log you in")
     other = tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, command.user)).fetchone()
     if other:
-        message = f"this account already logs in as the user {other[0]}"
+        (other_user,) = other
+        message = f"this account already logs in as the user {other_user}"
         raise PistageError(
-            Code.CONFLICT, message, remedy=RemedyCode.UNLINK_ACCOUNT.of(user=other[0], subject=command.account_id)
+            Code.CONFLICT, message, remedy=RemedyCode.UNLINK_ACCOUNT.of(user=other_user, subject=command.account_id)
         )
     tx.db.execute(_SET_OWN_SUBJECT, (subject, command.user))
 
@@ -208,4 +215,5 @@ def _end_login(tx: Transaction, name: str) -> None:
 
 
 def _subject_of(tx: Transaction, name: str) -> str:
+    """Return a user's subject, or "" if they do not log in by single sign-on."""
     return str(tx.db.execute("SELECT subject FROM user WHERE name = ?", (name,)).fetchone()[0] or "")

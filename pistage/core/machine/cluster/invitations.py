@@ -44,7 +44,8 @@ UPDATE agent_credential SET granted_from = ?,
   labels = COALESCE((SELECT json_extract(info, '$.labels') FROM agent WHERE id = agent_id AND json_valid(info)), '{}')
 WHERE granted_from IS NULL
 """
-#: Includes retired one-task agents: their credential is already revoked, but their results can still be reused.
+#: SQL condition: the results of a credential's agent can still be reused. That includes a retired one-task agent,
+#: although its credential is already revoked.
 _IS_TRUSTED: Final = "(revoked_at IS NULL OR once IS NOT NULL)"
 _AGENTS_BY: Final = f"SELECT agent_id FROM agent_credential WHERE invitation = ? AND {_IS_TRUSTED} ORDER BY agent_id"
 _CREDENTIALS_OF: Final = "SELECT digest, revoked_at FROM agent_credential WHERE agent_id = ?"
@@ -73,13 +74,7 @@ def carry_out(tx: Transaction, command: c.AdmissionCommand) -> dict[str, object]
         case c.AdmitAgent():
             return _admit(tx, command)
         case c.RevokeAgent():
-            tx.db.execute(_END_ITS_INVITATION, (command.agent_id,))  # the agent's machine may still have the join token
-            gone = tx.db.execute(
-                f"UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND {_IS_TRUSTED}",
-                (tx.at, command.agent_id),
-            )
-            task_results.forget_agent(tx, command.agent_id)
-            return {"is_revoked": gone.rowcount > 0}
+            return _revoke_agent(tx, command)
         case c.RefreshCredentials():
             tx.db.executemany(_STILL_KNOWN, [(tx.at, digest) for digest in command.known])
             for digest in command.gone:
@@ -102,9 +97,22 @@ def _invite(tx: Transaction, command: c.InviteAgents) -> dict[str, object]:
     ends_at = tx.at + command.age_ms
     # The commands of older masters have no `token`. Their rows have NULL labels until `_adopt` upgrades them.
     labels = json.dumps(dict(command.labels), sort_keys=True) if command.token else None
-    about = (command.digest, command.owner, ends_at, command.agents_max, command.token, command.maker)
     projects = json.dumps(sorted(set(command.projects))) if command.projects else None
-    tx.db.execute(_INVITE, (*about, command.name, labels, projects, command.is_once))
+    tx.db.execute(
+        _INVITE,
+        (
+            command.digest,
+            command.owner,
+            ends_at,
+            command.agents_max,
+            command.token,
+            command.maker,
+            command.name,
+            labels,
+            projects,
+            command.is_once,
+        ),
+    )
     return {"ends_at": ends_at}
 
 
@@ -116,6 +124,15 @@ def _forget(tx: Transaction, digest: str) -> None:
     for (agent_id,) in tx.db.execute(_FORGET, (digest, tx.at)).fetchall():
         if not tx.db.execute(_CREDENTIALS_OF, (agent_id,)).fetchall():
             agents.set_agent_projects(tx, agent_id, None)
+
+
+def _revoke_agent(tx: Transaction, command: c.RevokeAgent) -> dict[str, object]:
+    tx.db.execute(_END_ITS_INVITATION, (command.agent_id,))  # the agent's machine may still have the join token
+    revoked = tx.db.execute(
+        f"UPDATE agent_credential SET revoked_at = ? WHERE agent_id = ? AND {_IS_TRUSTED}", (tx.at, command.agent_id)
+    )
+    task_results.forget_agent(tx, command.agent_id)
+    return {"is_revoked": revoked.rowcount > 0}
 
 
 def _revoke_invitation(tx: Transaction, command: c.RevokeInvitation) -> dict[str, object]:
@@ -133,8 +150,11 @@ def _revoke_invitation(tx: Transaction, command: c.RevokeInvitation) -> dict[str
 
 
 def _adopt(tx: Transaction, command: c.AdoptAdmissions) -> dict[str, object]:
-    # These records are upgraded by a command and not by a schema migration. Masters run migrations at different Raft
-    # log positions, and agents that register in between would make their states differ.
+    """Delete the join tokens of a former cluster token, and upgrade the tokens and credentials of older masters.
+
+    The upgrade is a command and not a schema migration. Masters run migrations at different Raft log positions, and
+    agents that register in between would make their states differ.
+    """
     tx.db.execute("DELETE FROM agent_invitation WHERE token != ?", (command.token,))
     tx.db.execute("UPDATE agent_invitation SET token = ?, labels = '{}' WHERE token IS NULL", (command.token,))
     tx.db.execute(_ADOPT_CREDENTIALS, (tx.index,))
@@ -147,19 +167,26 @@ def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
     `command.former` is the digest of the agent's previous secret, "" for a new agent, or None if its id is not checked.
     """
     known = tx.db.execute("SELECT revoked_at FROM agent_credential WHERE digest = ?", (command.digest,)).fetchone()
-    if known is not None and known[0] is None:
+    if known is not None:
+        (revoked_at,) = known
+        if revoked_at is not None:
+            raise used_invitation()
         return {}  # a retry after the first response was lost
     row = tx.db.execute(_FIND, (tx.at, command.invitation)).fetchone()
-    if row is None or known is not None:
+    if row is None:
         raise used_invitation()
     if command.former is not None:
         _take_id(tx, command.agent_id, command.former)
     name, labels, projects, once = row
     # An agent that rejoins with its previous secret retains its projects, unless the join token assigns others. A new
     # agent does not inherit the projects of an earlier agent with the same id.
-    if projects is not None or command.former == "":
-        agents.set_agent_projects(tx, command.agent_id, None if projects is None else json.loads(projects))
-    granted_from = None if labels is None else tx.index  # None marks the credential for `_adopt` to upgrade
+    is_new_agent = command.former == ""
+    if projects is not None:
+        agents.set_agent_projects(tx, command.agent_id, json.loads(projects))
+    elif is_new_agent:
+        agents.set_agent_projects(tx, command.agent_id, None)
+    # A join token without labels is from an older master. None then marks the credential for `_adopt` to upgrade.
+    granted_from = None if labels is None else tx.index
     tx.db.execute(
         _ADMIT, (command.digest, command.agent_id, command.invitation, tx.at, granted_from, name, labels, once)
     )

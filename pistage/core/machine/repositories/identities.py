@@ -56,28 +56,42 @@ _IS_NEW_DELETION: Final = f"""
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
 """
-# Selects a row if a reported creation of the ref ?2, at the time ?3 and the commit ?4 by the account ?5, shows that the
-# ref was deleted and created again.
-# - `creation` holds the ref's recorded creations, and its last deletion.
-# - The inner union holds times at which the ref is known to have existed: when its current commit arrived, unless that
-#   arrival was this very creation, and the times of its unconfirmed moves.
-# - One of those times must be before ?3. A time within the clock skew counts only if another account created the ref
-#   too.
-# - The last condition skips what is already recorded: a deletion at that time or later, or this same creation.
+# Selects a row if a reported creation of a ref shows that the ref was deleted and created again. For example, the
+# provider reports that `main` was created at 12:00, but `main` is known to have existed at 11:00.
+#
+# ?1 is the repository and ?2 the ref. The creation has the time ?3, commit ?4 and account id ?5 ('' if unknown).
+#
+# 1. `creation` holds the ref's recorded creations, and its last deletion. `is_by_other` is true if both the recorded
+#    and the reported account are known, and differ.
+# 2. The union holds times at which the ref is known to have existed: when its current commit arrived, and the times of
+#    its unconfirmed moves. The arrival is left out if it may be this very creation: it has the same commit, no commit
+#    came before it (`before` is ''), and `creation` is empty.
+# 3. One of those times must be earlier than ?3 by more than the clock skew. If another account has also created the
+#    ref, the skew counts the other way, so a time just after ?3 is enough.
+# 4. NOT EXISTS skips what is already recorded. The part before OR is a deletion at that time or later, and the part
+#    after it is this same creation.
 _IS_RECREATED: Final = f"""
 WITH creation AS (
-  SELECT commit_id, at, ?5 != '' AND COALESCE(json_extract(NULLIF(account, ''), '$.id'), '') NOT IN ('', ?5)
-    AS is_by_other
-  FROM push WHERE repository_id = ?1 AND ref = ?2 AND former_id = '')
+  SELECT commit_id, at,
+    ?5 != '' AND COALESCE(json_extract(NULLIF(account, ''), '$.id'), '') NOT IN ('', ?5) AS is_by_other
+  FROM push WHERE repository_id = ?1 AND ref = ?2 AND former_id = ''
+)
 SELECT 1 FROM (
-  SELECT at FROM head WHERE repository_id = ?1 AND ref = ?2
-  AND (commit_id != ?4 OR json_extract(causes, '$.spans[0].before') IS NOT '' OR EXISTS (SELECT 1 FROM creation))
-  UNION ALL SELECT trusted_until FROM {suspensions.MOVES}
-  WHERE {suspensions.IS_UNCONFIRMED} AND 'refs/heads/' || branch = ?2)
-WHERE at < ?3 + IIF(EXISTS (SELECT 1 FROM creation WHERE is_by_other), 1, -1) * {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
-  SELECT 1 FROM creation WHERE commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS}
-  OR commit_id = ?4 AND NOT is_by_other AND at >= ?3 - {_REPORTS_DIFFER_MS})
+  SELECT at FROM head
+  WHERE repository_id = ?1 AND ref = ?2
+    AND (commit_id != ?4 OR json_extract(causes, '$.spans[0].before') IS NOT '' OR EXISTS (SELECT 1 FROM creation))
+  UNION ALL
+  SELECT trusted_until FROM {suspensions.MOVES}
+  WHERE {suspensions.IS_UNCONFIRMED} AND 'refs/heads/' || branch = ?2
+)
+WHERE at < ?3 + IIF(EXISTS (SELECT 1 FROM creation WHERE is_by_other), 1, -1) * {_CLOCKS_DIFFER_MS}
+  AND NOT EXISTS (
+    SELECT 1 FROM creation
+    WHERE commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS}
+       OR commit_id = ?4 AND NOT is_by_other AND at >= ?3 - {_REPORTS_DIFFER_MS}
+  )
 """
+#: Records that the ref ?2 was deleted at the time ?3, unless a later deletion is recorded.
 _DELETED: Final = """
 INSERT INTO push (repository_id, ref, commit_id, former_id, account, is_author, at) VALUES (?1, ?2, '', '', '', 0, ?3)
 ON CONFLICT (repository_id, ref, commit_id, former_id, account, is_author) DO UPDATE SET at = MAX(at, ?3)
@@ -138,13 +152,17 @@ def note_default_branch(tx: Transaction, repository: StoredRepository, name: str
     old name, and that branch must inherit nothing.
     """
     former = repository.default_branch
-    if former and name not in {"", former} and not tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone():
+    if not former or name in {"", former}:  # one of the names is unknown, or nothing has changed
+        return
+    is_known_branch = tx.db.execute(_HEAD_AT, (repository.id, BRANCHES + name)).fetchone() is not None
+    if not is_known_branch:
         note_deletion(tx, repository, BRANCHES + former)
 
 
 def _invalidate_ref(tx: Transaction, repository: StoredRepository, ref: str, at: int | None) -> None:
     """Suspend a deleted ref, and discard its results and caches. `at` is the provider's time of deletion, if known."""
-    trusted_until = tx.at - 1 if at is None else at - _CLOCKS_DIFFER_MS
+    # Only commits that certainly arrived before the deletion belong to the old ref.
+    trusted_until = (tx.at - 1) if at is None else (at - _CLOCKS_DIFFER_MS)
     suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed", trusted_until)
     task_results.forget_reusable(tx, repository.id, ref)
     artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, ref)
@@ -166,27 +184,32 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
     """
     if repository.fence != command.fence:
         raise PistageError(Code.STALE_FENCE, "the repository was changed just now")
-    if command.forge_id:
-        has_same_id = repository.forge_id in {"", command.forge_id}  # the first reported id is accepted
-        standing = RepositoryStanding.SAME if has_same_id else RepositoryStanding.REPLACED
-    elif repository.standing is RepositoryStanding.REPLACED:
-        standing = RepositoryStanding.REPLACED
-    else:
-        standing = RepositoryStanding.UNCONFIRMED
-    if standing is not RepositoryStanding.SAME:
-        standing = repository.standing if repository.standing is RepositoryStanding.TRANSFERRED else standing
-    elif command.path and has_same_owner(command.path, repository.settings.path):
-        _rename(tx, repository, command.path)
-    elif command.path:
-        standing = RepositoryStanding.TRANSFERRED
-    if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.REPLACED):
+    standing = _standing_by_id(repository, command)
+    if standing is RepositoryStanding.SAME and command.path:
+        if has_same_owner(command.path, repository.settings.path):
+            _rename(tx, repository, command.path)
+        else:
+            standing = RepositoryStanding.TRANSFERRED
+    was_unconfirmed = repository.standing is RepositoryStanding.UNCONFIRMED
+    if was_unconfirmed and standing is RepositoryStanding.REPLACED:
+        # The empty ref suspends the whole repository.
         suspensions.suspend(tx, repository.id, "", "commits of another repository were taken for its own")
-    if (repository.standing, standing) == (RepositoryStanding.UNCONFIRMED, RepositoryStanding.SAME):
+    if was_unconfirmed and standing is RepositoryStanding.SAME:
         suspensions.await_moves_again(tx, repository.id)
     tx.db.execute(_IDENTIFY, (repository.forge_id or command.forge_id, standing, repository.id))
     if standing is RepositoryStanding.SAME and command.organization_id is not None:
         tx.db.execute(_NOTE_ORGANIZATION, (command.organization_id, repository.id))
     return standing
+
+
+def _standing_by_id(repository: StoredRepository, command: c.IdentifyRepository) -> RepositoryStanding:
+    """Return the standing that follows from the reported id alone. Only the right id ends a transfer or replacement."""
+    has_same_id = repository.forge_id in {"", command.forge_id}  # the first reported id is accepted
+    if command.forge_id and has_same_id:
+        return RepositoryStanding.SAME
+    if repository.standing in {RepositoryStanding.TRANSFERRED, RepositoryStanding.REPLACED}:
+        return repository.standing
+    return RepositoryStanding.REPLACED if command.forge_id else RepositoryStanding.UNCONFIRMED
 
 
 def _rename(tx: Transaction, repository: StoredRepository, path: str) -> None:
@@ -209,7 +232,8 @@ def _note_push(tx: Transaction, repository: StoredRepository, push: Push) -> boo
     if not push.after:
         note_deletion(tx, repository, push.ref, push.at)
         return False
-    if not push.before and push.at is not None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+    is_creation = not push.before
+    if is_creation and push.at is not None and command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
         _detect_recreation(tx, repository, push, push.at)
     row = (repository.id, push.ref, push.after, push.before, codec.to_json(ForgeAccount, push.account))
     is_new = tx.db.execute(_ADD, (*row, push.is_author, tx.at)).rowcount > 0

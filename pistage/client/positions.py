@@ -1,4 +1,8 @@
-"""Tracks a log reader's position, so that it can resume after a disconnect and discard what it already received."""
+"""Tracks a log reader's position, so that it can resume after a disconnect and discard what it already received.
+
+The three classes share an interface. The reader sends `parameters()` with each request, calls `begin` on each new
+connection, passes what it receives through `fresh`, and stops once `is_done`. An `origin` is the key of one log stream.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,7 @@ class PiecePosition:
         end = start if is_gap else start + len(bytes_of(piece))
         origin = _origin(piece)
         last = self._received.get(origin)
-        if last is not None and (number, end) <= last:
+        if last is not None and (number, end) <= last:  # an earlier chunk, or a part that ends within what was received
             return None
         self._received[origin] = number, end
         if not self._is_by_time:
@@ -80,6 +84,9 @@ class LinePosition:
     If some output was lost, the loss ends the open line, and the text after the loss is a separate line. Search
     responses do not report such losses. A search therefore assumes a loss whenever a complete line follows an open
     line.
+
+    For example, the client receives the open line "Down", and is disconnected. The new connection sends "Downloading"
+    for that line. Four of its characters were received before, so `fresh` returns only "loading".
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
@@ -89,9 +96,8 @@ class LinePosition:
         self._comes_again = come_again
         self._ended: dict[object, int] = {}  # per stream: the number of the last complete line
         self._received: dict[object, _Received] = {}  # per stream: characters received since that line
-        self._sent_on_connection: dict[
-            object, int
-        ] = {}  # per stream: how many of those characters this connection has sent
+        # Per stream: how many of those characters this connection has sent.
+        self._sent_on_connection: dict[object, int] = {}
         self._gaps: set[object] = set()  # the stream and number of each gap received
         self._opened: set[object] = set()  # streams whose latest data on this connection is an open line
         self._broken_off: set[object] = set()  # streams with a gap since their last complete line
@@ -124,12 +130,12 @@ class LinePosition:
             return self._fresh_gap(origin, line)
         number = int(line["line"])
         text = str(line["text"])
-        if number <= self._ended.get(origin, -1):
+        if number <= self._ended.get(origin, -1):  # already received in full; -1 if the stream has no complete line yet
             return None
         if self._next < 0 and not self._comes_again:
             # Replace the negative offset with a line number, so that later requests start at the same line.
             self._next = number
-        if not line.get("is_open"):
+        if not line.get("is_open"):  # if it follows open lines, assume that a loss ended them; see the class docstring
             for other in self._opened:
                 self._break_off(other)
             self._opened.clear()
@@ -140,7 +146,8 @@ class LinePosition:
         new_chars = max(0, sent_chars - received.all)
         received.all += new_chars
         received.behind_gap += new_chars
-        if line.get("is_open") and sent_chars == received.all:
+        has_caught_up = sent_chars == received.all  # this connection has repeated all that earlier ones sent
+        if line.get("is_open") and has_caught_up:
             self._opened.add(origin)
         is_complete = not line.get("is_open") and not line.get("is_cut")  # a cut line continues in the next object
         if is_complete:
@@ -180,9 +187,10 @@ class LinePosition:
         self._next = max(self._next, number + 1)
         # Requests from the new offset do not repeat the text before a gap, so stop counting that text.
         for other in self._broken_off:
-            before = self._received[other].all - self._received[other].behind_gap
-            self._received[other].all -= before
-            self._sent_on_connection[other] = max(0, self._sent_on_connection.get(other, 0) - before)
+            received = self._received[other]
+            before_gap = received.all - received.behind_gap
+            received.all = received.behind_gap
+            self._sent_on_connection[other] = max(0, self._sent_on_connection.get(other, 0) - before_gap)
         self._broken_off.clear()
 
 
@@ -214,7 +222,8 @@ class BytePosition:
     ) -> None:
         self._by = by
         self._offset = offset
-        self._lines_max = self._left = lines_max
+        self._lines_max = lines_max
+        self._left = lines_max  # the limit minus the complete lines received, or None without a limit
         self._must_repeat = must_repeat or by == "piece"
         self._received = 0  # bytes received after `offset`
         self._drop = 0  # bytes to drop because they were received before
@@ -250,12 +259,14 @@ class BytePosition:
         # Count newlines only if the offset is in lines, so that complete lines need not be requested again.
         newlines = data.count(b"\n") if self._by == "line" else 0
         self._left = None if self._left is None else self._left - newlines
-        if self._by == "byte" and not self._must_repeat:
+        if self._must_repeat:  # the offset never moves
+            self._received += len(data)
+        elif self._by == "byte":
             self._offset += len(data)
-        elif newlines and not self._must_repeat:
+        elif newlines:
             self._offset += newlines
             self._received = len(data) - data.rfind(b"\n") - 1  # the bytes after the last newline
-        else:
+        else:  # the current line continues
             self._received += len(data)
         return data
 

@@ -41,9 +41,9 @@ _MISSING_COMMAND = re.compile(
     (?:\nmake.*)*\s*\Z""",
     re.VERBOSE,
 )
-#: Built-in commands of bash, and programs that only an image can provide.
+#: Commands that `tools` cannot install: built-in commands of bash, and programs that only an image can provide.
 _NO_TOOLS = {"source", "pushd", "popd", "declare", "shopt", "sudo", "apk", "apt", "apt-get", "dnf", "yum"}
-#: The tools of programs that have another name.
+#: Maps a program to the tool that provides it, where their names differ.
 _TOOL_OF = {"npm": "node", "npx": "node", "python3": "python", "pip": "python", "pip3": "python", "cargo": "rust"}
 _TOOL_OF |= {"rustc": "rust", "javac": "java", "mvn": "maven", "gofmt": "go", "g++": "gxx", "cc": "gcc"}
 
@@ -95,7 +95,7 @@ def _of_file_in_other_container(task: Task, step: Step, path: PurePosixPath) -> 
     if not path.is_relative_to(step.workdir) or path.name in {"", ".."}:
         return ""
     name_as_whole_word = compile_regex(rf"(?<![\w-]){re.escape(path.name)}(?![\w-])")
-    own = task.context_of(step)
+    own = task.context_of(step)  # a context is a container
     for earlier in task.steps():
         if earlier.id == step.id:
             break
@@ -117,7 +117,8 @@ def of_missing_command(step: Step, last_words: str) -> str:
     name = _TOOL_OF.get(program, program)
     if program == "docker":
         return "for a Docker client and engine, write `docker: true`"
-    if program in _NO_TOOLS or any(package_of(one) == package_of(name) for one, _ in step.tools):
+    is_already_listed = any(package_of(tool) == package_of(name) for tool, _version in step.tools)
+    if program in _NO_TOOLS or is_already_listed:
         return ""
     suggested_tools = (*step.tools, (name, "*"))  # "*" is any version
     return f"if conda-forge has {program} and the image has glibc, write `{tools_line(suggested_tools)}`"
@@ -140,10 +141,12 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
         return "a task with 'reuse' has no .git: use 'env' to pass in the values that it needs from Git"
     name = _missing_workspace_file(step, last_words)
     artifact_directories = [posixpath.normpath(one.directory) for one in task.files if one.directory]
-    if name and not expression_of_list([*task.reuse.paths, *artifact_directories]).fullmatch(name):
+    provided_paths = [*task.reuse.paths, *artifact_directories]
+    if name and not expression_of_list(provided_paths).fullmatch(name):
         return f"if {shortened(name, 200)} is in the repository, add it to reuse.paths: the task has only those files"
     listed = shortened(", ".join(task.reuse.paths), 100)
-    may_lack = task.reuse.paths != ("**",) and _MISSES_SOMETHING.search(last_words)
+    has_all_files = task.reuse.paths == ("**",)
+    may_lack = not has_all_files and _MISSES_SOMETHING.search(last_words)
     return f"the task has only the files of reuse.paths ({listed})" if may_lack else ""
 
 
@@ -176,7 +179,9 @@ def _missing_file(step: Step, last_words: str) -> PurePosixPath | None:
     name = last[last.lastgroup or 0]  # the only group that matched; `or 0` is for the type checker
     argv = step.entrypoint or step.command
     is_program = last["started"] or (argv and argv[0] == name)
-    return None if is_program and "/" not in name else PurePosixPath(step.workdir, name)
+    if is_program and "/" not in name:  # it was searched on PATH, and not in the working directory
+        return None
+    return PurePosixPath(step.workdir, name)
 
 
 def _of_shell(step: Step, path: PurePosixPath) -> str:

@@ -6,7 +6,8 @@ itself blocks (backpressure).
 Data is dropped only if the master would not store it. Once a stream exceeds the master's size limit, only its last
 bytes (the tail) are buffered until the step finishes. The tails of all streams share a separate size limit.
 
-A stream is the stdout or stderr of one step. It is identified by attempt, step and stream number.
+A stream is the stdout or stderr of one step. It is identified by attempt, step and stream number. A stream `takes_all`
+once it discards output instead of buffering it, as it does beyond the master's limit. Its writer then never waits.
 """
 
 from __future__ import annotations
@@ -63,10 +64,11 @@ class Outbox:
         self._wait_s = wait_s
         self._bytes_max = bytes_max
         self._tails_bytes_max = tails_bytes_max
-        self._held = 0  # includes the space reserved for waiting calls
+        self._held = 0  # the buffered bytes of all streams, plus the space reserved for waiting calls
         self._streams: dict[StreamKey, OutputStream] = {}
         self._full: dict[StreamKey, OutputStream] = {}  # streams that have a tail
         self._waiting_puts: deque[_WaitingPut] = deque()  # in order of arrival
+        # The futures that `_wake` resolves. `put` waits on one for space, and `kept` for an acknowledgement.
         self._waiters: defaultdict[StreamKey, list[asyncio.Future[None]]] = defaultdict(list)
         # Streams that are ready to send, served round-robin.
         self._ready: OrderedDict[StreamKey, OutputStream] = OrderedDict()
@@ -119,14 +121,15 @@ class Outbox:
         """
         stream = self._checked(key)
         reserved = 0
-        if not stream.takes_all and (self._waiting_puts or not self._has_room(len(data))):
+        must_queue = bool(self._waiting_puts) or not self._has_room(len(data))  # earlier calls go first
+        if must_queue and not stream.takes_all:
             reserved = await self._reserve(stream, len(data))
-        held = stream.held + reserved
+        counted = stream.held + reserved  # what `_held` already includes for this stream
         may_be_due_earlier = stream.add(offset, data, at=at or now_ms(), now=time.monotonic())
         if may_be_due_earlier or stream.is_full or reserved:
-            self._changed(stream, held)
+            self._changed(stream, counted)
         else:  # the common case: data is added to a frame that is not due yet
-            self._held += stream.held - held
+            self._held += stream.held - counted
 
     def note_gap(self, key: StreamKey, offset: int, reason: GapReason) -> None:
         """Queue a marker that an unknown amount of output is missing from the log stream `key`.
@@ -186,7 +189,8 @@ class Outbox:
                 await self._wait_for_change(stream)
             self._checked(stream.key)
         except BaseException:
-            self._held -= length if waiting.is_in else 0
+            if waiting.is_in:  # give back the reserved space
+                self._held -= length
             raise
         finally:
             if not waiting.is_in:
@@ -201,7 +205,8 @@ class Outbox:
         waiters = self._waiters[stream.key]
         waiters.append(waiter)
         try:
-            async with asyncio.timeout(max(0.0, self._refusal_wait_left_s(stream)) if stream.refusal else None):
+            timeout_s = max(0.0, self._refusal_wait_left_s(stream)) if stream.refusal else None
+            async with asyncio.timeout(timeout_s):
                 await waiter
         except TimeoutError:
             raise OutputRefusedError(stream.refusal) from None
@@ -222,6 +227,7 @@ class Outbox:
         return not self._held or self._held + length <= self._bytes_max
 
     def _admit_waiting(self) -> None:
+        """Reserve space for the waiting calls of `put` that now fit, in order of arrival, and wake them."""
         while self._waiting_puts and self._has_room(self._waiting_puts[0].length):
             waiting = self._waiting_puts.popleft()
             waiting.is_in = True
@@ -276,13 +282,21 @@ class Outbox:
             if (message := self._next_message(time.monotonic())) is not None:
                 await send(message)
                 continue
-            first = self._alarms[0][0] if self._alarms else None
-            await wait_at_most(self._has_work, None if first is None else max(0.0, first - time.monotonic()))
+            alarm_at = self._next_alarm_at()
+            timeout_s = None if alarm_at is None else max(0.0, alarm_at - time.monotonic())
+            await wait_at_most(self._has_work, timeout_s)
+
+    def _next_alarm_at(self) -> float | None:
+        if not self._alarms:
+            return None
+        at, _, _ = self._alarms[0]
+        return at
 
     def _next_message(self, now: float) -> OutputFrame | OutputGap | None:
-        while self._alarms and self._alarms[0][0] <= now:
+        """Queue the streams whose alarm has come, and take a message from the first ready stream that has one."""
+        while (alarm_at := self._next_alarm_at()) is not None and alarm_at <= now:
             _, _, stream = heapq.heappop(self._alarms)
-            if self._streams.get(stream.key) is stream:
+            if self._streams.get(stream.key) is stream:  # otherwise it was dropped or replaced since
                 self._alarm_of.pop(stream.key, None)
                 self._schedule(stream, now)
         while self._ready:
@@ -308,7 +322,7 @@ class Outbox:
         elif due < self._alarm_of.get(stream.key, math.inf):
             self._alarm_of[stream.key] = due
             heapq.heappush(self._alarms, (due, next(self._tie_breakers), stream))
-        else:
+        else:  # an alarm is already set that is early enough
             return
         self._has_work.set()
 
@@ -317,20 +331,20 @@ class Outbox:
         stream = self._streams.get(StreamKey(ack.attempt_id, ack.step, ack.stream))
         if stream is None:
             return
-        held = stream.held
-        acked = stream.acked
+        held_before = stream.held
+        acked_before = stream.acked
         took_all = stream.takes_all
         stream.on_ack(ack, at=now_ms())
-        if stream.acked < acked:
-            log.warning(
-                "attempt=%s step=%s the masters lost %d bytes of the log", *stream.key[:2], acked - stream.acked
-            )
+        if stream.acked < acked_before:
+            lost_bytes = acked_before - stream.acked
+            log.warning("attempt=%s step=%s the masters lost %d bytes of the log", ack.attempt_id, ack.step, lost_bytes)
         if stream.takes_all and not took_all:
             log.info(
                 "attempt=%s step=%s the log exceeds its limit: of the rest, only the end is stored",
-                *stream.key[:2],
+                ack.attempt_id,
+                ack.step,
             )
-        self._changed(stream, held)
+        self._changed(stream, held_before)
         self._wake(stream.key)
 
     def on_refused(self, refused: OutputRefused) -> None:

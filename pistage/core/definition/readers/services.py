@@ -39,7 +39,9 @@ _NAME = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 _PORT = re.compile(r"(?:([0-9]{1,5}):)?([0-9]{1,5})(?:/tcp)?")
 _PORT_MAX: Final = 65_535
 _LINKS_MAX: Final = 50
-_LAST_CHECK_S: Final = 10.0  # the first check runs after one interval and must finish within the time limit
+#: The first health check runs only after one interval. The interval is capped, so that this much of the service's
+#: startup time limit is left for that check.
+_LAST_CHECK_S: Final = 10.0
 #: A link, which gives a service a path of the checkout: `./seed:/seed` or `.:/src`, optionally with `:ro`. Group 1 is
 #: the source, and group 2 the target.
 _LINK = re.compile(r"(\.|\./[^:]*):([^:]+)(?::ro)?")
@@ -161,6 +163,7 @@ def _service(report: DocumentReport, node: Node, at: SourcePosition, name: str) 
         report.error(mapping.entries["secrets"], "set-twice", message, "remove one of them")
     mounts, links = _volumes(report, mapping.get("volumes"))
     cpus_milli, memory_bytes = _resources(report, mapping.get("resources"))
+    # Without a valid image there is no result, but the other keys are still read, so that their errors are reported.
     service = Service(
         name=name,
         image=image or "",
@@ -188,15 +191,15 @@ def _ports(report: DocumentReport, node: Node | None) -> tuple[ServicePort, ...]
     expected = "a TCP port, or LOCAL:PORT"
     sample = "5432 or '5433:5432'; nothing is published on the agent's machine"
     found = (measure_field(report, item, "a port", _port_of, expected=expected, sample=sample) for item in items)
-    return tuple(dict.fromkeys(filter(None, found)))
+    return tuple(dict.fromkeys(filter(None, found)))  # without invalid items and duplicates
 
 
 def _port_of(text: str) -> ServicePort | None:
     found = _PORT.fullmatch(text)
     if found is None:
         return None
-    local = int(found[1] or found[2])
     target = int(found[2])
+    local = int(found[1]) if found[1] else target
     return ServicePort(local=local, target=target) if 0 < local <= _PORT_MAX and 0 < target <= _PORT_MAX else None
 
 
@@ -204,29 +207,38 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
     """Read a service's `volumes`. Items that start with `./` or `.:` are links, and all others are mounts."""
     if not isinstance(node, ListNode):
         return mounts_field(report, node), ()
+    # Keyed by `id`, so that a node that a YAML alias repeats counts once.
     link_items = {
         id(one): one for one in node.items if isinstance(one, ScalarNode) and one.text.startswith(("./", ".:"))
     }
-    mounts = mounts_field(report, replace(node, items=tuple(one for one in node.items if id(one) not in link_items)))
+    mount_items = tuple(one for one in node.items if id(one) not in link_items)
+    mounts = mounts_field(report, replace(node, items=mount_items))
     if len(link_items) > _LINKS_MAX:
         report.error(node, "bad-volume", f"a service has at most {_LINKS_MAX} ./PATH volumes", "mount their directory")
         return mounts, ()
     links: list[WorkspaceLink] = []
     for item in link_items.values():
         found = _LINK.fullmatch(item.text)
-        if found is None or ".." in found[1].split("/"):
+        if found is None or ".." in found[1].split("/"):  # the source must not leave the checkout
             message = f"'{shortened(item.text)}' is not ./PATH:/target, with a PATH inside of the checkout"
             report.error(item, "bad-volume", message, "for example, write ./seed:/seed; it is always read-only")
-        elif is_path(report, item, found[2], "a volume's path"):
-            target = posixpath.normpath(found[2])
+            continue
+        source, written_target = found.groups()
+        if is_path(report, item, written_target, "a volume's path"):
+            target = posixpath.normpath(written_target)
             # A directory from the checkout replaces the contents of its target, so the target must not overlap another
             # volume.
             others = [mount.target for mount in mounts] + [link.target for link in links]
-            if target == "/" or any(posixpath.commonpath([one, target]) in {one, target} for one in others):
+            if target == "/" or any(_overlap(other, target) for other in others):
                 message = f"{shortened(target)} is '/', or overlaps with the target of another volume"
                 report.error(item, "repeated-target", message, "give each volume a directory of its own")
-            links.append(WorkspaceLink(source=posixpath.normpath(found[1]), target=target))
+            links.append(WorkspaceLink(source=posixpath.normpath(source), target=target))
     return mounts, tuple(links)
+
+
+def _overlap(one: str, other: str) -> bool:
+    """Return whether two paths are equal, or one contains the other."""
+    return posixpath.commonpath([one, other]) in {one, other}
 
 
 def _resources(report: DocumentReport, node: Node | None) -> tuple[int | None, int | None]:
@@ -242,7 +254,7 @@ def _resources(report: DocumentReport, node: Node | None) -> tuple[int | None, i
 def _health(report: DocumentReport, node: Node | None) -> HealthCheck | None:
     if node is None or isinstance(node, ScalarNode):
         command = text_field(report, node, "health")
-        return None if command is None else _check(command, None, None)
+        return None if command is None else _check(command, interval_s=None, retries=None)
     mapping = map_field(report, node, "health", "a command or a mapping with 'command'")
     if mapping is None:
         return None

@@ -17,15 +17,19 @@ _ALL: Final = f"SELECT {COLUMNS} FROM repository"
 _PULL_REQUESTS: Final = """
 SELECT ref, commit_id, pull_request FROM head WHERE repository_id = ? AND pull_request IS NOT NULL ORDER BY ref
 """
-# The pushes of a repository are forgotten after a while, but a ref keeps the causes of its commit. This returns the
-# login in those causes if all pushes of the move are known (`is_traced`) and there is exactly one login, or else NULL.
+# Finds who moved a ref to its commit, after the `push` rows have been forgotten. `head.causes` keeps that as JSON:
+#     {"accounts": [{"login": "ada", …}], "spans": [{"is_traced": true, …}]}
+# `is_traced` means that all pushes of the move are known. The result is NULL unless that holds and there is exactly one
+# login, which MIN then picks.
 _PUSHER_OF_HEAD: Final = """
 SELECT IIF(COUNT(DISTINCT json_extract(value, '$.login')) = 1, MIN(json_extract(value, '$.login')), NULL)
 FROM head, json_each(causes, '$.accounts')
 WHERE repository_id = ? AND ref = ? AND commit_id = ? AND json_extract(causes, '$.spans[0].is_traced')
 """
-# The patterns under the key ?3 (`branches` or `tags`) in those rules of the secrets and environments of the project ?1
-# that are bound to the repository ?2.
+# Reads the rules of the secrets and environments of the project ?1, which are JSON such as
+#     {"repository_ids": ["…"], "branches": ["main"], "tags": ["v*"]}
+# From each rule that lists the repository ?2, it selects the patterns under the key ?3: `branches` or `tags`. The IIFs
+# treat a rule that is not JSON as empty.
 _BOUND_REFS: Final = """
 SELECT DISTINCT named.value
 FROM (SELECT rule FROM secret WHERE project = ?1 UNION ALL SELECT rule FROM environment WHERE project = ?1),
@@ -33,8 +37,8 @@ FROM (SELECT rule FROM secret WHERE project = ?1 UNION ALL SELECT rule FROM envi
   json_each(IIF(json_valid(rule), rule, '{}'), '$.' || ?3) AS named
 WHERE bound.value = ?2 ORDER BY named.value
 """
-# The commits in the JSON list ?3 that have no `push` row with `is_author` on the ref ?2 of the repository ?1, in the
-# order of the list. The result is empty unless the ref is a branch.
+# The commits in the JSON list ?3 for which the ref ?2 of the repository ?1 has no record of a merged pull request's
+# author (a `push` row with `is_author`), in the order of the list. The result is empty unless the ref is a branch.
 _WITHOUT_AUTHOR: Final = """
 SELECT value FROM json_each(?3) WHERE ?2 GLOB 'refs/heads/*' AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = value AND is_author) ORDER BY key
@@ -48,6 +52,7 @@ SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_i
 FROM run INDEXED BY run_by_commit WHERE project = (SELECT project FROM repository WHERE id = ?1) AND git_commit = ?3
 AND repository_id = ?1 AND git_ref = ?2 AND (git_event != 'manual' OR is_untrusted IS NULL)
 """
+# Selects at most one row.
 _LAST_RUN: Final = """
 SELECT json_extract(plan, '$.git.sender'), json_extract(plan, '$.refusal'), json_extract(plan, '$.git.pull_request')
 FROM run INDEXED BY run_by_commit
@@ -59,8 +64,8 @@ ORDER BY id DESC LIMIT 1
 class LastFileRun(Frozen):
     """What an edit of a pull request needs to know about the run that it may replace."""
 
-    sender: str
-    is_refused: bool
+    sender: str  # the Git provider account that caused the run, or "" if it is unknown
+    is_refused: bool  # its plan has a `refusal`, so the run failed without starting
     pull_request: PullRequest | None
 
 
@@ -123,8 +128,8 @@ async def pusher_of(
 
 async def pusher_of_head(snapshot: Snapshot, repository_id: str, ref: str, commit: str) -> str | None:
     """Return the login that moved a branch or tag to its latest commit, however long ago, or None if it is unknown."""
-    key = (repository_id, ref, commit)
-    return await pusher_of(snapshot, *key) or await snapshot.value(_PUSHER_OF_HEAD, key)
+    recent = await pusher_of(snapshot, repository_id, ref, commit)
+    return recent or await snapshot.value(_PUSHER_OF_HEAD, (repository_id, ref, commit))
 
 
 async def without_author(snapshot: Snapshot, repository_id: str, span: RefSpan) -> list[str]:
@@ -146,10 +151,11 @@ async def past_of_commit(snapshot: Snapshot, repository_id: str, ref: str, commi
 async def last_run(snapshot: Snapshot, repository: StoredRepository, git: GitFacts) -> LastFileRun | None:
     """Return the newest run with the commit, ref, file and event of `git`, or None."""
     rows = await snapshot.rows(_LAST_RUN, (repository.project, git.commit, git.file, repository.id, git.ref, git.event))
-    for sender, refusal, text in rows:
-        about = codec.from_json(PullRequest, text) if text else None
-        return LastFileRun(sender=sender or "", is_refused=bool(refusal), pull_request=about)
-    return None
+    if not rows:
+        return None
+    sender, refusal, pull_request_json = rows[0]
+    about = codec.from_json(PullRequest, pull_request_json) if pull_request_json else None
+    return LastFileRun(sender=sender or "", is_refused=bool(refusal), pull_request=about)
 
 
 async def pull_requests(snapshot: Snapshot, repository_id: str) -> tuple[ObservedHead, ...]:

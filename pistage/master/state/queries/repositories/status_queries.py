@@ -23,6 +23,7 @@ FROM commit_status LEFT JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ?1 AND commit_id IN (
   SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
 """
+# The run's columns are NULL if the run was deleted. `is_asking` means that it waits for an approval.
 # `repeats_blind_skip` marks the retry of a run from release 0.3.0, in which `paths` could skip a task that had never
 # passed. Such a run has a task that was skipped as unchanged, but no fingerprints.
 _OPEN: Final = f"""
@@ -48,15 +49,15 @@ class OpenStatus(Frozen):
 
     run_id: str
     commit: str
-    context: str
+    context: str  # the name of the status at the Git provider
     ref: str
     posted: str
     problem: str
     run: RunStatusInputs | None  # None if the run was deleted
     finished_at: int | None
-    source_ref: str = ""
+    source_ref: str = ""  # a pull request's branch, unless that is in a fork; otherwise the same as `ref`
     is_final: bool = False  # the run's final result was posted, or posting was abandoned
-    is_at_head: bool = True
+    is_at_head: bool = True  # the ref still points to the commit
     is_of_fork: bool = False
     is_covered: bool = False  # the run is from a fork, and runs of trusted refs have all of its steps
     deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)  # by environment
@@ -69,6 +70,7 @@ class OpenStatus(Frozen):
 
     @property
     def standing(self) -> RefStatusInputs:
+        """Return what this ref contributes to the commit's combined status."""
         return RefStatusInputs(
             ref=self.ref, run_id=self.run_id, run=self.run, is_at_head=self.is_at_head, is_covered=self.is_covered
         )
@@ -80,12 +82,15 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
     One commit status combines the runs of all refs that point to the commit. The list therefore has an item for each of
     those refs, including refs whose result was already posted. The oldest run comes first.
     """
-    snapshot = await snapshot.of_runs(run_id for (run_id,) in await snapshot.rows(_RETRIES, (repository_id,)))
-    found = [
-        await _with_problems(snapshot, await _with_deployments(snapshot, row, _status_of(row)))
-        for row in await snapshot.rows(_OPEN, (repository_id,))
-    ]
-    trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
+    # `repeats_blind_skip` reads the tasks of retries, so get a view that has them even if they are compacted.
+    retry_ids = [run_id for (run_id,) in await snapshot.rows(_RETRIES, (repository_id,))]
+    snapshot = await snapshot.of_runs(retry_ids)
+    found: list[OpenStatus] = []
+    for row in await snapshot.rows(_OPEN, (repository_id,)):
+        status = await _with_deployments(snapshot, row, _status_of(row))
+        found.append(await _with_problems(snapshot, status))
+    # Mark each run of a fork as covered if the trusted runs for the same commit and status have all of its steps.
+    trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)  # run ids by commit and context
     for one in found:
         if not one.is_of_fork and one.run is not None and not one.standing.is_abandoned:
             trusted[one.commit, one.context].append(one.run_id)
@@ -108,12 +113,16 @@ async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list
     """
     if not run["has_deployments"]:
         return [], set()
-    rows = await (await snapshot.of_runs([run_id])).rows(CHECKED_TASKS, (run_id,))
+    with_details = await snapshot.of_runs([run_id])
+    rows = await with_details.rows(CHECKED_TASKS, (run_id,))
     return [CheckedTask(*row) for row in rows], set(json.loads(run["failed_before"]))
 
 
 async def _with_problems(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:
-    """Add the failed tests, the failed tasks and the contradictions of a finished run to its status."""
+    """Add the failed tests, the failed tasks and the contradictions of a finished run to its status.
+
+    A contradiction is a test report that disagrees with the success of its task.
+    """
     run = status.run
     if run is None or not run.state.is_terminal:
         return status
@@ -122,10 +131,12 @@ async def _with_problems(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:
         run = replace(run, failed_tests=counts.tests, failed_test_names=counts.test_names)
         run = replace(run, failed_tasks=counts.tasks, failed_task_names=counts.task_names)
     found = await problem_queries.contradictions(snapshot, status.run_id)
-    return replace(status, run=replace(run, contradictions=tuple(f"{one['task']}: {one['message']}" for one in found)))
+    contradictions = tuple(f"{one['task']}: {one['message']}" for one in found)
+    return replace(status, run=replace(run, contradictions=contradictions))
 
 
 async def _with_deployments(snapshot: Snapshot, row: Row, status: OpenStatus) -> OpenStatus:
+    """Give a run's deployments their own statuses, and leave those that lack approval out of the run's status."""
     tasks, failed_before = await checked_tasks(snapshot, row, status.run_id)
     if status.run is None or not tasks:
         return status

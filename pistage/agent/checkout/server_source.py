@@ -54,7 +54,7 @@ class _Part(Frozen):
     """One repository that a checkout has to fetch: the run's main repository or a submodule.
 
     `url` is the submodule's URL, or "" for the main repository. `redirects` lists the URLs of the HTTP redirects
-    followed so far.
+    followed so far. `prefix` is the repository's directory in the checkout, such as "vendor/lib/", or "" at the top.
     """
 
     commit: str
@@ -134,7 +134,7 @@ class ServerSource:
         """Fetch one repository and add it to the checkout. After a redirect, start again with the new URL."""
         url = part.redirects[-1] if part.redirects else part.url
         access = await self._fetch_access(assign, url)
-        work.url = work.url or access.remote.url
+        work.url = work.url or access.remote.url  # the first part is the run's own repository
         try:
             try:
                 async with (
@@ -142,7 +142,7 @@ class ServerSource:
                     self._mirrors.held(access, is_submodule=part.is_submodule) as mirror,
                 ):
                     return await _add(work, part, mirror, access)
-            except RedirectError as redirect:
+            except RedirectError as redirect:  # if the redirect is not allowed, the outer handler gets the error
                 part = _redirected(work, part, access, redirect)
         except (ExecutionError, PistageError) as error:
             failure = _failure_of(error, part, access)
@@ -201,10 +201,10 @@ async def _check_out(
 ) -> tuple[History, NamedRefs, list[TreeEntry]]:
     """Bring the mirror and its `LastCheckout` to the commit of `part`. Return its history, refs and files."""
     history = await _fetch_history(work, part, mirror, access)
-    refs = await _fetch_refs(work, part, mirror, access) if work.needs_refs(part) else NamedRefs.of(b"")
+    refs = await _fetch_refs(work, part, mirror, access) if work.needs_refs(part) else NamedRefs.of(b"")  # no refs
     try:
         history = await mirror.with_refs(access.remote, history, refs)
-    except TransferError:
+    except TransferError:  # a tag may have changed since it was listed
         if (newer := await _fetch_changed_refs(part, mirror, access, refs)) is None:
             raise
         refs = newer
@@ -226,7 +226,7 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, access:
     """
     fetch = partial(mirror.history, access.remote, part.commit, part.depth, part.pull_request)
     try:
-        if not part.depth:
+        if not part.depth:  # concurrent checkouts share one fetch of the full history
             shared = await work.answers.fetch(GitQuestion.FULL_HISTORY, access, fetch, is_submodule=part.is_submodule)
             # The shared fetch may have been for another commit, and the mirror may have been emptied since.
             known = await mirror.known(part.commit, 0)
@@ -293,8 +293,9 @@ async def _follow_submodules(
 
     Return a map from each submodule's name to its URL.
     """
-    commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
-    commits = {path: name for path, name in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}
+    # The commit id of each submodule, by path. Those that `work.patterns` does not reach are left out.
+    pinned = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
+    commits = {path: one for path, one in pinned.items() if reached_submodules(work.patterns, [part.prefix + path])}
     if not commits:
         return {}
     parent = part.url or access.remote.url
@@ -332,9 +333,10 @@ async def _is_outage(error: ExecutionError | PistageError, remote: GitRemote, co
     answer = await probe_git(remote, lfs_object=error.needed if isinstance(error, LfsError) else None)
     if answer is GitAnswer.SERVES:  # an overloaded server may list refs, but send no files
         answer = await probe_git(remote, commit=commit)
-    if answer is GitAnswer.UNKNOWN_HOST:  # any other host may be a mistake in .gitmodules
+    if answer is GitAnswer.UNKNOWN_HOST:
+        # The host of the run's own repository, at `own_url`, does exist. Any other may be a mistake in .gitmodules.
         return is_same_server(remote.url, own_url)
-    # A server that offers the repository may still fail every transfer, for example because of a corrupt pack.
+    # A failed transfer alone is no outage: it may fail every time, for example because of a corrupt pack.
     return answer is GitAnswer.OUTAGE
 
 

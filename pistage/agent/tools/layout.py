@@ -35,7 +35,7 @@ class ToolEnvironment(Frozen):
 
     def directory_of(self, tool: Tool) -> str:
         """Return the directory in which arrange.sh describes a tool."""
-        return f"{self.prefix}/.pistage/{tool[0]}"
+        return f"{self.prefix}/.pistage/{_name_of(tool)}"
 
 
 #: The environment of each tool of a step.
@@ -53,10 +53,10 @@ def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[
     A tool has its own environment, which its libraries and extensions join. If steps need different libraries in one
     environment, the later ones use the directory of their whole set.
     """
-    taken: dict[str, ToolEnvironment] = {}
+    taken: dict[str, ToolEnvironment] = {}  # by root directory
     layout: dict[ToolSet, ToolPlaces] = {}
     groups = [(tools, group) for tools in sets for group in _groups_of(tools, facts)]
-    displaced: dict[ToolSet, list[Tool]] = {}
+    displaced: dict[ToolSet, list[Tool]] = {}  # each set's tools whose directory is taken by a different environment
     # The largest groups go first, so that a smaller group can use an environment that already has its tools.
     for tools, group in sorted(groups, key=lambda one: -len(one[1])):
         root = tools_directory(group[:1])
@@ -83,8 +83,8 @@ def links_of(layout: Mapping[ToolSet, ToolPlaces], facts: Mapping[Tool, ToolFact
     for tools, places in layout.items():
         for tool, environment in places.items():
             links.setdefault(programs_link(tool), f"{environment.directory_of(tool)}/bin")
-        pythons = [tool for tool in places if tool[0] == PYTHON]
-        if not pythons:
+        pythons = [tool for tool in places if _name_of(tool) == PYTHON]
+        if not pythons:  # use the environment of a tool that extends Python
             pythons = [tool for tool in places if PYTHON in facts[tool].extends]
         if pythons and tools_directory(tools) not in roots:
             links[f"{tools_directory(tools)}/env"] = places[pythons[0]].prefix
@@ -100,7 +100,7 @@ def libraries_to_link(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> li
 
     Each item has the prefix of Python, that of a tool, and the names of that tool's libraries.
     """
-    pythons = [environment for tool, environment in places.items() if tool[0] == PYTHON]
+    pythons = [environment for tool, environment in places.items() if _name_of(tool) == PYTHON]
     missing = []
     for python in pythons:
         for tool, environment in places.items():
@@ -119,7 +119,7 @@ def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]
     homes = {tool: _home_of(tool, tools, facts) for tool in tools if tool not in common}
     groups: dict[str, list[Tool]] = {}
     # Within a group, the tool that is its own home comes first, then other programs, then libraries.
-    for tool in sorted(homes, key=lambda one: (one[0] != homes[one], facts[one].is_library)):
+    for tool in sorted(homes, key=lambda one: (_name_of(one) != homes[one], facts[one].is_library)):
         groups.setdefault(homes[tool], []).append(tool)
     if not groups:
         return [tuple(common)]
@@ -136,6 +136,13 @@ def _home_of(tool: Tool, tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> str
     if has_compiler and (own.reads_headers or own.has_headers):
         return ""
     for host in tools:
-        if host[0] in own.extends and not facts[host].is_library:
+        if _name_of(host) in own.extends and not facts[host].is_library:
+            # Join the host's home. Leaving this tool out ends the recursion if two tools extend each other.
             return _home_of(host, tuple(one for one in tools if one != tool), facts)
-    return own.extends[0] if own.is_library else tool[0]
+    # No tool of the step hosts it. A library goes by the language that it extends, and a program by its own name.
+    return own.extends[0] if own.is_library else _name_of(tool)
+
+
+def _name_of(tool: Tool) -> str:
+    package, _version = tool
+    return package

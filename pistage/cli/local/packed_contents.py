@@ -1,12 +1,15 @@
 """Decides which content is sent for each file of a repository, and stages the files so that the listing describes it.
 
-A file is sent as it is on disk, unless a push would keep that content on the machine. That applies to a file with a
-clean filter, which may encrypt it, and to one whose edits Git is told to overlook. The staged version replaces those.
-It also replaces a file with the attribute `eol=crlf`, which an editor may have saved with LF.
+A file is normally sent as it is on disk. In three cases, the staged version is sent. In the first two, `git push`
+would not reveal the content on disk either:
 
-A listing maps each path to a row with its mode and object id. The agent rebuilds a blob from its file if the two are
-equal (`BlobMatch.EQUAL`). Staging therefore computes only ids at first, and Git stores only the blobs that must be sent
-in a pack.
+- The file has a clean filter, which may encrypt it.
+- Git is told to overlook the file's edits.
+- The file has the attribute `eol=crlf`, but an editor may have saved it with LF.
+
+A listing maps each path to a row of the form `MODE TYPE OBJECT_ID`. The agent rebuilds a blob from its file if the two
+are equal (`BlobMatch.EQUAL`). Staging therefore computes only ids at first, and Git stores only the blobs that must be
+sent in a pack.
 """
 
 from __future__ import annotations
@@ -98,13 +101,13 @@ class StagedFiles:
     def checked_links(self) -> dict[str, bytes]:
         """Return the target of each link, after checking that the listing agrees with all that was found."""
         links = {}
-        for path, mode, written in self._found.entries.values():
+        for path, mode, target_on_disk in self._found.entries.values():
             row = self._row(path)
             listed_mode = row[: len(mode)].decode()
             if listed_mode != mode and (mode in _SPECIAL or listed_mode in _SPECIAL):
                 raise self._changed(path)
             if mode == LINK:
-                links[path] = self._checked_target(path, written)
+                links[path] = self._checked_target(path, target_on_disk)
         return links
 
     def pointers(self) -> list[str]:
@@ -134,7 +137,11 @@ class StagedFiles:
 
     async def _list(self) -> None:
         rows = parse_listing(await self._repository.git("ls-files", "-z", "--stage"))
-        self.listing = {path: row_of(*row.split()[:2]) for path, row in rows.items()}
+        listing: Listing = {}
+        for path, row in rows.items():
+            mode, staged_id, *_ = row.split()  # `ls-files` prints "MODE OBJECT_ID STAGE"
+            listing[path] = row_of(mode, staged_id)
+        self.listing = listing
 
     async def _refuse_invalid_names(self) -> None:
         """Raise an error for a file that Git has silently left out, such as one in a directory named `.GIT`."""
@@ -165,6 +172,7 @@ class StagedFiles:
         sizes = {path: self._found.sizes[path] for path in paths if path in self.files}
         again = await run_in_thread(self._scan, self._repository.top, sizes)
         for path, one in again.items():
+            # A file without a filter that does not match its new blob has changed meanwhile. It keeps its first scan.
             if one.match is not BlobMatch.UNKNOWN or path in self._found.filters:
                 self.files[path] = one
 
@@ -197,7 +205,8 @@ class StagedFiles:
             return is_committed
         # The file cannot be compared with its blob. Trust the committed blob if the file was not read, or has a filter
         # other than LFS: running that filter again is slow, and an encrypting filter may give another result.
-        is_opaque = path not in self.files or self._found.filters.get(path, _LFS) != _LFS
+        has_other_filter = self._found.filters.get(path) not in {None, _LFS}
+        is_opaque = path not in self.files or has_other_filter
         return is_committed and is_opaque
 
     def _is_lfs_content(self, path: str, file: ScannedFile) -> bool:

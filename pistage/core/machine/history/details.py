@@ -4,7 +4,9 @@ The details are the run's rows in `TABLES`, and its pipeline file. Commands read
 the details of a finished run therefore calls `unpack` first, and the leader compacts that run again later.
 
 The pipeline file and the tasks' `spec` column are often the same in many runs. They are therefore stored apart, in the
-table `definition`, once for each distinct text.
+table `definition`, once for each distinct text. `compacted_run` refers to them in `source_id` and `specs_id`.
+
+A table's rows are held as `Columns`, which maps each column's name to its values. It is empty if there are no rows.
 """
 
 from __future__ import annotations
@@ -84,6 +86,7 @@ class CompactedRun:
 
 def pack(db: sqlite3.Connection, run_id: str, *, task_counts: str, keeps_source: bool) -> None:
     """Compact a finished run. With `keeps_source`, its pipeline file stays in `run.source`."""
+    # Artifacts stay in their table, so they need a copy of their task's name before the tasks are removed.
     db.execute(f"UPDATE artifact SET task_name = {ARTIFACT_TASK} WHERE run_id = ?", (run_id,))
     tables = {table: _select(db, table, run_id) for table in TABLES}
     _delete_rows(db, run_id)
@@ -96,7 +99,7 @@ def pack(db: sqlite3.Connection, run_id: str, *, task_counts: str, keeps_source:
     )
     sql = "UPDATE run SET task_counts = ?, source = IIF(?, source, '') WHERE id = ?"
     db.execute(sql, (task_counts, keeps_source, run_id))
-    _count_tasks(db, Counter(tables["task"].get("state", ())), 1)
+    _count_tasks(db, Counter(tables["task"].get("state", ())), sign=1)
 
 
 def unpack(db: sqlite3.Connection, run_id: str) -> None:
@@ -105,9 +108,10 @@ def unpack(db: sqlite3.Connection, run_id: str) -> None:
         return
     for table in TABLES:
         run.insert(db, table)
-    (source,) = db.execute(f"SELECT {PACKED_SOURCE} FROM run WHERE id = ?", (run_id,)).fetchone()
+    # `packed_source` is None if the file has stayed in `run.source`, which COALESCE then leaves unchanged.
+    (packed_source,) = db.execute(f"SELECT {PACKED_SOURCE} FROM run WHERE id = ?", (run_id,)).fetchone()
     sql = "UPDATE run SET task_counts = NULL, source = COALESCE(?, source) WHERE id = ?"
-    db.execute(sql, (text_of(source) if source else source, run_id))
+    db.execute(sql, (text_of(packed_source) if packed_source else packed_source, run_id))
     _delete_packed(db, run_id, run)
 
 
@@ -140,7 +144,8 @@ def _select(db: sqlite3.Connection, table: str, run_id: str) -> Columns:
     condition, order = TABLES[table]
     cursor = db.execute(f"SELECT * FROM {table} WHERE {condition} ORDER BY {order}", (run_id,))
     values = zip(*cursor.fetchall(), strict=True)  # transposes rows into columns; empty if there are no rows
-    return {name: one for (name, *_), one in zip(cursor.description, values, strict=False) if name != "run_id"}
+    names = [name for name, *_ in cursor.description]
+    return {name: column for name, column in zip(names, values, strict=False) if name != "run_id"}
 
 
 def _delete_rows(db: sqlite3.Connection, run_id: str) -> None:
@@ -154,6 +159,7 @@ def _store_definition(db: sqlite3.Connection, text: str) -> int:
     digest = hashlib.sha256(encoded).digest()
     row = db.execute("SELECT id FROM definition WHERE sha256 = ?", (digest,)).fetchone()
     if row is None:
+        # The names of the secret inputs are stored in plain text, because SQL cannot search the compressed text.
         secret_inputs = " ".join(sorted(set(GIVEN_NAME.findall(text))))
         [row] = db.execute(_ADD_DEFINITION, (digest, secret_inputs, zlib.compress(encoded))).fetchall()
     return int(row[0])
@@ -161,12 +167,15 @@ def _store_definition(db: sqlite3.Connection, text: str) -> int:
 
 def _delete_packed(db: sqlite3.Connection, run_id: str, run: CompactedRun) -> None:
     sql = "DELETE FROM compacted_run WHERE run_id = ? RETURNING source_id, specs_id"
-    [definitions] = db.execute(sql, (run_id,)).fetchall()
-    db.executemany(_DELETE_UNUSED, [(one,) for one in definitions])
-    _count_tasks(db, Counter(run.columns_of("task").get("state", ())), -1)
+    [(source_id, specs_id)] = db.execute(sql, (run_id,)).fetchall()
+    db.executemany(_DELETE_UNUSED, [(source_id,), (specs_id,)])
+    _count_tasks(db, Counter(run.columns_of("task").get("state", ())), sign=-1)
 
 
 def _count_tasks(db: sqlite3.Connection, states: Counter[str], sign: int) -> None:
-    """Keep compacted tasks in `task_count`, whose triggers see only the rows of `task`."""
+    """Add compacted tasks to `task_count` if `sign` is 1, or subtract them if it is -1.
+
+    That table must count them too, but its triggers see only the rows of `task`.
+    """
     sql = "UPDATE task_count SET count = count + ? WHERE state = ?"
     db.executemany(sql, [(sign * count, state) for state, count in states.items()])

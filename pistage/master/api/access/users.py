@@ -75,6 +75,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
     async def list(self, request: web.Request) -> web.Response:
         limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
+            # One extra row shows whether there is another page.
             rows = await account_queries.users(snapshot, request.query.get("cursor", ""), limit + 1)
             cursor = rows[limit - 1]["name"] if len(rows) > limit else None
             return await page(snapshot, [_shown(row) for row in rows[:limit]], cursor)
@@ -218,7 +219,7 @@ class UserHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.CONFLICT, f"{row['name']} is a service account, and cannot log in", hint=hint)
         if row["kind"] == UserKind.SSO:
             raise PistageError(Code.CONFLICT, f"{row['name']} logs in by single sign-on, and needs no invitation")
-        if not self.callers.has_token:
+        if not self.callers.has_token:  # the cluster has no authentication, so a plain link is enough
             return http.answer({**csrf.link_to(request, "/"), "expires_at": None})
         code = secrets.token_urlsafe(_SECRET_BYTES)
         command = MakeLoginLink(
@@ -314,17 +315,24 @@ def accounts_in(row: Row) -> list[LinkedAccount]:
     An account is a pair of a provider and an id there. It comes from the single sign-on `subject`, which is
     "ISSUER ID", or from `links`, a JSON list of [provider, id, login, is_self]. One account can have several logins.
     """
-    issuer, _, sub = (row["subject"] or "").partition(" ")
-    of_sso = (provider_of(issuer), sub)
-    logins: dict[tuple[str, str], list[str]] = {of_sso: []} if sub else {}
+    issuer, _, sso_id = (row["subject"] or "").partition(" ")
+    sso_account = (provider_of(issuer), sso_id)
+    logins: dict[tuple[str, str], list[str]] = {sso_account: []} if sso_id else {}
     links = json.loads(row["links"])
-    own = {(provider, account_id) for provider, account_id, _, is_self in links if is_self}
+    # `is_self` means that the user made the link, by logging in at the provider.
+    self_linked = {(provider, account_id) for provider, account_id, _, is_self in links if is_self}
     distinct_links = {(provider, account_id, login) for provider, account_id, login, _ in links}
     for provider, account_id, login in sorted(distinct_links):
         of_account = logins.setdefault((provider, account_id), [])
         if login:
             of_account.append(login)
     return [
-        {"provider": key[0], "account_id": key[1], "logins": names, "is_sso": key == of_sso, "is_self": key in own}
-        for key, names in logins.items()
+        {
+            "provider": provider,
+            "account_id": account_id,
+            "logins": names,
+            "is_sso": (provider, account_id) == sso_account,
+            "is_self": (provider, account_id) in self_linked,
+        }
+        for (provider, account_id), names in logins.items()
     ]

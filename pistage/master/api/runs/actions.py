@@ -101,6 +101,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
                 name=name,
                 text=text,
                 sha256=_sha256(text),
+                # None leaves the setting unchanged.
                 allows_untrusted=http.is_set(request, "untrusted") if "untrusted" in request.query else None,
                 needs_acceptance=not is_admin and self.replica.command_version >= versions.GUARDED_CODE_SINCE,
                 create_key=create_key_of(request),
@@ -158,7 +159,8 @@ class ActionHandlers(ClientHandlers, kw_only=False):
                 "allows_untrusted": bool(row["allows_untrusted"]),
             }
         described |= await asyncio.to_thread(_predefined_descriptions)
-        ordered = [items[name] | {"about": described[items[name]["sha256"]]} for name in sorted(items)]
+        by_name = [items[name] for name in sorted(items)]
+        ordered = [item | {"about": described[item["sha256"]]} for item in by_name]
         return http.answer({"items": ordered, "next": None, "applied_index": applied_index})
 
     async def _describe(self, snapshot: Snapshot, project: str, rows: Sequence[Row]) -> dict[str, str]:
@@ -187,7 +189,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     async def show(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
-        version = http.number_in(request, "version", 0, least=0)
+        version = http.number_in(request, "version", 0, least=0)  # 0 selects the newest
         if version:
             found = await self._version(project, name, version)
         else:
@@ -223,7 +225,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     async def versions(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
-        await self.planner.find_action(name, project)
+        await self.planner.find_action(name, project)  # raises if there is no such action
         async with self.replica.reader.snapshot() as snapshot:
             rows = await action_queries.versions(snapshot, project, name)
         items: list[ActionVersion] = [
@@ -272,10 +274,10 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     async def delete(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         name = request.match_info["name"]
-        users = await dependents.load_for_action(self.replica, project, name)
-        dependents.refuse_if_used(request, f"the action {name!r}", users)
+        used_by = await dependents.load_for_action(self.replica, project, name)
+        dependents.refuse_if_used(request, f"the action {name!r}", used_by)
         await self.replica.propose(DeleteAction(project=project, name=name))
-        return dependents.removal_response(users)
+        return dependents.removal_response(used_by)
 
     @Route(
         "POST", "/api/v1/lint", Permission.VIEWER, By.READ, body=DEFINITION, answers={200: Linted}, changes_nothing=True
@@ -288,6 +290,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         found = await self.planner.lint(submission, project)
         findings = [*map(finding_view, found.findings), *await missing_among(self.replica, found.approvers, project)]
         if found.is_ok and found.has_calls:
+            # Only a full plan shows whether an action is denied a secret that is bound to it ("not-isolated").
             with suppress(PistageError):  # for example, a required parameter is missing
                 planned, _ = await self.planner.plan(submission, project)
                 warnings = await missing_secrets(self.replica, [planned.plan], project)

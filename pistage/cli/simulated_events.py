@@ -23,17 +23,22 @@ if TYPE_CHECKING:
 
 def event_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """Add `--event`, `--draft`, `--pr-label` and `--like` to a command."""
+    event_help = "Simulate an event for the files in .pistage/, such as push:main, tag:v1.0 or pull_request."
+    event = click.option("--event", metavar="EVENT[:NAME]", help=event_help)
     draft = click.option("--draft", "is_draft", is_flag=True, help="Make the simulated pull request a draft.")
-    text = "Add a label to the simulated pull request; repeatable."
-    label = click.option("--pr-label", "labels", multiple=True, metavar="NAME", help=text)
+    label_help = "Add a label to the simulated pull request; repeatable."
+    label = click.option("--pr-label", "labels", multiple=True, metavar="NAME", help=label_help)
     like = click.option("--like", metavar="RUN", help="Use the event, branch, tag and pull request of an earlier run.")
-    text = "Simulate an event for the files in .pistage/, such as push:main, tag:v1.0 or pull_request."
-    return click.option("--event", metavar="EVENT[:NAME]", help=text)(draft(label(like(function))))
+    return event(draft(label(like(function))))
 
 
 @dataclass(frozen=True, slots=True)
 class EventChoice:
-    """The value of `--event`, or the run that `--like` names with its context and pipeline file."""
+    """The event that the user has chosen, if any.
+
+    `--event` sets `event`, `is_draft` and `labels`. `--like` instead sets `run` to the earlier run, `context` to that
+    run's event, and `file` to its pipeline file.
+    """
 
     event: str | None = None
     run: Run | None = None
@@ -65,11 +70,15 @@ class EventChoice:
         return replace(commit, git=replace(commit.git, simulated=simulated))
 
     def skipped_failures(self, run: Run, only: Sequence[str]) -> Iterator[str]:
-        """Describe each step that failed in the earlier run and that `run` has skipped, among the tasks of `only`."""
+        """Describe each step that failed in the earlier run, `self.run`, and that the new `run` has skipped.
+
+        If `only` is not empty, only the tasks that it names count.
+        """
         from pistage.cli.run_follower import failed_step_in
 
         is_same_file = (run["git"] or {}).get("file") == self.file
-        tree = TaskTree(self.run["tasks"] if self.run and is_same_file else ())
+        earlier_tasks = self.run["tasks"] if self.run and is_same_file else ()
+        tree = TaskTree(earlier_tasks)
         chosen = {task["name"] for name in only for task in tree.leaves(name)}
         for task in tree.leaves():
             step = failed_step_in(task)
@@ -131,7 +140,9 @@ async def _fetch_choice(client: Client, like: str) -> EventChoice:
     git = plan.get("git")
     if git is None:
         raise PistageError(Code.USAGE, f"--like: {references.title_of(run)} has no commit", hint="use --event")
-    return EventChoice(run=run, context=codec.from_plain(SimulatedEvent, git.get("simulated") or git), file=git["file"])
+    # The earlier run may itself have simulated its event. Otherwise its Git context has the same fields.
+    context = codec.from_plain(SimulatedEvent, git.get("simulated") or git)
+    return EventChoice(run=run, context=context, file=git["file"])
 
 
 def _steps_of(run: Run, name: str) -> list[Step]:
@@ -151,6 +162,8 @@ def _has_started(step: Step, steps: Sequence[Step]) -> bool:
     position, or else the same name, or else the same position.
     """
     named = [one for one in steps if one["name"] == step["name"]]
-    candidates = named or steps
-    at_same_position = [one for one in candidates if one["id"] == step["id"]]
-    return any(one["started_at"] for one in at_same_position or named)
+    if named:
+        counterparts = [one for one in named if one["id"] == step["id"]] or named
+    else:
+        counterparts = [one for one in steps if one["id"] == step["id"]]
+    return any(one["started_at"] for one in counterparts)

@@ -103,7 +103,7 @@ class BlockStore:
             *(self._put_once(masters, digest, data) for _ in range(copies)), return_exceptions=True
         )
         for outcome in outcomes:
-            if outcome is not None:
+            if outcome is not None:  # `_put_once` returns None, so this is its exception
                 raise outcome
 
     async def _put_once(self, masters: Iterator[str], digest: bytes, data: bytes) -> None:
@@ -135,7 +135,7 @@ class BlockStore:
         data = await self.get_here(digest, as_stored=as_stored)
         if data is not None:
             return data
-        refusal = self._lost(digest)
+        refusal = self._lost(digest)  # raised if every source answers that it lacks the block
         for node_id in (*self._others(digest), None):  # None stands for the archive, which is tried last
             try:
                 data = await (self._get_archived(digest) if node_id is None else self._get_from(node_id, digest))
@@ -144,7 +144,7 @@ class BlockStore:
                 continue
             if data is None:
                 continue
-            plain = await self.run(plain_block, digest, data)
+            plain = await self.run(plain_block, digest, data)  # None if the block does not match its digest
             if plain is None:
                 refusal = _sent_damaged(node_id)
                 continue
@@ -165,9 +165,8 @@ class BlockStore:
             return
         for node_id in self._others(min(absent)):  # any digest would do: it only decides the order of the masters
             try:
-                absent.difference_update(
-                    await self._await_master(node_id, self._transport.held(node_id, sorted(absent)))
-                )
+                held = await self._await_master(node_id, self._transport.held(node_id, sorted(absent)))
+                absent.difference_update(held)
             except PistageError as error:
                 refusal = error
             if not absent:
@@ -178,9 +177,11 @@ class BlockStore:
 
     async def _is_archived(self, digest: bytes) -> bool:
         """Return whether the archive has a block. If a recent read of it failed, only a new read counts as proof."""
+        # Without an archive, `_get_archived` returns None.
         if self._archive is None or digest in self._failed_archive_reads:
             return await self._get_archived(digest) is not None
-        return await asyncio.to_thread((await self._archive()).has, digest)
+        archive = await self._archive()
+        return await asyncio.to_thread(archive.has, digest)
 
     def _lost(self, digest: bytes) -> PistageError:
         nor = "" if self._archive is None else ", and neither does the archive"
@@ -194,7 +195,10 @@ class BlockStore:
         return [node_id for node_id in self._in_order(digest) if node_id != self._group.node_id]
 
     async def _get_archived(self, digest: bytes) -> bytes | None:
-        data = None if self._archive is None else await asyncio.to_thread((await self._archive()).get, digest)
+        data = None
+        if self._archive is not None:
+            archive = await self._archive()
+            data = await asyncio.to_thread(archive.get, digest)
         if data is None:
             self._failed_archive_reads.append(digest)
         return data
@@ -230,7 +234,7 @@ class BlockStore:
         members = self._group.membership.members
         wanted = await self.run(_by_master, members, digests)
         held: Counter[bytes] = Counter()
-        for found in await asyncio.gather(*(self._held_by(*one) for one in wanted.items())):
+        for found in await asyncio.gather(*(self._held_by(node_id, own) for node_id, own in wanted.items())):
             held.update(found)
         return {digest for digest in digests if held[digest] >= min(COPIES, len(members))}
 

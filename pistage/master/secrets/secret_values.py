@@ -1,8 +1,10 @@
 """Decides which value of a secret a request means, since each environment or each repository can have its own.
 
+For example, TOKEN may have one value for `staging` and another for `production`. The first matching rule applies:
+
 1. A request that may only create gets a new value.
-2. If repositories have their own values, the request's repositories select one, or get a new one.
-3. Otherwise its environments do.
+2. If repositories have their own values, the repositories in the request select their value, or get a new one.
+3. If the request names environments, these select their value, or get a new one.
 4. Any other request means the only value, and is refused if there are several.
 
 No change may give a task two values. See "Values of repositories" and "Values of environments" in
@@ -54,8 +56,11 @@ class SecretValues(Frozen, kw_only=False):
     def key_for_repositories(self, names: Sequence[str], *, has_value: bool) -> str:
         """Return the key that a request for the repositories `names` changes, if the values `are_per_repository`.
 
-        A request without a value changes the restrictions of their value. One with a value adds it if they have none.
-        Otherwise it rotates their value, and must name all the repositories that share it.
+        `has_value` says whether the request contains a new secret value. There are three cases:
+
+        - Without one, the request changes the restrictions of the repositories' stored value.
+        - With one, and if the repositories have no stored value yet, the request adds it.
+        - Otherwise the request rotates their stored value, and must name all the repositories that share it.
         """
         own = self.of_repositories(names)
         if not has_value:
@@ -67,7 +72,7 @@ class SecretValues(Frozen, kw_only=False):
         return key
 
     def refuse_if_shared(self, key: str, repositories: Sequence[str]) -> None:
-        """Raise PistageError `conflict` if a request for `repositories` would take the value `key` from another one."""
+        """Raise PistageError `conflict` if the value `key` also belongs to a repository outside `repositories`."""
         others = [name for name in self.rules[key].repositories if name not in repositories]
         if others:
             message = f"this value of the secret {self.name!r} also belongs to {_joined(others)}, which would lose it"
@@ -90,6 +95,7 @@ class SecretValues(Frozen, kw_only=False):
     def _of_removed_environments(
         self, names: Sequence[str], repositories: Sequence[str], known: Sequence[Row]
     ) -> list[str]:
+        """Return the keys of the values that are bound to a removed environment with one of the `names`."""
         existing_ids = {row["identity"] for row in known}
         is_only_value = len(self.rules) == 1
         keys = []
@@ -105,8 +111,10 @@ class SecretValues(Frozen, kw_only=False):
     def key_to_set(self, own: Sequence[str], *, may_add: bool) -> str:
         """Return the key that a request for some environments changes, given the keys of their `own` values.
 
-        If they have no value, they get a new one if `may_add` is set. Otherwise the secret's only value moves to them.
-        A value without environments moves even with `may_add`, so that no broader copy remains.
+        If the environments have no value yet, there are two cases:
+
+        - With `may_add`, they get a new value, provided that every existing value is bound to environments.
+        - Otherwise the secret's only value moves to them. An unbound value thus never remains as a broader copy.
         """
         if own:
             return self.only(own)
@@ -117,7 +125,10 @@ class SecretValues(Frozen, kw_only=False):
         return self.only(list(self.rules))
 
     def only(self, keys: Sequence[str], owner: str = "environment") -> str:
-        """Return the one key in `keys`. Raises PistageError `not_found` for none, and `conflict` for several."""
+        """Return the one key in `keys`. Raises PistageError `not_found` for none, and `conflict` for several.
+
+        `owner` is the word for the error message: "environment" or "repository".
+        """
         if not keys:
             raise self._not_found(owner)
         if len(keys) > 1:
@@ -160,7 +171,7 @@ class SecretValues(Frozen, kw_only=False):
         return PistageError(Code.CONFLICT, message, hint=hint)
 
     def warnings_of_move(self, key: str, environments: Sequence[str]) -> Iterator[Finding]:
-        """Warn if the value `key` moves to other `environments`, which an empty input causes by accident."""
+        """Warn if the value `key` moves to other `environments`. The user may have meant to add a second value."""
         old = self.rules[key].environments if key in self.rules else ()
         if _is_move(old, environments):
             message = f"no value was given, so the value of {_joined(old)} has moved to {_joined(environments)}"

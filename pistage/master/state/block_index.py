@@ -66,7 +66,7 @@ class BlockIndex:
         #: The bundle up to which the index has been compared with the state; None once all have been.
         #: It is "" before the comparison starts.
         self.compared_to: str | None = ""
-        self.invalidations = 0
+        self.invalidations = 0  # lets a comparison notice that it was restarted
 
     def invalidate(self) -> None:
         """Note that the index may lack bundles, until it has been compared with the state again. Does not block."""
@@ -99,6 +99,7 @@ class BlockIndex:
                 db.execute("INSERT OR REPLACE INTO bundle (name, blocks, failed_s) VALUES (?, ?, ?)", row)
 
     def _release(self, db: sqlite3.Connection, digests: Sequence[bytes]) -> None:
+        """Drop one reference to each block, and queue a block for deletion if that was its last."""
         queues = (BlockQueue.DELETE, BlockQueue.UNARCHIVE) if self.has_archive else (BlockQueue.DELETE,)
         for digest in digests:
             db.execute(_RELEASE, (digest,))
@@ -133,7 +134,7 @@ class BlockIndex:
         """Queue blocks, each with a Unix time. Unless `replaces` is set, a block that is queued keeps its time."""
         sql = _ENQUEUE if replaces else _ENQUEUE.replace("REPLACE", "IGNORE")
         with self._transaction() as db:
-            db.executemany(sql, [(queue, *one) for one in since_s.items()])
+            db.executemany(sql, [(queue, digest, at_s) for digest, at_s in since_s.items()])
 
     def due(self, queue: BlockQueue, before_s: float, count: int) -> list[bytes]:
         """Return the queued blocks whose time is before `before_s`, oldest first."""
@@ -145,7 +146,7 @@ class BlockIndex:
         """Remove blocks from a queue, except that those in `postponed` stay with a new time."""
         with self._transaction() as db:
             db.executemany("DELETE FROM queued WHERE queue = ? AND digest = ?", [(queue, one) for one in digests])
-            db.executemany(_ENQUEUE, [(queue, *one) for one in postponed.items()])
+            db.executemany(_ENQUEUE, [(queue, digest, at_s) for digest, at_s in postponed.items()])
 
     def drop_archive_work(self, before_s: float) -> None:
         """Empty the archive's queues up to the time `before_s`."""
@@ -182,7 +183,7 @@ class BlockIndex:
                 if not isinstance(error, sqlite3.OperationalError | OSError):
                     self.invalidate()
                     self.close()
-                    for path in self._path.parent.glob(f"{self._path.name}*"):
+                    for path in self._path.parent.glob(f"{self._path.name}*"):  # includes its -wal and -shm files
                         path.unlink()
                 raise PistageError(Code.STORAGE, f"the block index {self._path} cannot be used: {error}") from None
 

@@ -73,12 +73,14 @@ class DockerRuntime(DockerResources):
 
     async def open(self, background: asyncio.TaskGroup) -> None:
         """Connect to the engine. If it is unavailable, log one warning and keep retrying."""
-        self._background = self.tags.background = background
+        self._background = background
+        self.tags.background = background
         self.image_source.direct.background = background
         has_warned = False
         while True:
             try:
-                await self.engine.describe(await self.engine.connect())
+                version = await self.engine.connect()
+                await self.engine.describe(version)  # calls `_adopt`
                 break
             except (EngineGoneError, EngineError) as error:
                 self.engine.note_absence()  # containers from before an agent restart may have lost output
@@ -96,7 +98,7 @@ class DockerRuntime(DockerResources):
         has_changed = facts.version != before.version or facts.lacks != before.lacks
         was_unreachable = engine.absence_count != self._absences_seen
         if has_changed or was_unreachable:  # what was learned about the engine may no longer be true
-            self.has_init = True
+            self.has_init = True  # assumed again, until the engine turns out to have no init program
             self.images.forget_all()
             log.info("engine=%s version=%s", engine.address, facts.version.get("Version"))
             for lack in facts.lacks:
@@ -114,6 +116,7 @@ class DockerRuntime(DockerResources):
         self.image_source.digests_prove_origin = not (facts.is_podman or has_containerd_store(facts.info))
         self.loses_newlines = self.log_driver == "local" and engine.api_version < _KEEPS_NEWLINES
         self.binds.use_engine_socket(engine.socket_path)
+        # Whether the engine makes the mounts below a read-only bind read-only too.
         self.binds.engine_closes_below = (
             engine.api_version >= _RECURSIVE_READ_ONLY and mounts.supports_recursive_read_only()
         )
@@ -189,6 +192,7 @@ class DockerRuntime(DockerResources):
 
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
         def visible(directory: str | Path) -> Path | None:
+            """Return a directory of the engine as a path, or None if the agent cannot see it on this machine."""
             return Path(directory) if self.engine.socket_path is not None and os.access(directory, os.F_OK) else None
 
         root = visible(self._about.get("DockerRootDir") or "")
@@ -265,4 +269,4 @@ def _name_gpus(found: Sequence[Gpu], info: Mapping[str, Any]) -> None:
     has_runtime = "nvidia" in (info.get("Runtimes") or {})
     described = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
     for gpu in found:
-        gpu.engine_name = "" if has_runtime else gpus.with_cdi_name(gpu, described).id
+        gpu.engine_name = "" if has_runtime else gpus.with_cdi_name(gpu, described).id  # "" means the GPU's own id

@@ -16,7 +16,8 @@ from pistage.core.repositories.environments import DeploymentState
 from pistage.errors import Code, PistageError
 
 #: Inserts a deployment with the next id, which is also its `age` and its `release` if those parameters are NULL. It is
-#: attributed to the run's owner, or to the pull request if closing that started the run.
+#: attributed to the run's owner, or to the pull request if closing that started the run, rather than a retry or an API
+#: request. The literals `0, 0, ''` are `is_stale`, `is_kept` and `problem`, and the last `''` is `reason`.
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
                         is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
@@ -39,12 +40,13 @@ _FIRST: Final = {"age": None, "release": None, "is_rollback": 0, "is_protected":
 #: The columns that a retry reads from the original run's deployments.
 _COPIED: Final = ("position", "task", "environment", "state", "is_retirement", *_FIRST)
 _OF_RUN: Final = f"SELECT {', '.join(_COPIED)} FROM deployment WHERE run_id = ? ORDER BY position"
+#: Selects the title of an unfinished rollback, given a run of the same project, an environment and its scope.
 _OPEN_ROLLBACK: Final = f"""
 SELECT pipeline || '#' || number FROM deployment
 WHERE project = (SELECT project FROM run WHERE id = ?) AND environment = ? AND scope = ? AND is_rollback
 AND (state IN {WAITING} OR state IN ('planned', 'running')) ORDER BY id LIMIT 1
 """
-# Restores `may_fail` from the plan, because rejecting a deployment clears it.
+# Restores `may_fail` from the plan, because rejecting a deployment clears it. The column stores false as NULL.
 _MAY_FAIL_AGAIN: Final = """
 UPDATE task SET may_fail = IIF(json_valid(spec), NULLIF(json_extract(spec, '$.may_fail'), 0), NULL)
 WHERE run_id = ? AND position = ?
@@ -66,7 +68,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     if plan.remote is not None:  # its plan skips every deployment
         return
     kept = {one.task for one in plan.fingerprints if one.relies_on}
-    if kept and not environment_scopes.is_scoped(tx.db):
+    if kept and not environment_scopes.is_scoped(tx.db):  # older masters create no record for any skipped task
         kept = set()
     for position, task in enumerate(plan.tasks):
         if task.deploys is not None and (task.skip_reason is None or task.name in kept):
@@ -97,10 +99,12 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     tasks whose results the retry does not carry over.
     """
     rows = [dict(zip(_COPIED, row, strict=True)) for row in tx.db.execute(_OF_RUN, (command.retry_of,)).fetchall()]
-    # `target` is the environment to roll back, or "" if there is none. The retry of a rollback is a rollback too.
+    # There are three cases: a new rollback (`command.rolls_back`), the retry of an earlier rollback, and an ordinary
+    # retry. `target` is the environment that is rolled back in the first two cases, and "" in the third.
     target = command.rolls_back or next((row["environment"] for row in rows if row["is_rollback"]), "")
     if command.rolls_back:
-        _refuse_unless_rollback(tx, command, next((row for row in rows if row["environment"] == target), {}))
+        target_row = next((row for row in rows if row["environment"] == target), {})
+        _refuse_unless_rollback(tx, command, target_row)
     rollback = None
     others = []
     for row in rows:
@@ -108,7 +112,7 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
         is_target = row["environment"] == target
         is_kept = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
         state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
-        age = None if command.rolls_back and is_target else row["age"]
+        age = None if command.rolls_back and is_target else row["age"]  # None makes it the newest
         new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
         parameters = row | new
         if not command.rolls_back:
@@ -133,8 +137,9 @@ def tie_tests_to_kept(tx: Transaction, run_id: str, plan: Plan) -> list[TaskKey]
     origins = {one.task: one.relies_on for one in plan.fingerprints}
     stale = set[TaskKey]()
     for key in deployment_tests.record_for_kept(tx, run_id):
+        # The run that has the deployment: an earlier one if `paths` skips the task, and otherwise this retry.
         origin = origins.get(key.name) or run_id
-        details.unpack(tx.db, origin)
+        details.unpack(tx.db, origin)  # its tasks may have been compacted
         if tx.db.execute(_IS_TASK_REPLACED, (origin, key.name)).fetchone():
             stale.update(deployment_tests.unfinished(tx, key))
             tx.db.execute("UPDATE deployment SET tests = NULL WHERE run_id = ? AND position = ?", key.id)

@@ -67,9 +67,13 @@ class ImageArchives:
     async def _archive(self, path: Path) -> ImageArchive:
         async with self._lock:
             stamp = _stamp_of(path)
-            if path not in self._read or self._read[path][0] != stamp:
-                self._read[path] = stamp, await run_in_thread(ImageArchive, path)
-            return self._read[path][1]
+            if path in self._read:
+                cached_stamp, cached_archive = self._read[path]
+                if cached_stamp == stamp:
+                    return cached_archive
+            archive = await run_in_thread(ImageArchive, path)
+            self._read[path] = (stamp, archive)
+            return archive
 
 
 class ImageArchive:
@@ -83,7 +87,7 @@ class ImageArchive:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._members = None if path.is_dir() else _members_of(path)
+        self._members = None if path.is_dir() else _members_of(path)  # each member's offset and size in a tar file
         self.configurations: dict[str, bytes] = {}  # by image id, of the images that `contents` has returned
         self._contents: dict[ImageReference | None, ImageContents] = {}
         self._members_of_layers: dict[ImageLayer, str] = {}
@@ -103,26 +107,38 @@ class ImageArchive:
         if reference not in self._contents and reference in self._entries:
             entry = self._entries[reference][0]
             if isinstance(entry, _Saved):
-                members = entry.Layers or []
-                configuration = await run_in_thread(self._read, entry.configuration)
-                blobs = [("", self._size_of(member)) for member in members]  # this format lists no layer digests
-                contents = read_contents(configuration, digest_of(configuration), blobs)
+                contents, configuration, members = await self._read_saved_image(entry)
             else:
-                listed = {one.digest: one for one in self._entries[reference] if isinstance(one, BlobDescriptor)}
-                # Several entries under one name are the image's platforms. Combine them into an index to choose from.
-                index = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()
-                top = await self.read_blob(entry.digest) if len(listed) == 1 else index
-                manifest = await resolve_manifest(top, platform, self.read_blob)
-                sizes = [(layer.digest, layer.size) for layer in manifest.layers or ()]
-                blobs = [(digest, size or self._size_of(_member_of(digest))) for digest, size in sizes]
-                members = [_member_of(digest) for digest, _ in blobs]
-                digest = entry.digest if len(listed) == 1 else digest_of(index)
-                configuration = await self.read_blob(manifest.configuration().digest)
-                contents = read_contents(configuration, digest, blobs)
+                contents, configuration, members = await self._read_oci_image(self._entries[reference], platform)
             self.configurations[contents.id] = configuration
             self._members_of_layers.update(zip(contents.layers, members, strict=True))
             self._contents[reference] = contents
         return self._contents.get(reference)
+
+    async def _read_saved_image(self, entry: _Saved) -> tuple[ImageContents, bytes, list[str]]:
+        """Read an image of `docker save`. Return its contents, its configuration, and the member of each layer."""
+        members = entry.Layers or []
+        configuration = await run_in_thread(self._read, entry.configuration)
+        blobs = [("", self._size_of(member)) for member in members]  # this format lists no layer digests
+        return read_contents(configuration, digest_of(configuration), blobs), configuration, members
+
+    async def _read_oci_image(
+        self, entries: Sequence[_Saved | BlobDescriptor], platform: ImagePlatform
+    ) -> tuple[ImageContents, bytes, list[str]]:
+        """Read the image that has these `entries` in an OCI layout. The result is as for `_read_saved_image`."""
+        listed = {one.digest: one for one in entries if isinstance(one, BlobDescriptor)}
+        if len(listed) == 1:
+            [top_digest] = listed
+            top = await self.read_blob(top_digest)
+        else:  # several entries under one name are the image's platforms, so combine them into an index to choose from
+            top = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()
+            top_digest = digest_of(top)
+        manifest = await resolve_manifest(top, platform, self.read_blob)
+        sizes = [(layer.digest, layer.size) for layer in manifest.layers or ()]
+        blobs = [(digest, size or self._size_of(_member_of(digest))) for digest, size in sizes]
+        members = [_member_of(digest) for digest, _ in blobs]
+        configuration = await self.read_blob(manifest.configuration().digest)
+        return read_contents(configuration, top_digest, blobs), configuration, members
 
     async def offers(self, layer: ImageLayer) -> bool:
         return True
@@ -171,7 +187,8 @@ class ImageArchive:
         with suppress(KeyError, FileNotFoundError):
             if self._members is None:
                 return self._path / member, 0, (self._path / member).stat().st_size
-            return self._path, *self._members[posixpath.normpath(member)]
+            offset, size = self._members[posixpath.normpath(member)]
+            return self._path, offset, size
         raise RegistryError(f"it has no {member[:100]!r}")
 
 

@@ -110,7 +110,8 @@ _COMMAND_SEPARATOR: Final = re.compile(r"[\n;&|`]|\$\(")
 #: What may precede the name of a command: spaces, a negation, variable assignments and keywords.
 _COMMAND_PREFIX: Final = re.compile(r"^(?:\s|!|\w+=\S*|(?:if|then|else|elif|do)\b)*")
 _CHORE_COMMAND: Final = re.compile(r"\bgh (?:issue|label|cache|pr (?:merge|review|edit|comment|close|view|list))\b")
-#: A command that only filters text or controls the script, or an empty command.
+#: A command that only filters text or controls the script, or an empty command. `(?![^\s)])` makes sure that the name
+#: ends there: only a space, a `)` or the end may follow it.
 _NEUTRAL_COMMAND: Final = re.compile(r"(?:echo|printf|jq|grep|exit|set|true|for|done|fi|\[\[?|test)(?![^\s)])|$")
 
 

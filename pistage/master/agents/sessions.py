@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 _HELLO_TIMEOUT_S = 10.0
 _OUTGOING_MAX = 4096  # queued messages; when the queue is full, the session closes and the agent reconnects
-_REFUSAL_CHARS = 200
+_AGENT_TEXT_CHARS_MAX = 200  # for text that an agent sends, such as its reason for not accepting work
 _PING_S = 2.0  # a live process responds to a ping within this time
 _TICK_S = 0.5
 _LATE_MAX_S = 0.5  # a longer event loop delay means that the process was suspended
@@ -63,7 +63,8 @@ class Sessions:
         self._replication = replication
         self._heartbeat_s = heartbeat_s
         self._lease_s = lease_s
-        self._listening_since = self.opened_at = time.monotonic()
+        self.opened_at = time.monotonic()  # when this master last became the leader
+        self._listening_since = self.opened_at  # the same, but also reset after this process was suspended
         self._sessions: dict[str, AgentSession] = {}
         self._last_heard: dict[str, float] = {}
         self._heartbeats = Heartbeats(replica)
@@ -86,7 +87,8 @@ class Sessions:
 
         Every agent then has a full lease period to connect before it can be declared lost.
         """
-        self._listening_since = self.opened_at = time.monotonic()
+        self.opened_at = time.monotonic()
+        self._listening_since = self.opened_at
         self._last_heard.clear()
 
     async def close(self, *, leader: str = "") -> None:
@@ -171,7 +173,9 @@ class Sessions:
         session = self._sessions.get(agent_id)
         if session is None:
             return "not connected"
-        return (session.refusal or "it accepts no new tasks") if session.is_leaving else ""
+        if session.is_leaving:
+            return session.refusal or "it accepts no new tasks"
+        return ""
 
     def config_file_of(self, agent_id: str) -> str:
         """Return the path of a connected agent's configuration file, or "" if it is not known."""
@@ -228,10 +232,11 @@ class Sessions:
             if socket.closed:
                 return socket
             goodbye = wire.Goodbye(
-                reason=str(error) or "no hello message received", is_taken=isinstance(error, TakenIdError)
+                reason=str(error) or "no hello message received",  # a TimeoutError has no text
+                is_taken=isinstance(error, TakenIdError),
+                is_final=isinstance(error, PistageError) and error.code is Code.GONE,
             )
-            is_final = isinstance(error, PistageError) and error.code is Code.GONE
-            await socket.send_bytes(wire.pack_message(replace(goodbye, is_final=is_final)))
+            await socket.send_bytes(wire.pack_message(goodbye))
             await socket.close()
             return socket
         log.info("agent=%s connected epoch=%d", session.name, session.epoch)
@@ -263,13 +268,16 @@ class Sessions:
         heard_at = wire.now_ms()
         if not isinstance(message, wire.Hello) or message.protocol != wire.PROTOCOL:
             raise PistageError(Code.INVALID, f"expected a hello of protocol {wire.PROTOCOL}", hint="upgrade the agent")
+        # `message.info` is what the agent claims. `info` is what its credential allows, and what gets registered.
         info = await self._credentials.described(request, message.info)
         # Older masters in the cluster would not store `is_ephemeral` and `features`.
         is_understated = self._replica.command_version == versions.FIRST
         if is_understated:
             info = replace(info, is_ephemeral=False, features=())
         is_early = self._replica.command_version < versions.OFFERS_SINCE and bool(info.lease_s or info.refuses)
-        if is_early:  # an older leader would ignore the agent's lease and assign it tasks that it cannot accept
+        # An older leader would ignore the agent's lease and assign it tasks that it cannot accept. Registering the
+        # agent without runtimes and slots keeps all work away from it.
+        if is_early:
             info = replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
         await self._refuse_twin(info)
         self._last_heard[info.id] = time.monotonic()  # even if a full disk prevents registration
@@ -280,9 +288,9 @@ class Sessions:
         epoch = int(str(outcome.value["epoch"]))
         session = AgentSession(info.id, info.name, epoch, info.incarnation, socket, asyncio.Queue(_OUTGOING_MAX))
         session.is_leaving = message.is_leaving
-        session.refusal = shortened(message.refusal, _REFUSAL_CHARS)
+        session.refusal = shortened(message.refusal, _AGENT_TEXT_CHARS_MAX)
         session.file_check = None if Feature.JOB_FILES in message.info.features else self._file_check
-        session.config_file = shortened(message.config_file, _REFUSAL_CHARS)
+        session.config_file = shortened(message.config_file, _AGENT_TEXT_CHARS_MAX)
         session.is_ephemeral = info.is_ephemeral
         session.is_understated = is_understated
         session.invited = invited_in(request)
@@ -332,7 +340,7 @@ class Sessions:
 
     def _on_leaving(self, session: AgentSession, reason: str) -> None:
         session.is_leaving = True
-        session.refusal = shortened(reason, _REFUSAL_CHARS)
+        session.refusal = shortened(reason, _AGENT_TEXT_CHARS_MAX)
         log.info("agent=%s accepts no new tasks: %s", session.name, session.refusal or "it is leaving")
         self._on_change()
 
@@ -358,10 +366,11 @@ class Sessions:
             cluster_id = await cluster_queries.cluster_id(snapshot)
             live = await attempt_queries.live_attempts(snapshot, session.agent_id)
             live_runs = await attempt_queries.live_runs(snapshot, session.agent_id)
-            orders = await hold_queries.orders_for(snapshot, session.agent_id)
+            hold_orders = await hold_queries.orders_for(snapshot, session.agent_id)
             fences = {attempt.attempt_id: attempt.fence for attempt in live}
-            held_ids = {one.attempt_id for one in held if fences.get(one.attempt_id) == one.fence}
-            to_assign = [one.attempt_id for one in live if one.attempt_id not in held_ids and not one.is_accepted]
+            kept_ids = {one.attempt_id for one in held if fences.get(one.attempt_id) == one.fence}
+            to_assign = [one.attempt_id for one in live if one.attempt_id not in kept_ids and not one.is_accepted]
+            # `ends` are `Finished` events for the attempts that cannot be assigned.
             assigns, ends = await assignment_queries.assignments(
                 snapshot, to_assign, self.url_of_run, is_traced=self.is_traced
             )
@@ -369,8 +378,8 @@ class Sessions:
         verdicts = tuple(
             wire.HeldVerdict(
                 attempt_id=one.attempt_id,
-                is_kept=one.attempt_id in held_ids,
-                reason="" if one.attempt_id in held_ids else "the task continued without this attempt",
+                is_kept=one.attempt_id in kept_ids,
+                reason="" if one.attempt_id in kept_ids else "the task continued without this attempt",
             )
             for one in held
         )
@@ -393,9 +402,9 @@ class Sessions:
         # Messages queued since the state was read go last, because an agent ignores a cancellation that arrives before
         # its assignment.
         queued = [session.outgoing.get_nowait() for _ in range(session.outgoing.qsize())]
-        for message in (*assigns, *cancels, *orders, *queued):
+        for message in (*assigns, *cancels, *hold_orders, *queued):
             session.outgoing.put_nowait(message)
-        forgotten = [one for one in live if one.is_accepted and one.attempt_id not in held_ids]
+        forgotten = [one for one in live if one.is_accepted and one.attempt_id not in kept_ids]
         ends.extend(_lost(forgotten))
         if ends:
             await self._replica.propose(RecordEvents(events=tuple(ends)))

@@ -56,8 +56,10 @@ CREATE TABLE IF NOT EXISTS part (
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS part_by_member ON part (member);
 """
-# Deletes the items that the state no longer has, then adds its bundles, then its runs that still have logs. A run whose
-# end time has changed becomes incomplete again. SQLite needs `WHERE true` to parse ON CONFLICT after a SELECT.
+# Makes the items match the attached database `state`, in three statements:
+# 1. Delete each item that is neither the bundle of an artifact nor a run that still has logs.
+# 2. Add the new bundles. SQLite needs `WHERE true` to parse ON CONFLICT after a SELECT.
+# 3. Add the new runs that have logs. A known run whose end time has changed becomes incomplete again.
 _FOLLOW_STATE: Final = """
 BEGIN;
 DELETE FROM item WHERE name IN (
@@ -78,15 +80,19 @@ DO UPDATE SET pack = excluded.pack, start = excluded.start, size = excluded.size
 _ATTACH: Final = """
 INSERT OR IGNORE INTO part SELECT item.id, member.id FROM item, member WHERE item.name = ? AND member.name = ?
 """
+# Marks as incomplete the items that need the member with the given name.
 _REOPEN: Final = """
 UPDATE item SET is_complete = 0 WHERE id IN (SELECT item FROM part JOIN member ON member.id = member WHERE name = ?)
 """
-# Selects the packs to rewrite: those without members, and those whose members fill less than half of them, or less than
-# all of them if the pack was just checked.
-# A tar archive pads each entry to 512 bytes, and ends with 1,024 zeros.
+# Selects the packs to rewrite: those with too much unused space, and those without members.
+# - The used space is the total size of the members, each rounded up to 512 bytes, because tar pads its entries.
+# - The available space is the pack's size without the 1,024 zeros at the end of a tar file.
+# A pack that was just checked must use all of the available space. Any other pack must use at least half.
 _WASTEFUL: Final = """
-SELECT id FROM pack WHERE (SELECT TOTAL((member.size + 511) / 512 * 512) FROM member WHERE member.pack = pack.id)
-  < (size - 1024) * CASE WHEN is_checked THEN 1 ELSE 0.5 END OR NOT EXISTS (SELECT 1 FROM member WHERE pack = pack.id)
+SELECT id FROM pack
+WHERE (SELECT TOTAL((member.size + 511) / 512 * 512) FROM member WHERE member.pack = pack.id)
+    < (size - 1024) * CASE WHEN is_checked THEN 1 ELSE 0.5 END
+  OR NOT EXISTS (SELECT 1 FROM member WHERE pack = pack.id)
 ORDER BY id
 """
 
@@ -122,16 +128,18 @@ class BackupCatalog:
 
     def pending(self, *, is_run: bool) -> Iterator[tuple[str, int, int]]:
         """Yield the name of each incomplete run or bundle, how many came before it, and their total."""
-        rows = "FROM item WHERE NOT is_complete AND is_run = ?"
-        total = self.db.execute(f"SELECT COUNT(*) {rows}", (is_run,)).fetchone()[0]
-        last = 0
+        from_pending = "FROM item WHERE NOT is_complete AND is_run = ?"
+        (total,) = self.db.execute(f"SELECT COUNT(*) {from_pending}", (is_run,)).fetchone()
+        last_id = 0
+        # Each item gets a query of its own, so that no cursor is open while the caller changes the catalog.
         for done in range(total):
-            following = self.db.execute(f"SELECT id, name {rows} AND id > ? ORDER BY id LIMIT 1", (is_run, last))
-            last, name = following.fetchone()
+            sql = f"SELECT id, name {from_pending} AND id > ? ORDER BY id LIMIT 1"
+            last_id, name = self.db.execute(sql, (is_run, last_id)).fetchone()
             yield name, done, total
 
     def complete(self, item: str) -> None:
         """Let later backups skip an item, unless it is an unfinished run."""
+        # The new value is true for a bundle (`NOT is_run`), and for a run that has finished.
         self.db.execute("UPDATE item SET is_complete = NOT is_run OR finished_at IS NOT NULL WHERE name = ?", (item,))
 
     def count_runs(self) -> int:

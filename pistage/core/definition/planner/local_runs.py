@@ -35,18 +35,20 @@ def skip_steps_without_secrets(
     repositories may use. The two must not overlap. Raise PistageError `invalid` if a task selected by `--only` ends up
     being skipped.
     """
-    warnings = {}
+    warnings = {}  # one for each missing secret, by its name
 
     def narrowed(task: Task) -> Task:
         task = with_known_logins(task, known)
         steps = task.steps() if task.skip_reason is None else ()
         live = [step for step in steps if step.skip_reason is None]
         secret_of = {step.id: lacking_secret(step, task, known) for step in live}
-        lacking = {step_id: name for step_id, name in secret_of.items() if name}
+        lacking = {step_id: name for step_id, name in secret_of.items() if name}  # a missing secret, by step id
+        if not lacking:
+            return task
         for name in lacking.values():
             warnings[name] = _warning(name, task, reserved)
         reasons = {step_id: _reason(name, reserved) for step_id, name in lacking.items()}
-        return _with_skipped_steps(task, reasons, is_all=len(lacking) == len(live)) if lacking else task
+        return _with_skipped_steps(task, reasons, is_all=len(lacking) == len(live))
 
     tasks = with_each_task(planned.plan, narrowed).tasks
     plan = replace(planned.plan, tasks=with_needs_past_skipped(tasks))
@@ -69,7 +71,8 @@ def with_only(plan: Plan, names: Sequence[str]) -> Plan:
     """
     if not names:
         return plan
-    labels: dict[str, list[str | None]] = {}  # None selects the whole task
+    # For each selected task, the labels of its selected matrix jobs. The label None selects the whole task.
+    labels: dict[str, list[str | None]] = {}
     for name in names:
         task, label = _chosen(plan, with_plain_spaces(name))
         labels.setdefault(task.name, []).append(label)
@@ -78,10 +81,12 @@ def with_only(plan: Plan, names: Sequence[str]) -> Plan:
     title = short_line(f"only {', '.join(names)}", limits.TITLE_CHARS_MAX)
 
     def narrowed(task: Task) -> Task:
-        if task.name in needed or None in labels.get(task.name, ()):
+        is_selected_whole = None in labels.get(task.name, ())
+        if task.name in needed or is_selected_whole:
             return task
         if task.name in labels and task.matrix is not None:
             return replace(task, matrix=replace(task.matrix, only=tuple(map(str, labels[task.name]))))
+        # A skipped task has no runtime expressions (`late`) to evaluate.
         return replace(task, skip_reason=task.skip_reason or f"the run is for {title}", late=())
 
     caption = replace(plan.caption or Caption(), title=title)
@@ -93,18 +98,21 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
 
     Return it with the label of the selected matrix job (`3.12`), or with None for the whole task.
     """
-    with_jobs = {one.name for one in plan.tasks if one.matrix or one.has_todo}  # a `todo` replaces all jobs of its task
-    names = {name, *(one for one in with_jobs if name.startswith(f"{one}:"))}
+    # A task with a `todo` accepts any label, because the `todo` has replaced all of its matrix jobs.
+    takes_labels = {one.name for one in plan.tasks if one.matrix or one.has_todo}
+    candidates = {name, *(one for one in takes_labels if name.startswith(f"{one}:"))}
     # Both `test` and `test:3.12` may be names of tasks. The longest name wins.
-    found = (one for one in plan.tasks if one.name in names)
+    found = (one for one in plan.tasks if one.name in candidates)
     task = max(found, key=lambda one: len(one.name), default=None)
     if task is None:
         more = ", …" if len(plan.tasks) > 20 else ""
         hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{more}"
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
     label = None if name == task.name or task.has_todo else name.removeprefix(f"{task.name}:")
+    # The first problem is reported: the task is skipped, the label is unknown, or all selected jobs are skipped.
     problem = f"it is skipped: {displayed(task.skip_reason)}" if task.skip_reason else None
-    jobs = task.variants
+    jobs = task.variants  # the plans of the selected jobs, if they have their own; a label narrows them below
+    # The labels of a matrix that is computed during the run cannot be checked yet.
     has_late_matrix = any(one.kind is LateKind.MATRIX for one in task.late)
     if label is not None and task.matrix and not has_late_matrix:
         legs, _ = legs_of(task.matrix, {})
@@ -122,12 +130,13 @@ def with_known_logins(task: Task, known: Container[str]) -> Task:
     """Remove the logins of builds whose password is unavailable. A working tree is then built, but not pushed."""
 
     def narrowed(step: Step) -> Step:
-        own = step.build or step.publish
-        if own is None:
+        settings = step.build or step.publish
+        if settings is None:
             return step
-        lacking = {use.variable for use in step.secrets if use.name not in known}
-        lacking &= {login.password for login in own.logins}  # `password` is the name of the variable that holds it
-        logins = tuple(one for one in own.logins if one.password not in lacking)
+        # Both sets hold names of variables. A login's `password` is the name of the variable that holds it.
+        unavailable = {use.variable for use in step.secrets if use.name not in known}
+        lacking = unavailable & {login.password for login in settings.logins}
+        logins = tuple(one for one in settings.logins if one.password not in lacking)
         build = replace(step.build, logins=logins) if step.build else None
         publish = replace(step.publish, logins=logins) if step.publish else None
         secrets = tuple(use for use in step.secrets if use.variable not in lacking)
@@ -150,7 +159,10 @@ def _with_skipped_steps(task: Task, reasons: dict[str, str], *, is_all: bool) ->
         return replace(step, skip_reason=reasons[step.id]) if step.id in reasons else step
 
     task = replace(task, body=with_steps(task.body, skipped))
-    return replace(task, skip_reason=next(iter(reasons.values())), late=()) if is_all else task
+    if not is_all:
+        return task
+    first_reason = next(iter(reasons.values()))
+    return replace(task, skip_reason=first_reason, late=())
 
 
 def _reason(secret: str, reserved: Container[str]) -> str:

@@ -29,7 +29,7 @@ from pistage.core.values.scalars import Number, ScalarKind
 from pistage.core.values.text import with_newlines
 from pistage.errors import closest_match
 
-_NAME = "script"
+_DEFAULT_PIPELINE_NAME = "script"
 _SHELLS = frozenset({"sh", "bash"})  # these treat a trailing carriage return as part of the last word
 
 #: Matches one package specification, but nothing that the installer would read as an option or a file.
@@ -73,21 +73,22 @@ def program_of(node: MapNode, report: DocumentReport, known: Mapping[str, Langua
     if len(text.encode()) > limits.SCRIPT_BYTES_MAX:
         _too_large(report, node.entries["script"], "script", len(text.encode()), limits.SCRIPT_BYTES_MAX)
     file = _file(report, node)
-    name = _language(report, node, text, file, known)
+    language_name = _language(report, node, text, file, known)
     args = _args(report, node.get("args"))
     stdin = _stdin(report, node.get("stdin"))
-    if name is None:
+    if language_name is None:
         return None
-    language = known.get(name, Language(command=()))
-    default_ending = next(iter(language.endings), "")
+    # An unknown language has no command. Only an agent with an interpreter of its own can run it.
+    language = known.get(language_name, Language(command=()))
+    default_ending = next(iter(language.endings), "")  # an "ending" is a file name extension
     return Program(
-        language=name,
-        text=with_newlines(text) if name in _SHELLS else text,
+        language=language_name,
+        text=with_newlines(text) if language_name in _SHELLS else text,
         ending=languages.ending_of(file or "") or default_ending,
         command=language.command,
         args=args,
         stdin=stdin,
-        requirements=_requirements(report, node.get("requirements"), name, language.installer),
+        requirements=_requirements(report, node.get("requirements"), language_name, language.installer),
         installer=language.installer,
     )
 
@@ -181,13 +182,18 @@ def _stdin(report: DocumentReport, node: Node | None) -> str:
     return base64.b64encode(data).decode()
 
 
-def _requirements(report: DocumentReport, node: Node | None, name: str, installer: Installer | None) -> tuple[str, ...]:
+def _requirements(
+    report: DocumentReport, node: Node | None, language_name: str, installer: Installer | None
+) -> tuple[str, ...]:
     items = list_field(report, node, "requirements", "a list of packages")
     if node is None or not items:
         return ()
     if installer is None:
         report.error(
-            node, "no-installer", f"requirements cannot be installed for '{name}'", "use an image that has them"
+            node,
+            "no-installer",
+            f"requirements cannot be installed for '{language_name}'",
+            "use an image that has them",
         )
         return ()
     if len(items) > limits.SCRIPT_REQUIREMENTS_MAX:
@@ -236,6 +242,7 @@ def script_document(script: str, keys: Mapping[str, Any]) -> str:
     name = entries.pop("name", None) or _name_of(entries.get("file"))
     document = {"name": name, "script": script, "retry": 0, **entries}
     text = json.dumps(document, ensure_ascii=False, indent=2)
+    # Write each remaining forbidden character as a JSON escape of four hexadecimal digits.
     return _NEEDS_ESCAPE.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
 
 
@@ -250,7 +257,7 @@ def _text(value: Any) -> Any:
 
 def _name_of(file: object) -> str:
     name = PurePosixPath(file).name if isinstance(file, str) else ""
-    return name if name and problem_of_name(name) is None else _NAME
+    return name if name and problem_of_name(name) is None else _DEFAULT_PIPELINE_NAME
 
 
 #: Characters that a pipeline file may contain only as escapes.

@@ -17,22 +17,28 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.file_queries import StoringAttempt
 from pistage.wire.stored_files import FoundImage
 
+# The images of a run. `ORIGINAL_TASK` includes those of tasks that were carried over from an earlier run.
 _OF_RUN: Final = f"""
 SELECT artifact.name, bundle FROM task JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 WHERE task.run_id = ? AND {IS_IMAGE}
 """
 # ?1 is the image's artifact name, ?2 the project, ?3 whether the asking run is untrusted, and ?4 its external
-# contributor. A trusted run gets only images of trusted runs, and an untrusted run only those of the same contributor.
+# contributor. The `IIF` looks at the run that built the image. If that was untrusted, the asking run must be untrusted
+# too, and have the same contributor (`stranger`). If it was trusted, the asking run must be trusted.
 _OF_PROJECT: Final = f"""
 SELECT bundle FROM artifact INDEXED BY artifact_by_image CROSS JOIN run ON run.id = artifact.run_id
 WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
   AND IIF(is_untrusted, ?3 AND stranger = ?4, NOT ?3)
 ORDER BY artifact.run_id DESC LIMIT 1
 """
-# Unlike other caches, the layers of trusted runs are never offered to untrusted ones.
-# ?1 to ?6 are the owner's columns named below, ?7 is the Git ref, and ?8 the required prefix of `files_hash`. Layers of
-# the default branch are offered too, unless they are marked with `OWN_REF`. The order prefers caches that have files,
-# then those whose hash starts with ?9, then those of the same ref, and then the newest.
+# The layer caches that an attempt may read.
+# - ?1 to ?6 identify the owner, and must all match. So, unlike other caches, the layers of trusted runs are never
+#   offered to untrusted ones.
+# - ?7 is the attempt's Git ref. Layers of the default branch are offered too, unless their `files_hash` has the marker
+#   `OWN_REF`.
+# - ?8 is a prefix that `files_hash` must have, and ?9 one that it should have. `instr(a, b) = 1` means that `a` starts
+#   with `b`.
+# The order prefers caches that have files, then those that match ?9, then those of the same ref, and then the newest.
 _LAYERS: Final = f"""
 SELECT {CACHE_KEY}, bundle, used_at, run_id FROM cache
 WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = (?1, ?2, ?3, ?4, ?5, ?6, '{LAYERS_KEY}')
@@ -42,9 +48,14 @@ ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, 
 """
 # An item is one job of a call that has a matrix. Matrix jobs and items are created during the run, so their positions
 # follow those of all planned tasks. A task can be needed only by planned tasks, or by tasks within the same item.
+# This expression is 1 for a task that was copied for an item, which has a positive `item` in its plan.
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
-# `own` is the attempt's task with the matrix and calls around it. `planned` walks the planned tasks by position, and
-# `item` has the tasks of the items that `own` is in. Of these two, the tasks that need one of `own` are selected.
+# The tasks that need an attempt's task, or a matrix or call around it. The query builds three sets:
+# - `own` starts with the attempt's task, and follows `parent` outwards through its matrix and calls.
+# - `planned` has the planned tasks. It counts up from position 0, and stops at the first matrix job or task of an item.
+# - `item` starts with the members of `own` that belong to an item, and adds the tasks within them.
+# A task of `planned` or `item` is selected if the plan does not skip it, and its `needs` names a member of `own`. For a
+# call with items, `needs` is read from the task's plan (`spec`) instead of the column.
 _DEPENDENTS: Final = f"""
 WITH RECURSIVE own (run_id, position, name, parent, is_of_item) AS (
   SELECT run_id, position, name, COALESCE(leg_of, call_of), {_IS_OF_ITEM}
@@ -77,13 +88,16 @@ async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -
     Raises PistageError `not_found`, which does not reveal whether another owner has the image.
     """
     own = await images_of_run(snapshot, attempt.run_id)
-    name = image_artifact(digest, is_private=False)
-    if bundle := own.get(image_artifact(digest, is_private=True)):
+    # A "private" image was built with secrets. Only its own run may use it.
+    shared_name = image_artifact(digest, is_private=False)
+    private_name = image_artifact(digest, is_private=True)
+    if bundle := own.get(private_name):
         return FoundImage(bundle=bundle, is_private=True)
-    owner = (attempt.project, attempt.is_untrusted, attempt.stranger)
-    bundle = own.get(name)
+    bundle = own.get(shared_name)
     if not bundle:
-        bundle = await snapshot.value(_OF_PROJECT, (name, *owner))
+        bundle = await snapshot.value(
+            _OF_PROJECT, (shared_name, attempt.project, attempt.is_untrusted, attempt.stranger)
+        )
     if bundle:
         return FoundImage(bundle=bundle, is_private=False)
     why = "it was removed, or another run built it with secrets"
@@ -91,19 +105,26 @@ async def find_image(snapshot: Snapshot, attempt: StoringAttempt, digest: str) -
 
 
 async def layers(snapshot: Snapshot, attempt: StoringAttempt, prefix: str, exact: str = "") -> list[Row]:
-    """Return the layer caches that an attempt may read and whose `files_hash` has this prefix, best first."""
+    """Return the layer caches that an attempt may read and whose `files_hash` has this prefix, best first.
+
+    A cache whose `files_hash` also starts with `exact` is preferred.
+    """
     owner = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
     return await snapshot.rows(_LAYERS, (*owner, attempt.repository_id, attempt.git_ref, prefix, exact))
 
 
 async def dependents(snapshot: Snapshot, attempt_id: str) -> list[Row]:
-    """Return the `spec` of each task that needs the attempt's task or its call, with the `name` by which it does."""
+    """Return a row for each task that needs the attempt's task, or a matrix or call around it.
+
+    `spec` is the plan of the dependent task, and `name` is the entry of its `needs` that matched.
+    """
     return await snapshot.rows(_DEPENDENTS, (attempt_id,))
 
 
 def may_name_images(task: Task, builder: str) -> bool:
     """Return whether `task` can learn the names of the images of `builder`, from its outputs or its artifacts."""
-    if task.call is not None and task.matrix is not None:  # its tasks may not exist yet
+    # The tasks inside a call with a matrix may not exist yet, so assume that they read whatever the call needs.
+    if task.call is not None and task.matrix is not None:
         return builder in task.needs
     if any(one.task == builder for one in task.files):
         return True

@@ -72,23 +72,25 @@ class PodState(Frozen):
 
 def state_of(pod: Manifest, *, is_gone: bool = False) -> PodState:
     """Build a `PodState` from a pod's manifest. `is_gone` means that the pod has been deleted."""
-    about = pod["metadata"]
+    metadata = pod["metadata"]
     status = pod.get("status") or {}
     conditions = {one["type"]: one for one in status.get("conditions") or ()}
     scheduled = conditions.get("PodScheduled", {})
-    labels = about.get("labels") or {}
-    is_deleted = is_gone or "deletionTimestamp" in about
+    is_unschedulable = scheduled.get("status") == "False"
+    is_initialized = conditions.get("Initialized", {}).get("status") == "True"
+    labels = metadata.get("labels") or {}
+    is_deleted = is_gone or "deletionTimestamp" in metadata
     is_over = is_deleted or status.get("phase") in {"Succeeded", "Failed"}
     return PodState(
-        uid=about["uid"],
+        uid=metadata["uid"],
         cluster_id=labels.get(f"{LABEL}cluster", ""),
         attempt_id=labels.get(f"{LABEL}attempt", ""),
         node=(pod.get("spec") or {}).get("nodeName", ""),
-        unscheduled=_message_of(scheduled, with_reason=False) if scheduled.get("status") == "False" else "",
+        unscheduled=_message_of(scheduled, with_reason=False) if is_unschedulable else "",
         end=_end_of(status, conditions.get("DisruptionTarget", {}), is_deleted=is_deleted) if is_over else "",
         is_deleted=is_deleted,
         containers={one["name"]: _container(one, pod) for one in status.get("containerStatuses") or ()},
-        blocker=None if conditions.get("Initialized", {}).get("status") == "True" else _blocker(pod, status),
+        blocker=None if is_initialized else _blocker(pod, status),
         over_disk_limit=_over_disk_limit(pod, status),
     )
 
@@ -145,7 +147,10 @@ def _over_disk_limit(pod: Manifest, status: Manifest) -> tuple[str, ...]:
 
 
 def _end_of(status: Manifest, disruption: Manifest, *, is_deleted: bool) -> str:
-    reported = _message_of(status) or (_message_of(disruption) if disruption.get("status") == "True" else "")
+    """Explain why a pod has ended. `disruption` is its `DisruptionTarget` condition, or {} if it has none."""
+    reported = _message_of(status)
+    if not reported and disruption.get("status") == "True":
+        reported = _message_of(disruption)
     if reported:
         return f"Kubernetes has ended its pod ({reported})"
     return "its pod was deleted, and not by Pistage" if is_deleted else "its pod has ended"
@@ -162,6 +167,7 @@ def _message_of(part: Manifest, *, with_reason: bool = True) -> str:
 def _container(status: Manifest, pod: Manifest) -> ContainerState:
     state = status.get("state") or {}
     last_state = status.get("lastState") or {}
+    # If the container has restarted, `lastState` describes its termination, and that takes precedence.
     ended = last_state.get("terminated") or state.get("terminated") or {}
     waiting = state.get("waiting") or {}
     has_ended = bool(ended or status.get("restartCount"))

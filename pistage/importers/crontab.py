@@ -13,16 +13,18 @@ from pistage.importers.conversion import SECRET_LIKE, Conversion, Draft, escaped
 from pistage.value import Frozen
 
 _VARIABLE: Final = re.compile(r"([A-Za-z_]\w*)[ \t]*=(.*)")
-#: An entry: a schedule, which is a name such as `@daily` or five fields, and then the rest of the line.
+#: An entry: a schedule, which is a name such as `@daily` or five fields, and then the rest of the line. The first three
+#: fields start with a digit or `*`. The month and the weekday may also be names.
 _ENTRY: Final = re.compile(r"(@\w+|(?:[\d*]\S*[ \t]+){3}\S+[ \t]+\S+)[ \t]+(.+)")
 #: These user names identify a system crontab. `mysql` and `daemon` are omitted because they are also command names.
 _USERS: Final = frozenset({"root", "nobody", "www-data", "postgres"})
 #: Variables that configure cron itself. They are left out of the pipeline's environment.
 _OF_CRON: Final = ("SHELL", "CRON_TZ", "MAILTO", "MAILFROM", "RANDOM_DELAY")
-#: Wrappers and interpreters, which do not tell what a command is for.
-_NO_NAMES: Final = re.compile(r"(?:.*/)?(?:cd|test|\[|nice|ionice|flock|timeout|env|sudo|(?:ba)?sh|python3?|php|node|)")
+#: Wrappers and interpreters, with or without a directory, which do not tell what a command is for. The last, empty
+#: alternative matches a directory with a trailing slash.
+_WRAPPER: Final = re.compile(r"(?:.*/)?(?:cd|test|\[|nice|ionice|flock|timeout|env|sudo|(?:ba)?sh|python3?|php|node|)")
 #: An option, a number, the start of a group of commands, an assignment or a lock file.
-_NO_PROGRAM: Final = re.compile(r"^[-\d{(]|=|\.lock$")
+_NOT_A_PROGRAM: Final = re.compile(r"^[-\d{(]|=|\.lock$")
 
 
 class CronMachine(Frozen):
@@ -54,14 +56,15 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
         at = SourcePosition(line=number)
         draft: Draft = {"name": f"line-{number}", "description": line}
         entry = _ENTRY.fullmatch(line)
-        user, command = _user_and_command(entry[2], has_users=has_users) if entry else ("", "")
-        if entry is None or not command:
+        schedule, rest = entry.groups() if entry else ("", "")
+        user, command = _user_and_command(rest, has_users=has_users)
+        if not command:
             conversion.todo(draft, at, f"this is not a valid crontab line: {shortened(line)}")
         else:
             draft |= {"name": _name_of(command) or draft["name"], "retry": 0, "timeout": "7d", "checkout": False}
             draft["agent"] = [f"host={machine.host}", "runtime=host"]
             draft["schedule"] = {
-                "cron": " ".join(entry[1].split()),
+                "cron": " ".join(schedule.split()),
                 "timezone": variables.get("CRON_TZ") or machine.timezone,
             }
             _set_command(draft, command, variables, conversion, at)
@@ -91,7 +94,7 @@ def _names_users(text: str) -> bool:
 
 
 def _user_and_command(text: str, *, has_users: bool) -> tuple[str, str]:
-    """Split what follows the schedule in an entry."""
+    """Split what follows the schedule in an entry. The user is "" unless the crontab names users."""
     if not has_users:
         return "", text
     user, _, command = re.sub(r"[ \t]+", " ", text, count=1).partition(" ")
@@ -99,15 +102,18 @@ def _user_and_command(text: str, *, has_users: bool) -> tuple[str, str]:
 
 
 def _name_of(command: str) -> str:
-    """Derive a pipeline name from the main program or script in a cron command."""
-    # Cut the command at its first redirection, pipe or `%`, which starts its input.
+    """Derive a pipeline name from the main program or script in a cron command, or return "" if there is none.
+
+    For example, `cd /srv && nice -n 5 bin/backup.sh > /dev/null` gives "backup".
+    """
+    # Cut the command at its first redirection, pipe or `%`, which starts its input. `||` is no pipe, so replace it.
     start = re.sub(r"[<>|%].*", "", command.replace("||", ";"))
     for part in re.split(r"&&|\|\||;", start):
-        words = [word for word in part.split() if not _NO_PROGRAM.search(word)]
+        words = [word for word in part.split() if not _NOT_A_PROGRAM.search(word)]
         if not words or words[0] in {"cd", "test", "["}:
             continue
         for word in words:
-            if not _NO_NAMES.fullmatch(word):
+            if not _WRAPPER.fullmatch(word):
                 stem = word.rstrip("/").rpartition("/")[2].partition(".")[0]
                 return re.sub(r"[^\w-]+", "-", stem).strip("-")[:50]
     return ""
@@ -119,11 +125,11 @@ def _set_command(
     """Set the script, shell, variables and secrets of `draft`, and add remarks on how it differs from the cron job."""
     # In a crontab, the first % ends the command. The rest is standard input, in which each further % is a newline.
     parts = re.split(r"(?<!\\)%", command)
-    script, *lines = (part.replace("\\%", "%") for part in parts)
-    if lines:
-        text = "\n".join(lines).removesuffix("\n")
+    script, *input_lines = (part.replace("\\%", "%") for part in parts)
+    if input_lines:
+        text = "\n".join(input_lines).removesuffix("\n")
         script = f"printf '%s\\n' {shlex.quote(text)} | {{\n{script}\n}}"
-    draft["run"] = escaped(f"cd || exit\n{script}\n")
+    draft["run"] = escaped(f"cd || exit\n{script}\n")  # cron starts a command in the user's home directory
     shell = variables.get("SHELL", "/bin/sh")
     draft["shell"] = f"{shell} +e"  # as in cron, only the last command determines the exit code
     for name, value in variables.items():

@@ -41,13 +41,14 @@ _ARRANGE: Final = load_shell_program("tools/arrange.sh")
 _LINK: Final = load_shell_program("tools/link.sh")
 #: Each environment gets a copy of these. A change to them or to arrange.sh needs a new `TOOLS_LAYOUT`.
 _SCRIPTS: Final = ("launch.sh", "go.sh", "compiler.sh")
-_FIXED_TIME_NS: Final = 10**18
+_FIXED_TIME_NS: Final = 10**18  # an arbitrary mtime, in September 2001
 _EXCERPT_CHARS: Final = 1_200
 _METADATA_BYTES_MAX: Final = 64 * limits.MIB  # per file
 _SCRIPT_FAILED: Final = 3  # the exit code of install.sh if a package's post-link script fails
 _UNSOLVABLE: Final = "Could not solve for environment specs"  # the pinned micromamba exits with 1 for every error
 _KILL_S: Final = 5.0
-#: The output of probe.sh by the id of an image. Without mounts, nothing else can affect it.
+#: The output of probe.sh, by image id. It is cached only for containers without mounts, where it depends on the image
+#: alone.
 _PLATFORMS: Final[BoundedCache[str]] = BoundedCache(limits.MIB)
 
 
@@ -79,7 +80,7 @@ class ToolInstallation:
         self.tree = tree
         self._installer = f"{tools_directory(step.tools)}/installer"
         self.has_installer = False
-        self.machine = self._libc = ""
+        self.machine = self._libc = ""  # the container's architecture and C library, set by `probe`
 
     def identity_of(self, what: object) -> str:
         """Return a digest of `what`, and of all else that can affect installed files, such as the image's mounts.
@@ -92,13 +93,18 @@ class ToolInstallation:
 
     async def probe(self) -> None:
         """Check that the image can run tools. Call this first."""
-        image_id = ""
+        image_id = ""  # stays empty if the result must not be cached
         if isinstance(self._executor, ToolsHost) and not self._context.mounts:
             image_id = await self._executor.image_id(self._context)
         known = _PLATFORMS.get(image_id) if image_id else None
-        code, printed = (0, known) if known else await self._run(_PROBE, ())
+        if known:
+            code = 0
+            printed = known
+        else:
+            code, printed = await self._run(_PROBE, ())
         # The last line is the architecture and the C library, such as `x86_64 glibc 2.41`.
-        self.machine, _, self._libc = printed.rpartition("\n")[2].partition(" ")
+        last_line = printed.rpartition("\n")[2]
+        self.machine, _, self._libc = last_line.partition(" ")
         if code or self.machine not in MICROMAMBA_BUILDS:
             reason = f"the image {self._context.image} cannot run them: they need /bin/sh and glibc on amd64 or arm64"
             hint = "use an image such as debian:13 instead of Alpine, or write `tools: {}` in its steps"
@@ -133,8 +139,9 @@ class ToolInstallation:
         return packages
 
     async def list_files(self, environment: ToolEnvironment) -> InstalledFiles:
-        # install.sh creates the file `began` when it first runs. If the file is missing, the sum is 0.
-        began_ns = sum(one.mtime_ns for one in await self.tree.look_at([f"{self._installer[1:]}/began"]))
+        # install.sh creates the file `began` when it first runs. Without it, all files count as newly installed.
+        began = await self.tree.look_at([f"{self._installer[1:]}/began"])
+        began_ns = began[0].mtime_ns if began else 0
         found = await self.tree.find(Selection([environment.prefix[1:]]))
         return await run_in_thread(InstalledFiles, self.tree, found.entries, began_ns)
 
@@ -214,7 +221,7 @@ class ToolInstallation:
         command = StepCommand(
             key=f"{self.step.id}-tools{secrets.token_hex(4)}",
             script=None,
-            entrypoint=("/bin/sh", "-ec", script, "sh", *words),
+            entrypoint=("/bin/sh", "-ec", script, "sh", *words),  # "sh" becomes $0
             env={**(env or {}), "PATH": "/usr/bin:/bin:/usr/sbin:/sbin"},  # the image's PATH may lead into a volume
             workdir="/",
             user=self.step.user,
@@ -231,8 +238,11 @@ class ToolInstallation:
         if ended.code and ended.is_oom:
             raise ExecutionError(FailureClass.OOM, "the installer exceeded the memory limit: raise resources.memory")
         text = tail.text.decode(errors="replace").strip()
+        if len(text) <= _EXCERPT_CHARS:
+            return ended.code, text
         # Only whole lines are kept, because a part of a password would escape masking.
-        return ended.code, text if len(text) <= _EXCERPT_CHARS else text[-_EXCERPT_CHARS:].partition("\n")[2]
+        _, _, whole_lines = text[-_EXCERPT_CHARS:].partition("\n")
+        return ended.code, whole_lines
 
 
 def _engine_in(manifest: bytes) -> str:

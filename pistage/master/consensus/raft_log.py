@@ -54,6 +54,9 @@ CREATE TABLE IF NOT EXISTS entries (
   crc INTEGER NOT NULL -- of the previous entry's crc, and of all of this one
 );
 """
+# `PageChecksums` stores a progress mark with each checkpoint. This log has no use for it, because `raft.mark` counts
+# its writes.
+_NO_MARK = 0
 _PAGES_FILLED = 4_000  # pages to fill with zeros between checkpoints
 # Checkpoint when SQLite's write-ahead log reaches about this size. A frequently changed page is copied only once per
 # checkpoint.
@@ -116,13 +119,13 @@ class RaftLog:
         db = _opened(sums)
         db.executescript(_SCHEMA)
         founders = json.dumps(identity.founders, sort_keys=True)
-        config = base.config.encode().decode()
+        config = base.config.encode().decode()  # `Membership.encode` returns bytes, and the column holds text
         db.execute(
             "INSERT INTO node (only, node_id, group_id, founders, term, vote, base_index, base_term, base_config,"
             " base_crc, generation, writes) VALUES (1, ?, ?, ?, ?, NULL, ?, ?, ?, 0, ?, 0)",
             (identity.node_id, identity.group_id, founders, term, base.index, base.term, config, generation),
         )
-        sums.close(db, 0)
+        sums.close(db, _NO_MARK)
         path.with_suffix(".mark").unlink(missing_ok=True)
         fresh.with_name(f"{fresh.name}-sums").replace(path.with_name(f"{path.name}-sums"))
         fresh.replace(path)
@@ -133,12 +136,13 @@ class RaftLog:
             "SELECT node_id, group_id, founders, term, vote, base_index, base_term, base_config, base_crc, generation,"
             " writes FROM node"
         ).fetchone()
-        self.identity = Identity(node_id=row[0], group_id=row[1], founders=json.loads(row[2]))
-        self.hard_state = raft.HardState(term=row[3], vote=row[4])
-        self.base = raft.Base(index=row[5], term=row[6], config=raft.Membership.decode(row[7].encode()))
-        self._base_crc = row[8]
-        self.generation = row[9]
-        self._writes = row[10]
+        node_id, group_id, founders, term, vote, base_index, base_term, base_config, base_crc, generation, writes = row
+        self.identity = Identity(node_id=node_id, group_id=group_id, founders=json.loads(founders))
+        self.hard_state = raft.HardState(term=term, vote=vote)
+        self.base = raft.Base(index=base_index, term=base_term, config=raft.Membership.decode(base_config.encode()))
+        self._base_crc = base_crc
+        self.generation = generation
+        self._writes = writes
         self.entries = self._verified(db)
         self.last_index = self.entries[-1].index if self.entries else self.base.index
         if not self._mark_path.exists():
@@ -157,10 +161,11 @@ class RaftLog:
         index = self.base.index
         crc = self._base_crc
         entries = []
-        for row in db.execute("SELECT idx, term, kind, payload, crc FROM entries ORDER BY idx"):
-            entry = raft.Entry(index=row[0], term=row[1], kind=raft.EntryKind(row[2]), payload=row[3])
+        rows = db.execute("SELECT idx, term, kind, payload, crc FROM entries ORDER BY idx")
+        for stored_index, term, kind, payload, stored_crc in rows:
+            entry = raft.Entry(index=stored_index, term=term, kind=raft.EntryKind(kind), payload=payload)
             crc = _chained_crc(crc, entry)
-            if entry.index != index + 1 or crc != row[4]:
+            if entry.index != index + 1 or crc != stored_crc:
                 raise damaged(self._path, f"the checksum of its entry {entry.index} does not match")
             index = entry.index
             entries.append(entry)
@@ -178,6 +183,7 @@ class RaftLog:
         """Make all writes durable, in order, in one transaction with one fsync."""
         try:
             self._db.execute("BEGIN IMMEDIATE")
+            # `_execute` changes these attributes, so save them for a rollback.
             last_index = self.last_index
             last_crc = self._last_crc
             generation = self.generation
@@ -232,7 +238,7 @@ class RaftLog:
                 raise
             return
         self._must_erase_free_pages = False
-        self._unmoved_bytes = _CHECKPOINT_BYTES
+        self._unmoved_bytes = _CHECKPOINT_BYTES  # makes `write` run a checkpoint next
 
     def _begin_secure_erase(self) -> None:
         """Make sure that deleted Raft entries cannot be recovered from the database file.
@@ -262,12 +268,13 @@ class RaftLog:
         if write.install is not None:
             self._begin_secure_erase()  # the installed state may require these entries to be erased
             db.execute("DELETE FROM entries")
-            self._set_base(write.install, 0)
+            self._set_base(write.install, crc=0)  # the chain of CRCs starts anew
             self.last_index = write.install.index
             self._last_crc = 0
             self.generation += 1
         if write.base is not None:
-            if db.execute("SELECT base_index FROM node").fetchone()[0] < self.forgotten_to:
+            (old_base_index,) = db.execute("SELECT base_index FROM node").fetchone()
+            if old_base_index < self.forgotten_to:
                 self._begin_secure_erase()
             row = db.execute("SELECT crc FROM entries WHERE idx = ?", (write.base.index,)).fetchone()
             self._set_base(write.base, row[0])
@@ -284,10 +291,11 @@ class RaftLog:
             rows.append((entry.index, entry.term, entry.kind, entry.payload, crc))
             size += len(entry.payload)
         if rows:
-            if rows[0][0] != self.last_index + 1:
-                raise AssertionError(f"entry {rows[0][0]} does not follow {self.last_index}")
+            first_index = write.entries[0].index
+            if first_index != self.last_index + 1:
+                raise AssertionError(f"entry {first_index} does not follow {self.last_index}")
             db.executemany("INSERT INTO entries (idx, term, kind, payload, crc) VALUES (?, ?, ?, ?, ?)", rows)
-            self.last_index = rows[-1][0]
+            self.last_index = write.entries[-1].index
             self._last_crc = crc
         return size
 
@@ -305,7 +313,7 @@ class RaftLog:
 
     def _checkpoint(self) -> None:
         try:
-            self._sums.checkpoint(self._db, 0)
+            self._sums.checkpoint(self._db, _NO_MARK)
         except (OSError, sqlite3.OperationalError) as error:
             # Everything is already durable in the write-ahead log. The next write tries the checkpoint again.
             if not is_disk_full(error, self._path):
@@ -315,7 +323,7 @@ class RaftLog:
 
     def close(self) -> None:
         """Close the log. All writes are already durable."""
-        self._sums.close(self._db, 0)
+        self._sums.close(self._db, _NO_MARK)
         os.close(self._mark_fd)
 
 

@@ -53,9 +53,9 @@ class _Needed(NamedTuple):
     outputs: str
     position: int
     is_matrix: int
-    leg_of: int | None
-    matrix: str | None
-    awaited: str | None = None
+    leg_of: int | None  # for a matrix job ("leg"), the position of its matrix task
+    matrix: str | None  # JSON: the values of a matrix job
+    awaited: str | None = None  # JSON: the runs that it waited for
     call_of: int | None = None  # set if the row is loaded as a member of a dependency
     exit_code: int | None = None
 
@@ -98,6 +98,7 @@ class RuntimeExpressionResolver:
         await self._work.serve()
 
     async def _resolve_due(self) -> bool:
+        """Resolve one batch of tasks, and return whether there were any."""
         async with self._replica.reader.snapshot() as snapshot:
             due = await self._due_tasks(snapshot)
             decided = await self._decide_unchanged(snapshot)
@@ -109,6 +110,7 @@ class RuntimeExpressionResolver:
         return bool(due or decided)
 
     def _for_masters(self, resolution: Resolution) -> Resolution:
+        """Drop a resolution's notes while some master is too old to store them."""
         if resolution.notes and self._replica.command_version < versions.MATRIX_IDENTITY_SINCE:
             return replace(resolution, notes=())
         return resolution
@@ -124,7 +126,7 @@ class RuntimeExpressionResolver:
         self._awaits_runs = bool(rows)
         for run_id, position, name, since, refusal in rows:
             has_passed = await change_queries.has_passed_since(snapshot, run_id, name, since)
-            if has_passed is None:
+            if has_passed is None:  # it is still unfinished in the earlier run
                 continue
             if has_passed:
                 decided.append(Resolution(run_id=run_id, position=position, skip_reason=_UNCHANGED))
@@ -141,12 +143,12 @@ class RuntimeExpressionResolver:
         found: list[DueTask] = []
         total = 0
         rows = await task_queries.due_to_resolve(snapshot, _TASKS_AT_ONCE)
-        names = await self._on_thread(_groups_read_in, [row["spec"] for row in rows]) if rows else ()
-        for row, read in zip(rows, names, strict=True):
-            found.append(await load_due_task(snapshot, row, read))
-            size = found[-1].outputs_chars
-            if size <= limits.READ_OUTPUTS_CHARS_MAX:  # larger outputs were not loaded
-                total += size
+        read_by_row = await self._on_thread(_groups_read_in, [row["spec"] for row in rows]) if rows else ()
+        for row, read in zip(rows, read_by_row, strict=True):
+            task = await load_due_task(snapshot, row, read)
+            found.append(task)
+            if task.outputs_chars <= limits.READ_OUTPUTS_CHARS_MAX:  # larger outputs were not loaded
+                total += task.outputs_chars
             if total > _OUTPUTS_AT_ONCE:
                 break
         return found
@@ -213,7 +215,7 @@ def resolution_of(due: DueTask) -> Resolution:
         task: Task = codec.from_json(Task, due.spec)
         needed = _needed_tasks(due.needed)
         made = resolve_task(task, needed)
-        if task.refusal and made.skip_reason is None:
+        if task.refusal and made.skip_reason is None:  # the planner found that it cannot run, and nothing skips it
             return Resolution(run_id=due.run_id, position=due.position, failure=task.refusal)
     except (PistageError, ResolutionError) as error:
         return Resolution(run_id=due.run_id, position=due.position, failure=str(error))
@@ -254,13 +256,14 @@ def _needed_tasks(rows: Sequence[_Needed]) -> list[NeededTask]:
     for one in rows:
         parent = one.call_of if one.leg_of is None else one.leg_of
         children[parent].append(one)
-    return [_needed(one, children) for one in children[None]]
+    return [_needed_task(one, children) for one in children[None]]
 
 
-def _needed(one: _Needed, children: Mapping[int | None, Sequence[_Needed]]) -> NeededTask:
+def _needed_task(one: _Needed, children: Mapping[int | None, Sequence[_Needed]]) -> NeededTask:
+    """Convert the row of a dependency, with the members of its call or the jobs of its matrix."""
     task: Task = codec.from_json(Task, one.spec)
     if task.call is not None:
-        members = tuple(_needed(member, children) for member in children[one.position])
+        members = tuple(_needed_task(member, children) for member in children[one.position])
         return NeededTask(name=one.name, state=State(one.state), call=task.call, members=members)
     legs = None
     if one.is_matrix:

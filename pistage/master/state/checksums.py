@@ -7,6 +7,9 @@ checkpoints run through `PageChecksums.checkpoint`, which updates the checksums.
 The checksums are written before the WAL is truncated. At any moment, each page therefore either has a valid checksum or
 will be read from the WAL. SQLite reads a page from the WAL only if its transaction was committed before the WAL's first
 corrupt frame.
+
+Pages are numbered from 1. A vacuum can shrink the database. `min_pages` is the smallest number of pages that it had
+after any transaction in the WAL, or `sys.maxsize` if the WAL has none. Pages beyond that may have been cut off.
 """
 
 from __future__ import annotations
@@ -124,7 +127,7 @@ class PageChecksums:
         if not self._sums_path.exists():
             return 0
         mark = self._read()
-        in_log, smallest = _pages_sqlite_reads(self._wal_path)
+        in_log, min_pages = _pages_sqlite_reads(self._wal_path)
         pages = len(self._sums)
         progress = ProgressLog(f"verifying {self.path}")
         with self.path.open("rb", buffering=0) as file:
@@ -133,7 +136,7 @@ class PageChecksums:
             last = max(pages, file_pages)
             # A checkpoint may already have cut off the pages that a vacuum freed. Any that are in use again are in the
             # WAL.
-            for number, found in self._computed(file.fileno(), 1, min(last, smallest), progress):
+            for number, found in self._computed(file.fileno(), 1, min(last, min_pages), progress):
                 is_mismatch = number > pages or found != self._sums[number - 1]
                 if is_mismatch and number not in in_log:
                     raise damaged(self.path, f"page {number} does not match its checksum")
@@ -198,24 +201,24 @@ class PageChecksums:
         checksums, and `verify` returns it at the next start. A database that is then behind that number has lost data.
         """
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
-        changed, smallest = self._pages_in_log()
+        changed, min_pages = self._pages_in_log()
         if self._sums:  # there are no checksums before the first checkpoint
             # The mark must not become durable before the data that it covers, and SQLite syncs the WAL only later.
             self._sync_log()
             self._write(mark)
-        busy, in_log, moved = db.execute("PRAGMA wal_checkpoint(FULL)").fetchone()
-        if busy or in_log != moved:
+        is_busy, wal_frames, copied_frames = db.execute("PRAGMA wal_checkpoint(FULL)").fetchone()
+        if is_busy or wal_frames != copied_frames:
             return False
         pages = os.fstat(db.file).st_size // self._page_size
         # Keep the checksums of the pages that existed throughout, and update those that changed. All later pages are
         # new or were cut off at some point, so their checksums are computed from scratch.
-        known = min(len(self._sums), pages, smallest)
-        del self._sums[known:]
+        kept_pages = min(len(self._sums), pages, min_pages)
+        del self._sums[kept_pages:]
         # A frame that SQLite discarded after a power loss may refer to a page that never reached the file.
-        for number in (number for number in changed if 0 < number <= known):
+        for number in (number for number in changed if 0 < number <= kept_pages):
             self._sums[number - 1] = zlib.crc32(os.pread(db.file, self._page_size, (number - 1) * self._page_size))
         progress = ProgressLog(f"computing the checksums of {self.path}")
-        self._sums.extend(found for _, found in self._computed(db.file, known + 1, pages, progress))
+        self._sums.extend(found for _, found in self._computed(db.file, kept_pages + 1, pages, progress))
         try:
             self._write(mark)
             sync_directory(self.path.parent)  # some file systems make later writes durable before an earlier rename
@@ -273,22 +276,23 @@ class PageChecksums:
         This includes leftover records that SQLite itself ignores.
         """
         pages: set[int] = set()
-        smallest = sys.maxsize
+        min_pages = sys.maxsize
         try:
             with self._wal_path.open("rb", buffering=0) as file:
                 at = _WAL_HEAD
                 end = os.fstat(file.fileno()).st_size
+                # If the page size is not known yet, read its 4 bytes at offset 8 of the WAL's header.
                 page_size = self._page_size or int.from_bytes(os.pread(file.fileno(), 4, 8), "big")
                 while at + _FRAME_HEAD <= end:
-                    head = os.pread(file.fileno(), 8, at)
+                    head = os.pread(file.fileno(), 8, at)  # the first two numbers of a frame's header
                     pages.add(int.from_bytes(head[:4], "big"))
                     pages_after_commit = int.from_bytes(head[4:], "big")
                     if pages_after_commit:
-                        smallest = min(smallest, pages_after_commit)
+                        min_pages = min(min_pages, pages_after_commit)
                     at += _FRAME_HEAD + page_size
         except FileNotFoundError:
             pass
-        return pages, smallest
+        return pages, min_pages
 
     def _read(self) -> int:
         """Load the checksum file, and return its progress marker."""
@@ -328,13 +332,13 @@ def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
     page_size = int.from_bytes(raw[8:12], "big")
     if magic not in {_WAL_MAGIC, _WAL_MAGIC | 1} or len(raw) < _WAL_HEAD:
         return set(), sys.maxsize
-    sums_are_big = bool(magic & 1)
+    sums_are_big = bool(magic & 1)  # big-endian; the comment at `_WAL_MAGIC` explains this and the offsets below
     running = _wal_checksum((0, 0), raw[:24], sums_are_big)
     pages: set[int] = set()
-    pending: set[int] = set()
-    smallest = sys.maxsize
-    if raw[24:32] != struct.pack(">II", *running):
-        return pages, smallest
+    pending: set[int] = set()  # the pages of a transaction whose last frame has not been seen yet
+    min_pages = sys.maxsize
+    if raw[24:32] != struct.pack(">II", *running):  # the header is corrupt, so SQLite ignores the whole WAL
+        return pages, min_pages
     for at in range(_WAL_HEAD, len(raw) - _FRAME_HEAD - page_size + 1, _FRAME_HEAD + page_size):
         number, pages_after_commit = struct.unpack_from(">II", raw, at)
         page = raw[at + _FRAME_HEAD : at + _FRAME_HEAD + page_size]
@@ -347,8 +351,8 @@ def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
         if pages_after_commit:
             pages |= pending
             pending.clear()
-            smallest = min(smallest, pages_after_commit)
-    return pages, smallest
+            min_pages = min(min_pages, pages_after_commit)
+    return pages, min_pages
 
 
 def _wal_checksum(before: tuple[int, int], data: bytes, is_big: bool) -> tuple[int, int]:

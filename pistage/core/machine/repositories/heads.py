@@ -33,6 +33,8 @@ _COMMIT_AND_BASE: Final = (
     "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
 )
 _CREATED_AT: Final = "SELECT created_at, may_have_caches FROM head WHERE repository_id = ? AND ref = ?"
+# Replaces a ref's row. The subquery carries `layers_removed_at` over. `causes` and `created_at` become NULL, and are
+# set by later statements.
 _PUT: Final = """
 INSERT OR REPLACE INTO head (
   repository_id, ref, commit_id, at, pull_request, files, skips, may_have_caches, layers_removed_at)
@@ -41,12 +43,15 @@ VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, (SELECT layers_removed_at FROM head WHER
 _SET_CAUSES: Final = "UPDATE head SET causes = ? WHERE repository_id = ? AND ref = ?"
 _BEFORE_EDIT: Final = "SELECT commit_id, pull_request, skips, causes FROM head WHERE repository_id = ? AND ref = ?"
 _EDIT: Final = "UPDATE head SET pull_request = ?, skips = ? WHERE repository_id = ? AND ref = ?"
+# The first three parameters leave their column unchanged if they are NULL. The fourth, `has_caught_up`, clears
+# `is_restored`.
 _NOTE: Final = """
 UPDATE repository SET default_branch = COALESCE(?, default_branch), problem = COALESCE(?, problem),
   is_lost = COALESCE(?, is_lost), is_restored = is_restored AND NOT ?
 WHERE id = ?
 """
 _SET_PIPELINES: Final = "UPDATE repository SET pipelines = ? WHERE id = ?"
+# Selects each skipped pipeline file (`skip.key`) that relies on an earlier run (`skip.value`), with its ref.
 _RELIED_ON: Final = """
 SELECT ref, commit_id, pull_request, skip.key, skip.value FROM head, json_each(head.skips) AS skip
 WHERE repository_id = ? AND skip.value != '' ORDER BY ref, skip.key
@@ -68,25 +73,30 @@ def carry_out(tx: Transaction, command: c.HeadCommand) -> dict[str, object]:
         case c.BeginHeads():
             _begin(tx, repository, command)
         case c.NoteRepository():
-            if command.default_branch and command_version(tx.db) >= versions.PUSHES_SINCE:
-                identities.note_default_branch(tx, repository, command.default_branch)
-            noted = (command.default_branch, command.problem, command.is_lost, command.has_caught_up)
-            tx.db.execute(_NOTE, (*noted, repository.id))
-            if command.pipelines is not None:
-                tx.db.execute(_SET_PIPELINES, (codec.canonical_json(command.pipelines), repository.id))
-            if command.has_caught_up and repository.is_restored:
-                _claim_skips(tx, repository)
-            if command.cause:
-                _record_event(
-                    tx, repository, command.cause, c.HeadMove(ref="", before="", after="", reason=command.reason)
-                )
+            _note(tx, repository, command)
         case _:
             assert_never(command)
     tx.subjects.append(Subject("repository", repository.project, repository.name))
     return {}
 
 
+def _note(tx: Transaction, repository: StoredRepository, command: c.NoteRepository) -> None:
+    """Update a repository's default branch and sync status."""
+    if command.default_branch and command_version(tx.db) >= versions.PUSHES_SINCE:
+        identities.note_default_branch(tx, repository, command.default_branch)
+    noted = (command.default_branch, command.problem, command.is_lost, command.has_caught_up)
+    tx.db.execute(_NOTE, (*noted, repository.id))
+    if command.pipelines is not None:
+        tx.db.execute(_SET_PIPELINES, (codec.canonical_json(command.pipelines), repository.id))
+    if command.has_caught_up and repository.is_restored:
+        _claim_skips(tx, repository)
+    if command.cause:  # a webhook delivery that updated no ref
+        no_move = c.HeadMove(ref="", before="", after="", reason=command.reason)
+        _record_event(tx, repository, command.cause, no_move)
+
+
 def _begin(tx: Transaction, repository: StoredRepository, command: c.BeginHeads) -> None:
+    """Record the initial refs of a repository, without creating runs."""
     if repository.has_heads or repository.fence != command.fence:
         raise _stale_fence_error()
     for head in command.heads:
@@ -102,40 +112,45 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
         if move.edited_from is not None:
             _edit(tx, repository, move, command.cause)
             continue
+        # A new ref has no row, and so the commit "".
         commit, base = tx.db.execute(_COMMIT_AND_BASE, (repository.id, move.ref)).fetchone() or ("", None)
-        # A pull request that only gets a new base keeps its commit, so `before` cannot show that this move was applied.
+        # Reject a move that was already applied. Normally the stored commit then differs from `before`. A pull request
+        # that only gets a new base keeps its commit, so compare its base too.
         is_repeat = (
             move.skips is not None and move.pull_request and (commit, base) == (move.after, move.pull_request.base)
         )
         if commit != move.before or is_repeat:
             raise _stale_fence_error()
-        found = _causes_of(tx, repository, move)
+        causes = _causes_of(tx, repository, move)
         _put(tx, repository, move)
-        if found is not None:
-            tx.db.execute(_SET_CAUSES, (codec.to_json(Causes, found), repository.id, move.ref))
-        if commit not in {"", move.after}:
+        if causes is not None:
+            tx.db.execute(_SET_CAUSES, (codec.to_json(Causes, causes), repository.id, move.ref))
+        if commit not in {"", move.after}:  # the ref existed, and has left its commit
             commit_statuses.record_ref_moved(tx, repository.id, move.ref, commit)
         pull_comments.record_move(tx, repository.id, move)
-        made = make_runs_of(tx, repository, move, found)
-        if made or move.reason:
-            _record_event(tx, repository, command.cause, move, made)
+        run_ids = make_runs_of(tx, repository, move, causes)
+        if run_ids or move.reason:
+            _record_event(tx, repository, command.cause, move, run_ids)
 
 
 def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause: str) -> None:
     """Apply the edit of a pull request to its ref. New runs get the same causes as the commit's earlier runs."""
     key = (repository.id, move.ref)
-    commit, stored, skips, causes = tx.db.execute(_BEFORE_EDIT, key).fetchone() or ("", None, None, None)
-    if commit != move.after or (stored and codec.from_json(PullRequest, stored) != move.edited_from):
+    commit, stored_pull, skips, stored_causes = tx.db.execute(_BEFORE_EDIT, key).fetchone() or ("", None, None, None)
+    if commit != move.after or (stored_pull and codec.from_json(PullRequest, stored_pull) != move.edited_from):
         raise _stale_fence_error()
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
-    if skips:
+    if skips:  # the files that get a run now are no longer skipped
         remaining = {file: one for file, one in json.loads(skips).items() if file not in files}
         skips = codec.canonical_json(remaining)
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     tx.db.execute(_EDIT, (pull_request, skips, *key))
     if move.runs:
-        found = push_attribution.of_past_commit(tx.db, *key, commit) if causes else _causes_of(tx, repository, move)
-        _record_event(tx, repository, cause, move, make_runs_of(tx, repository, move, found))
+        causes = (
+            push_attribution.of_past_commit(tx.db, *key, commit) if stored_causes else _causes_of(tx, repository, move)
+        )
+        run_ids = make_runs_of(tx, repository, move, causes)
+        _record_event(tx, repository, cause, move, run_ids)
 
 
 def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Causes | None:
@@ -152,6 +167,7 @@ def _causes_of(tx: Transaction, repository: StoredRepository, move: c.HeadMove) 
 
 
 def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
+    """Store a ref at its new commit, or delete it if it no longer exists."""
     if not move.after:
         tx.db.execute("DELETE FROM head WHERE repository_id = ? AND ref = ?", (repository.id, move.ref))
         task_results.forget_ref(tx, repository.id, move.ref)
@@ -168,6 +184,7 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
     former = tx.db.execute(_CREATED_AT, (repository.id, move.ref)).fetchone()
     if former is None:
         created_at = None
+        # A new ref has no caches yet. Older masters do not track this, and leave the column at its default, true.
         may_have_caches = command_version(tx.db) < versions.REF_CREATION_SINCE
     else:
         created_at, may_have_caches = former

@@ -2,7 +2,10 @@
 
 A "starter" is a user who caused the run, and who therefore normally cannot approve it. If a starter is unknown, such as
 a pusher whose Git account is not linked to a user, any approver might be that starter. The approval may then take
-two people (`takes_two`), unless the approver is `cleared`. `pistage.core.approvals` defines `terms` and `demands`.
+two people (`takes_two`), unless the approver is `cleared`.
+
+An approver must satisfy the `terms`, which come from `approve` in the pipeline file, and the `demands`, which list the
+approvers of each of the task's secrets and of its environment (see `pistage.core.approvals`).
 
 Below, `allowed` lists the users who may approve, and `alone` those of them who need no second approver.
 """
@@ -61,7 +64,8 @@ def explain_approval(pool: ApproverPool, asked: OpenApproval) -> ApprovalExplana
     alone = [name for name in allowed if name in asked.cleared] if asked.takes_two else allowed
     remedies = [*_links(asked)]
     has_two_approvers = len({*allowed, *_counted_first(asked)}) >= 2
-    if not alone and not has_two_approvers:
+    can_be_approved = bool(alone) or has_two_approvers
+    if not can_be_approved:
         remedies = [*_retry_by_another(pool, asked), *remedies, *_ways_to_more_approvers(pool, asked)]
     return ApprovalExplanation(
         who=_who(asked, allowed, alone), why=_why(pool, asked, allowed), remedies=tuple(remedies)
@@ -69,7 +73,7 @@ def explain_approval(pool: ApproverPool, asked: OpenApproval) -> ApprovalExplana
 
 
 def _counted_first(asked: OpenApproval) -> list[str]:
-    """Return the first approver, if their approval still counts."""
+    """Return a list with the first approver, or an empty list if there is none or they are now a starter."""
     first = asked.first_approver
     return [first] if first is not None and first not in asked.terms.starters else []
 
@@ -92,7 +96,8 @@ def _who(asked: OpenApproval, allowed: list[str], alone: list[str]) -> str:
 
 def _why(pool: ApproverPool, asked: OpenApproval, allowed: list[str]) -> str:
     allowed_without_starter_rule = pool.allowed(replace(asked.terms, starters=()), asked.demands)
-    starters = _listed([one.name for one in allowed_without_starter_rule if one.name not in allowed], "and")
+    barred_starters = [one.name for one in allowed_without_starter_rule if one.name not in allowed]
+    starters = _listed(barred_starters, "and")  # "" if nobody is barred for being a starter
     if asked.takes_two:
         unknown = _unknown(asked)
         if starters:
@@ -101,7 +106,9 @@ def _why(pool: ApproverPool, asked: OpenApproval, allowed: list[str]) -> str:
     if starters:
         deed = "opened this pull request" if asked.terms.is_of_fork else "caused this run"
         return f"{starters} {deed}, so somebody else must approve."
-    rules = [*map(describe_demander, asked.demands), *(["the task"] if asked.terms.by else [])]
+    rules = [describe_demander(key) for key in asked.demands]
+    if asked.terms.by:
+        rules.append("the task")
     return f"Others are not approvers of {_listed(rules, 'and')}." if rules else "Others lack the runner role."
 
 
@@ -131,6 +138,7 @@ def _retry_by_another(pool: ApproverPool, asked: OpenApproval) -> list[Remedy]:
         eligible = list(pool.allowed(replace(asked.terms, starters=run.starters), asked.demands))
         for retrier in runners:
             allowed = [one for one in eligible if one is not retrier]
+            # The users who are barred as starters now, but could approve the new retry.
             freed = [one.name for one in allowed if one.is_named_in(asked.terms.starters)]
             if freed and len(allowed) >= approvals:
                 fields = {"approver": freed[0], "retrier": retrier.name, "run": run.title, "run_id": run.id}
@@ -157,5 +165,6 @@ def _listed(names: Sequence[str], word: str) -> str:
     """Join names as in "a, b or c", where `word` is the conjunction. A long list ends with "N others"."""
     shown = list(names)
     if len(shown) > _NAMED_MAX:
-        shown[_NAMED_MAX - 1 :] = [f"{len(names) - _NAMED_MAX + 1} others"]
+        shown = shown[: _NAMED_MAX - 1]
+        shown.append(f"{len(names) - len(shown)} others")
     return f"{', '.join(shown[:-1])} {word} {shown[-1]}" if len(shown) > 1 else "".join(shown)

@@ -5,6 +5,9 @@ also runs the leader's services. On shutdown, its components are closed in rever
 
 A trial is a master that was started from a backup as a test restore. It only serves reads, so it starts no background
 work and few of the leader's services. The `_…Parts` dictionaries are groups of arguments for `ApiContext`.
+
+Two callbacks go to many components. `directory.is_lone` tells whether a project is the only one, and so may use the
+whole of a shared limit. `clock.earliest_ms` is a lower bound on the time, for irreversible decisions such as deletions.
 """
 
 from __future__ import annotations
@@ -136,8 +139,6 @@ from pistage.value import replace
 
 if TYPE_CHECKING:
     from pistage.master.sso.provider import IdentityProvider
-
-if TYPE_CHECKING:
     from pistage.master.tls.certificates import MasterCertificates
 
 log = logging.getLogger(__name__)
@@ -159,7 +160,7 @@ class _AccessParts(TypedDict):
 
 class _OutputParts(TypedDict):
     output_store: OutputStore
-    sealer: LogCompactor
+    sealer: LogCompactor  # `ApiContext` calls the log compactor its `sealer`
     replication: OutputReplication
 
 
@@ -265,17 +266,17 @@ class Master:
         to_masters = None  # the TLS context for connections to the other masters
         certificates = self._certificates
         if certificates is not None:
-            certificates.last_keys.refuse_others()
+            certificates.last_keys.refuse_others()  # at least one cluster key of the previous start must remain
             port_tls = PortTls(context=certificates.server, takes_plain=settings.tls == "migrate")
             to_masters = certificates.to_masters
             await stack.enter_async_context(running(certificates.serve()))
-        keys = tuple(key.fingerprint for key in self._cluster_keys)
+        fingerprints = tuple(key.fingerprint for key in self._cluster_keys)
         founder = bootstrap.founder_of(settings, token, port_tls, to_masters)
-        founder = replace(founder, cluster_keys=keys, key_proofs=self._key_proofs())
+        founder = replace(founder, cluster_keys=fingerprints, key_proofs=self._key_proofs())
         durable_log = await bootstrap.open_log(founder, self._on_waiting)
-        incarnation = wire.new_id()
+        incarnation = wire.new_id()  # tells this process from another one with the same node id
         peers = Peers(
-            lambda: hello_of(durable_log.identity, self.url, incarnation=incarnation, cluster_keys=keys),
+            lambda: hello_of(durable_log.identity, self.url, incarnation=incarnation, cluster_keys=fingerprints),
             token,
             to_masters,
             self._key_proofs(),
@@ -303,7 +304,7 @@ class Master:
         bound_port = await stack.enter_async_context(self._listening(context, host, port, port_tls, is_trial=is_trial))
         stack.push_async_callback(context.sessions.close)
         await stack.enter_async_context(running(context.feed.serve()))  # closes its streams before the server stops
-        if port == 0:
+        if port == 0:  # the operating system has chosen a free port
             self.url = self.url.removesuffix(":0") + f":{bound_port}"
         await context.members.refuse_duplicate()
         await stack.enter_async_context(running(context.members.watch_for_duplicate()))
@@ -356,14 +357,16 @@ class Master:
 
         With `tls: on`, masters must also prove that they have the cluster key.
         """
-        names = {urlsplit(self._settings.advertise).hostname or ""}
+        host_names = {urlsplit(self._settings.advertise).hostname or ""}
         public_url = "" if is_trial else self._settings.public_url  # the public URL points to the real cluster
-        checks = [
-            *([csrf.attach_public_url(public_url), sso_error_page_middleware] if public_url else []),
+        checks: list[Middleware] = []
+        if public_url:
+            checks += [csrf.attach_public_url(public_url), sso_error_page_middleware]
+        checks += [
             record_requests(context.audit, context.directory, audited_routes(self.routes)),
             trust_proxies(self._token, self._settings.trusted_proxies),
             require_token(
-                self._token, context.logins, names, context.agent_credentials, permissions, gate=context.gate
+                self._token, context.logins, host_names, context.agent_credentials, permissions, gate=context.gate
             ),
         ]
         if self._token and self._settings.tls == "on":
@@ -694,8 +697,9 @@ async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_tr
     if replica.is_alone:
         await replica.until_leading()
         await context.members.found_cluster()
+    # A test restore only serves reads, so it runs just these two of the leader's services.
     services = (context.members.lead(), context.replication.lead()) if is_trial else (_lead(context, work),)
-    async with running(*services):  # a test restore only serves reads
+    async with running(*services):
         yield
 
 

@@ -94,25 +94,10 @@ class ReportFiles:
         """
         if self._declared is None:
             return ""
-        timings = self._share.collector() if self._share else None
+        timings = self._share.collector() if self._share else None  # only a job with `split` collects timings
         tests = timings.tests if timings else JUnitResults()
         coverage = CoverageReport()
-        notes = list[str]()
-        # Declared reports count as incomplete until `_read` has finished, in case it fails or times out.
-        tests.is_incomplete = bool(self._declared.junit)
-        coverage.is_incomplete = bool(self._declared.coverage)
-        try:
-            async with asyncio.timeout(_WITHIN_S):
-                tree = LinkedTree(await self._executor.workspace())
-                notes += await self._read(tree, self._declared.junit, tests)
-                if self._declared.junit and not (tests.count or notes or self._cached):
-                    tests.is_incomplete = True
-                    notes.append("the test reports have no <testcase>: no test was run")
-                notes += await self._read(tree, self._declared.coverage, coverage)
-        except TimeoutError:
-            notes.append(f"reports could not be read completely within {_WITHIN_S:g} s")
-        except ExecutionError as error:
-            notes.append(f"reports could not be read: {error.reason}")
+        notes = await self._read_declared(tests, coverage)
         self._missing_reasons = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
         await asyncio.to_thread(tests.merge_reruns)
         notes += await self._merge_sources(coverage)
@@ -120,6 +105,7 @@ class ReportFiles:
         if result.state is State.SUCCEEDED:
             self.contradictions = found
         elif cached := found.get(ContradictionCode.CACHED_REPORTS):
+            # There is no success to contradict, but the user should still learn that reports were left out.
             notes.append(contradiction_text(ContradictionCode.CACHED_REPORTS, cached))
         # With `strict`, `checked` puts the contradictions into the result's reason, so they need no warnings.
         warnings = {} if self._declared.is_strict else self.contradictions
@@ -131,6 +117,28 @@ class ReportFiles:
         task = self._entry.assign.task
         tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
         return await asyncio.to_thread(summary_of, tests, coverage, notes, timings.share if timings else None, warnings)
+
+    async def _read_declared(self, tests: JUnitResults, coverage: CoverageReport) -> list[str]:
+        """Read the declared reports into `tests` and `coverage` within the time limit. Return the problems."""
+        assert self._declared is not None, "the task must declare reports"
+        notes = list[str]()
+        # Declared reports count as incomplete until `_read` has finished, in case it fails or times out.
+        tests.is_incomplete = bool(self._declared.junit)
+        coverage.is_incomplete = bool(self._declared.coverage)
+        try:
+            async with asyncio.timeout(_WITHIN_S):
+                tree = LinkedTree(await self._executor.workspace())
+                notes += await self._read(tree, self._declared.junit, tests)
+                is_empty_without_reason = not tests.count and not notes and not self._cached
+                if self._declared.junit and is_empty_without_reason:
+                    tests.is_incomplete = True
+                    notes.append("the test reports have no <testcase>: no test was run")
+                notes += await self._read(tree, self._declared.coverage, coverage)
+        except TimeoutError:
+            notes.append(f"reports could not be read completely within {_WITHIN_S:g} s")
+        except ExecutionError as error:
+            notes.append(f"reports could not be read: {error.reason}")
+        return notes
 
     async def _read(self, tree: FileTree, patterns: Sequence[str], reports: _Reports) -> list[str]:
         """Add the data of the reports that match `patterns` to `reports`, except those that came from a cache.
@@ -162,21 +170,22 @@ class ReportFiles:
             return []
         workdirs = [step.workdir for step in self._entry.assign.task.steps()]
         sources = await search_sources(self._executor, patterns_for(namesakes), workdirs)
-        unknown = await asyncio.to_thread(coverage.merge_files, sources.resolve if sources else lambda _: None)
-        if not unknown:
+        # `sources` is None if the search has failed. No path can be resolved then.
+        unresolved = await asyncio.to_thread(coverage.merge_files, sources.resolve if sources else lambda _: None)
+        if not unresolved:
             return []
         coverage.is_incomplete = True
         hint = "write each report below its package" if sources else "searching the workspace failed"
-        return [f"coverage counts {abbreviate_names(unknown)} once for each report, whose base is unknown: {hint}"]
+        return [f"coverage counts {abbreviate_names(unresolved)} once for each report, whose base is unknown: {hint}"]
 
     def _contradictions_in(
         self, tests: JUnitResults, timings: ShareTimings | None, *, is_strict: bool
     ) -> dict[str, Contradiction]:
-        has_tests = tests.count or tests.is_incomplete
-        silent = timings.files_without_results(is_strict=is_strict) if timings and has_tests else []
+        expects_results = tests.count or tests.is_incomplete  # false if the task has no test reports
+        silent_files = timings.files_without_results(is_strict=is_strict) if timings and expects_results else []
         found = {
             ContradictionCode.FAILED_TESTS: contradiction_of([one.name for one in tests.failures], tests.failed),
-            ContradictionCode.FILES_WITHOUT_RESULTS: contradiction_of(silent),
+            ContradictionCode.FILES_WITHOUT_RESULTS: contradiction_of(silent_files),
             ContradictionCode.CACHED_REPORTS: contradiction_of(sorted(map(display_path, self._cached))),
         }
         return {code: one for code, one in found.items() if one["count"]}

@@ -79,12 +79,16 @@ class IdentityProvider:
 
         With `is_forced`, the provider must ask for credentials even if the browser has a session there.
         """
-        metadata = await self._metadata.get(time.monotonic() - _ALIVE_S)
+        metadata = await self._recent_metadata(age_max_s=_ALIVE_S)
         scope = " ".join(dict.fromkeys(("openid", *self.settings.scopes)))
         asked = self._authorization_query(flow) | {"scope": scope, "nonce": flow.nonce}
         if is_forced:
             asked["prompt"] = "login"
         return str(URL(metadata.authorization_endpoint).update_query(asked))
+
+    async def _recent_metadata(self, *, age_max_s: float) -> ProviderMetadata:
+        """Return the provider's discovery document, and fetch it unless the cached copy is at most this old."""
+        return await self._metadata.get(time.monotonic() - age_max_s)
 
     def _authorization_query(self, flow: SsoFlow) -> dict[str, str]:
         return {
@@ -102,10 +106,11 @@ class IdentityProvider:
         It has no `post_logout_redirect_uri`: providers refuse the whole logout unless that URI is registered.
         """
         try:
-            endpoint = (await self._metadata.get(time.monotonic() - _KEPT_S)).end_session_endpoint
+            metadata = await self._recent_metadata(age_max_s=_KEPT_S)
         except PistageError as error:
             log.warning("a logout did not end the session at the provider: %s", error)
             return None
+        endpoint = metadata.end_session_endpoint
         if not (endpoint and _is_protected(endpoint, self.settings.issuer)):
             return None
         hint = {"id_token_hint": id_token} if id_token else {}
@@ -116,7 +121,7 @@ class IdentityProvider:
 
         Claims that the ID token lacks are taken from the userinfo endpoint.
         """
-        metadata = await self._metadata.get(time.monotonic() - _KEPT_S)
+        metadata = await self._recent_metadata(age_max_s=_KEPT_S)
         code = self._code_in(answer, issuer=metadata.issuer)
         tokens = await self._redeem(metadata, flow, code)
         return replace(await self._user_of(metadata, tokens, flow.nonce), id_token=tokens.id_token)
@@ -160,8 +165,10 @@ class IdentityProvider:
             try:
                 return await self._redeem_by(method, metadata.token_endpoint, form)
             except PistageError as error:
-                if error.code is not Code.UNAUTHENTICATED or "invalid_grant" in error.message:
-                    raise  # the provider may have accepted the client, and a code is single-use
+                # After any other error, the provider may have used up the single-use code, so do not try again.
+                is_client_rejected = error.code is Code.UNAUTHENTICATED and "invalid_grant" not in error.message
+                if not is_client_rejected:
+                    raise
         return await self._redeem_by(last, metadata.token_endpoint, form)
 
     async def _redeem_by(self, method: str, url: str, form: dict[str, str]) -> ProviderTokens:
@@ -195,7 +202,8 @@ class IdentityProvider:
         raise id_token.refusal("none of the provider's keys has signed it")
 
     async def _fetch_keys(self) -> ProviderKeys:
-        return await self._ask(ProviderKeys, "keys", (await self._metadata.get(time.monotonic() - _KEPT_S)).jwks_uri)
+        metadata = await self._recent_metadata(age_max_s=_KEPT_S)
+        return await self._ask(ProviderKeys, "keys", metadata.jwks_uri)
 
     async def _fetch_metadata(self) -> ProviderMetadata:
         """Fetch and validate the provider's discovery document (OpenID Connect Discovery 1.0, section 4)."""
@@ -230,7 +238,8 @@ class IdentityProvider:
     ) -> Answer:
         """Send one request and parse the JSON response as `kind`.
 
-        Redirects could leak credentials, so none is followed.
+        With a `form`, it is a POST to the token endpoint. `what` names the expected content in errors. Redirects could
+        leak credentials, so none is followed.
         """
         try:
             async with self._client().request(
@@ -248,10 +257,11 @@ class IdentityProvider:
                 return validated_json(kind, body)
             except InvalidValueError as error:
                 problem = str(error)
+        is_outage = status >= 429  # too many requests, or a server error
         raise PistageError(
             Code.UNAVAILABLE,
             f"the provider {self.settings.issuer} did not return {what}: {problem}",
-            hint=_OUTAGE_HINT if status >= 429 else "see sso of the masters, and the provider's log",
+            hint=_OUTAGE_HINT if is_outage else "see sso of the masters, and the provider's log",
         )
 
     def _connection_error(self, error: Exception) -> PistageError:

@@ -4,7 +4,11 @@ A deployment for which approval has been requested is called a gate. As long as 
 have not run, the commit status ignores them, so a commit can pass without being deployed. If one of them fails, or is
 cancelled after it started, the status shows that result.
 
-A superseded deployment that is no gate is ignored too, but only if that has left no other task unrun.
+For example, with the tasks `test`, `deploy` and `smoke`, each of which needs the one before, the commit passes as soon
+as `test` has, while `deploy` still waits for approval.
+
+A deployment is superseded if a newer one took its place before it ran. It is ignored even if it needed no approval,
+unless a task that depends on it was skipped as a result.
 """
 
 from __future__ import annotations
@@ -40,10 +44,12 @@ class CheckedTask(NamedTuple):
     is_rollback: bool
     approval: str | None  # the approval's state, once it has been requested
     is_gated: bool  # a deployment with `approve`, or to an environment with approvers
-    is_superseded: bool = False
+    is_superseded: bool = False  # a deployment whose place a newer one has taken
     has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs
     pauses: str = ""  # the kinds of pauses that hold the deployment back, separated by spaces
-    is_replaced: bool = False  # like `is_superseded`, once all masters ignore such a deployment without approval
+    # Equals `is_superseded` once all masters are new enough to ignore a superseded deployment that is not a gate.
+    # Until then, it is False.
+    is_replaced: bool = False
     is_optional: bool = False  # its own condition skips it, or it has `when: failure`
     caller: str | None = None  # the call that contains it
     when: str | None = None  # the keyword of its `when`, or None if its own condition skips it
@@ -58,10 +64,9 @@ class CheckedTask(NamedTuple):
 
     @property
     def is_called_off(self) -> bool:
-        """Return whether the task is a deployment or unapproved task that was cancelled before it ran.
+        """Return whether the task was cancelled before it ran, and either is a deployment or was denied approval.
 
-        Unapproved means that the task's approval was rejected or expired. A deployment that a newer deployment
-        superseded also counts as cancelled.
+        An expired approval counts as denied, and a superseded deployment as cancelled.
         """
         is_declined = self.approval in {ApprovalState.REJECTED, ApprovalState.EXPIRED}
         return self.is_cancelled_unrun and (is_declined or self.environment is not None)
@@ -76,7 +81,7 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     `failed_before` names the tasks that already failed for this commit. These are never ignored, because a new wait for
     approval must not hide a failure.
     """
-    behind, called_off = _behind_gates(tasks)
+    behind, called_off = _behind_gates(tasks)  # `behind` has the gates and all tasks that depend on them
     unfinished = {task.name for task in tasks if _is_undecided(task)}
     cancelled_unrun = {task.name for task in tasks if task.is_cancelled_unrun}
     replaced = _replaced_alone(tasks)
@@ -88,20 +93,22 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
         return None
-    ignores_tasks = len(counted) < len(tasks)
+    ignores_tasks = len(counted) < len(tasks)  # if nothing is ignored, the run's own state usually applies
     worst = _first_failed_or_cancelled(counted)
     if worst is not None:
         reason = ReasonCode.TASK_ENDED.of(task=worst.name, cause=Reason.load(worst.reason)).dump()
         return (State(worst.state), reason) if ignores_tasks else None
-    is_rollback = any(task.is_rollback for task in tasks)  # a rollback skips the other environments
+    # A task that failed in an earlier run still fails the commit if this run has only skipped it. That happens in a
+    # rollback, which skips the other environments, and behind a gate that was called off.
+    is_rollback = any(task.is_rollback for task in tasks)
     for task in counted:
         skips_failure = task.state == State.SKIPPED and _is_among(task, failed_before)
         if skips_failure and (is_rollback or task.name in called_off):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
     # Success needs evidence: a task outside the gates has passed, or only superseded deployments are ignored.
     has_proof = any(_has_passed(task) for task in tasks if task.name not in behind)
-    has_nothing_to_run = unrun == replaced
-    if ignores_tasks and (has_proof or has_nothing_to_run):
+    ignores_only_superseded = unrun == replaced
+    if ignores_tasks and (has_proof or ignores_only_superseded):
         return State.SUCCEEDED, ""
     return None
 
@@ -133,13 +140,18 @@ def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
 
 
 def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
-    """Return the superseded deployments and the calls around them, or nothing if they have left another task unrun."""
+    """Return the superseded deployments that may be ignored, and the cancelled calls around them.
+
+    None may be ignored if a task that depends on one was skipped, because that task then never checked the commit.
+    Optional tasks do not matter: they would have been skipped after a successful deployment too.
+    """
     replaced = {task.name for task in tasks if task.is_replaced and task.is_cancelled_unrun}
     if not replaced:
         return set()
     callers = {task.name: task.caller for task in tasks}
     optional = {task.name for task in tasks if task.is_optional} | _only_after_failure(tasks)
-    skipped = {task.name for task in tasks if task.state == State.SKIPPED} - optional - tasks_within(optional, callers)
+    within_optional_calls = tasks_within(optional, callers)
+    skipped = {task.name for task in tasks if task.state == State.SKIPPED} - optional - within_optional_calls
     if skipped & dependents_of(replaced, _needs_of(tasks)):
         return set()
     calls = {call for name in replaced for call in calls_around(name, callers)}
@@ -148,7 +160,11 @@ def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
 
 
 def _only_after_failure(tasks: Sequence[CheckedTask]) -> set[str]:
-    """Return the skipped tasks that need the success of a skipped task with `when: failure`, directly or indirectly."""
+    """Return the skipped tasks that could have run only after a failure, because of the tasks that they need.
+
+    For example, `undo` has `when: failure`, and `verify-undo` needs `undo` to succeed. If both were skipped, the result
+    has `verify-undo`. Chains of such needs count too, as long as they stay within one call.
+    """
     skipped = {task.name: task for task in tasks if task.state == State.SKIPPED}
     needs = {}
     for name, task in skipped.items():
@@ -177,6 +193,7 @@ def _is_gate(task: CheckedTask) -> bool:
 
 
 def _is_undecided(task: CheckedTask) -> bool:
+    """Return whether a task is unfinished and may still succeed."""
     return not (State(task.state).is_terminal or task.has_bad_leg)
 
 

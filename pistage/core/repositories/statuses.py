@@ -73,10 +73,11 @@ class RunStatusInputs(Frozen):
     seconds: int | None = None  # duration excluding approval waits; None if no task has started
     waits_for_approval: bool = False
     is_debugged: bool = False
-    # True for the retry of a run from release 0.3.0, in which `paths` could skip a task that had never passed.
+    # Only for runs of release 0.3.0, in which `paths` could skip a task that had never passed: True for a retry of such
+    # a run, which repeats the skip.
     repeats_blind_skip: bool = False
     is_untrusted: bool = False
-    has_private_files: bool = False
+    has_private_files: bool = False  # its pipeline calls files of a private repository
     success: str = ""  # text to show for a success instead of its duration
     may_fail: bool = False  # `may_fail` of a deployment task
     failed_tests: int = 0
@@ -99,7 +100,8 @@ class RunStatusInputs(Frozen):
             return self
         state, reason = result
         has_started = any(task.has_run for task in tasks)
-        seconds = (self.seconds or 0) if has_started else None  # an unfinished run has no duration yet
+        # `seconds` is None while the run is unfinished. In the result, None must mean only that no task has started.
+        seconds = (self.seconds or 0) if has_started else None
         return replace(
             self, state=state, reason=reason, seconds=seconds, success="succeeded, not counting its deployment"
         )
@@ -146,7 +148,7 @@ class RefStatusInputs(Frozen):
     run_id: str
     run: RunStatusInputs | None  # None if the run did not pass and has been removed
     is_at_head: bool  # the ref still points to the commit
-    is_covered: bool = False  # the run is from a fork, and a run of a trusted ref has all of its steps
+    is_covered: bool = False  # the run is from a fork, and each of its steps is also in a run of a trusted ref
 
     @property
     def is_abandoned(self) -> bool:
@@ -177,6 +179,7 @@ def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
     if run.contradictions and state is StatusState.SUCCESS and _may_show_details(run):
         description += f": {run.contradictions[0]}"
     description = _with_warning_count(description, run.warnings + len(run.contradictions))
+    # Two kinds of success prove nothing about the commit, and are reported as failures.
     if run.is_debugged and state is StatusState.SUCCESS:
         state = StatusState.FAILURE
         description = f"#{run.number} does not count as passed; retry the whole run"
@@ -198,7 +201,7 @@ def verdict_of(refs: Sequence[RefStatusInputs]) -> tuple[StatusState, str, str]:
     """
     counted = [one for one in refs if _affects_status(one)] or refs  # if none counts, use them all
     newest_first = sorted(counted, key=lambda one: one.run_id, reverse=True)
-    worst = min(newest_first, key=_severity_rank)
+    worst = min(newest_first, key=_severity_rank)  # among equally bad runs, this is the newest
     state, description = worst.state_and_description
     if len(counted) > 1 and state is not StatusState.SUCCESS:
         description = f"On {ref_text(worst.ref)}: {description}"
@@ -228,12 +231,13 @@ def deployment_context(context: str, environment: str) -> str:
 def in_scope(context: str, scope: str) -> str:
     """Add `scope` to a commit status name, so that repositories with the same URL post separate statuses.
 
-    `context` is the original name. `scope` is inserted between slashes. Pipeline file names contain no slash, so the
+    For example, the `context` "Pistage/ci" becomes "Pistage/SCOPE/ci". Pipeline file names contain no slash, so the
     result can never equal a status name without a scope.
     """
     if not scope:
         return context
-    return f"{_PREFIX}/{scope}/{context.removeprefix(_PREFIX).removeprefix('/').lstrip()}"
+    rest = context.removeprefix(_PREFIX).removeprefix("/").lstrip()  # without a file, the name may be "Pistage (tag)"
+    return f"{_PREFIX}/{scope}/{rest}"
 
 
 def source_ref_of(git: GitFacts) -> str:
@@ -244,7 +248,7 @@ def source_ref_of(git: GitFacts) -> str:
     """
     if git.event is not GitEvent.PULL_REQUEST or git.pull_request is None:
         return git.ref
-    if git.is_of_fork or git.queue_branch:
+    if git.is_of_fork or git.queue_branch:  # a fork or a merge queue
         return git.ref
     return BRANCHES + git.pull_request.branch
 
@@ -341,6 +345,7 @@ def _severity_rank(ref: RefStatusInputs) -> int:
 
 
 def _has_own_status(deployment: CheckedTask) -> bool:
+    """Return whether a deployment has progressed far enough for a commit status of its own."""
     if deployment.state == State.SKIPPED:
         return False
     if deployment.approval or deployment.pauses:

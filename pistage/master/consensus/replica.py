@@ -62,10 +62,11 @@ class LogClock:
     def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
         self._wall_ms = wall_ms
         self._monotonic_s = monotonic_s
-        self._newest_ms = 0  # the latest result
-        self._since_s = monotonic_s()  # the monotonic time at which `_newest_ms` was set
-        self._least_ms = 0  # the log's newest timestamp at the previous call
-        self._wrong_from_ms = math.inf  # timestamps at or after this were wrong and have been turned back
+        self._last_result_ms = 0  # what `now_ms` last returned; 0 if it sets no lower bound
+        self._last_result_at_s = monotonic_s()  # the monotonic time at which `_last_result_ms` was set
+        self._last_log_ms = 0  # the log's newest timestamp at the previous call
+        # After `turn_back`, the log's timestamps from this value on are ignored. It is infinite while none is.
+        self._wrong_from_ms = math.inf
 
     def now_ms(self, least_ms: int) -> int:
         """Return the timestamp for the next Raft command, in milliseconds UTC.
@@ -75,29 +76,35 @@ class LogClock:
         """
         wall_ms = self._wall_ms()
         now_s = self._monotonic_s()
-        if wall_ms >= self._wrong_from_ms:
+        if wall_ms >= self._wrong_from_ms:  # the wall clock has reached those timestamps, so they are valid again
             self._wrong_from_ms = math.inf
-        if least_ms >= self._wrong_from_ms:  # the TurnBack command is not applied here yet
-            least_ms = 0
-        else:
-            if least_ms < self._least_ms - AHEAD_MAX_MS:  # another leader has turned the log back
-                self._newest_ms = 0
-            self._least_ms = least_ms
-        ticking_ms = self._newest_ms + int((now_s - self._since_s) * _HALF_PACE)
-        newest_ms = max(wall_ms, least_ms, ticking_ms)
-        if newest_ms > self._newest_ms:  # else keep `_since_s`: frequent calls must not lose fractions of a millisecond
-            self._newest_ms = newest_ms
-            self._since_s = now_s
-        return newest_ms
+        log_bound_ms = self._follow_log(least_ms)
+        half_speed_ms = self._last_result_ms + int((now_s - self._last_result_at_s) * _HALF_PACE)
+        result_ms = max(wall_ms, log_bound_ms, half_speed_ms)
+        # Store only an advance. Otherwise frequent calls would each drop a fraction of a millisecond.
+        if result_ms > self._last_result_ms:
+            self._last_result_ms = result_ms
+            self._last_result_at_s = now_s
+        return result_ms
+
+    def _follow_log(self, log_ms: int) -> int:
+        """Note the log's newest timestamp. Return it as a lower bound for the next one, or 0 if it must be ignored."""
+        if log_ms >= self._wrong_from_ms:  # the TurnBack command is not applied here yet
+            return 0
+        if log_ms < self._last_log_ms - AHEAD_MAX_MS:
+            # Another leader has turned the log back, so this clock's earlier results were wrong too.
+            self._last_result_ms = 0
+        self._last_log_ms = log_ms
+        return log_ms
 
     def turn_back(self, to_ms: int, was_ms: int) -> None:
         """Set the clock for Raft command timestamps back to `to_ms`, to undo the effect of a wrong clock.
 
         `was_ms` is the wrong timestamp: the newest in the Raft log, which lies in the future.
         """
-        self._newest_ms = to_ms
-        self._since_s = self._monotonic_s()
-        self._least_ms = to_ms
+        self._last_result_ms = to_ms
+        self._last_result_at_s = self._monotonic_s()
+        self._last_log_ms = to_ms
         self._wrong_from_ms = (to_ms + was_ms) // 2
 
 
@@ -154,8 +161,8 @@ class Replica:
         )
         self.identity = durable_log.identity
         self._pending = PendingRequests()
-        self._queued: list[Proposal] = []
-        self._waiting_bytes = 0
+        self._queued: list[Proposal] = []  # the next batch of proposals, which the Raft node has not received yet
+        self._waiting_bytes = 0  # the total size of the proposals that have no outcome yet
         self._clock = LogClock(wire.now_ms, time.monotonic)
         self._led_term = 0  # this master's latest term as leader; reset to 0 when it steps down
         self._listeners: list[Listener] = []
@@ -361,11 +368,11 @@ class Replica:
         else:
             command = replace(command, at=max(command.at, self.now_ms()))
         witness = self._witnesses.get(asyncio.current_task())
-        audited = (
-            witness.entry_for(command) if witness and self.command_version >= versions.SINCE[RecordAudit] else None
-        )
-        payload = pack_command(command, audited)
-        # It would exceed the size limit of a message to a follower.
+        audit_entry = None
+        if witness and self.command_version >= versions.SINCE[RecordAudit]:
+            audit_entry = witness.entry_for(command)
+        payload = pack_command(command, audit_entry)
+        # The entry must fit into one message to a follower.
         if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:
             raise PistageError(Code.TOO_LARGE, f"a change of {len(payload) / limits.MIB:.0f} MiB is too large")
         if self._waiting_bytes + len(payload) > limits.UNCOMMITTED_BYTES_MAX:
@@ -384,7 +391,7 @@ class Replica:
             raise outcome_unknown() from None
         if outcome.error is not None:
             raise displayed_error(outcome.error)
-        if witness and audited:
+        if witness and audit_entry:
             witness.applied(outcome.index)
         return outcome
 
@@ -515,10 +522,11 @@ class Replica:
     def _request(self, event_with: Callable[[int], raft.Conf | raft.Transfer]) -> raft.Reply:
         """Submit a membership change or a leadership transfer to the Raft node, and return the node's immediate reply.
 
-        Raise PistageError if the node rejects it.
+        `event_with` builds the event from the token that identifies its reply. Raise PistageError for a rejection.
         """
         replies: list[raft.Reply] = []
-        self._driver.step(event_with(self._pending.register(replies.append)))
+        token = self._pending.register(replies.append)
+        self._driver.step(event_with(token))  # the reply arrives during this call
         if not replies:  # the driver has failed and ignores all events
             raise _stopping()
         (reply,) = replies
@@ -537,15 +545,11 @@ class Replica:
     # --- callbacks of the driver ------------------------------------------------------------------------------------
 
     def replied(self, reply: raft.Reply) -> None:
-        """Pass the Raft node's acceptance or rejection of a request, such as a proposal, to the caller that is waiting
-        for it.
-        """
+        """Pass the Raft node's acceptance or rejection of a request, such as a proposal, to the waiting caller."""
         self._pending.on_reply(reply)
 
     def read_ready(self, ready: raft.ReadReady) -> None:
-        """Resume a pending linearizable read, after the Raft node has confirmed the log index that the read must wait
-        for.
-        """
+        """Resume a linearizable read, once the Raft node has confirmed the log index that it must wait for."""
         self._pending.on_read_ready(ready)
 
     def applied(self, entries: Sequence[raft.Entry], outcomes: Sequence[Outcome]) -> None:

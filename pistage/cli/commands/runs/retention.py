@@ -21,7 +21,8 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.api_types.runs import Retention
 
-_NONE = -1  # the option value `none`, which removes a limit; None means that the option was omitted
+# What the option parsers return for the word `none`. They cannot return None, which means that an option was omitted.
+_NO_LIMIT = -1
 _UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"))
 
 
@@ -41,28 +42,28 @@ retention_verb = CommandGroup(
 async def list_retention(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["name"]),
-        "AGE": lambda one: _age_of(one["age_s"]),
+        "AGE": lambda one: _age_text(one["age_s"]),
         "SIZE": lambda one: "-" if one["bytes_max"] is None else stdio.size(one["bytes_max"]),
         "RUNS": lambda one: "-" if one["runs_max"] is None else str(one["runs_max"]),
-        "HISTORY": _history_of,
+        "HISTORY": _history_text,
         "CONFIGURED": lambda one: "yes" if one["is_set"] else "-",
-        "KEPT": lambda one: f"{_runs(one['runs'])}, {stdio.size(one['output_bytes'])}",
+        "KEPT": lambda one: f"{_runs_text(one['runs'])}, {stdio.size(one['output_bytes'])}",
     }
     stdio.print_items(await client.fetch_retention(), columns, fmt=fmt, name="name")
 
 
-def _age(value: str) -> float:
+def _parse_age(value: str) -> float:
     from pistage.core.values.durations import seconds_of
 
     if value.lower() == "none":
-        return _NONE
+        return _NO_LIMIT
     seconds = seconds_of(value.strip())
     if not seconds:
         raise ValueError(f"expected a duration such as 30d or 12h, or none; got {value!r}")
     return seconds
 
 
-def _history(value: str) -> float:
+def _parse_history(value: str) -> float:
     """Parse the `--history` duration, which must have a unit.
 
     A user who writes `30` probably means days. Reading that as seconds would delete almost all runs.
@@ -70,25 +71,26 @@ def _history(value: str) -> float:
     is_bare_number = value.strip().replace(".", "", 1).isdigit()
     if is_bare_number:
         raise ValueError(f"expected a unit, as in {value.strip()}d; for a number of runs, use --history-runs")
-    return _age(value)
+    return _parse_age(value)
 
 
-def _size(value: str) -> int:
+def _parse_size(value: str) -> int:
     from pistage.core.definition.document.units import bytes_of
 
     if value.lower() == "none":
-        return _NONE
+        return _NO_LIMIT
     size = bytes_of(value.strip())
     if size is None:
         raise ValueError(f"expected 6Mi or more, such as 500Mi or 10Gi, or none; got {value!r}")
     return size
 
 
-def _number(value: str) -> int:
+def _parse_run_count(value: str) -> int:
     if value.lower() == "none":
-        return _NONE
+        return _NO_LIMIT
     # Nine digits are enough to exceed RUNS_MAX, and `int` rejects very long strings.
-    if not value.isascii() or not value.isdigit() or not 1 <= int(value[:9]) <= RUNS_MAX:
+    is_number = value.isascii() and value.isdigit()
+    if not (is_number and 1 <= int(value[:9]) <= RUNS_MAX):
         raise ValueError(f"expected a number of runs, 1 to {RUNS_MAX:,}, or none; got {value!r}")
     return int(value)
 
@@ -103,30 +105,36 @@ def _number(value: str) -> int:
 @click.argument("name")
 @click.option(
     "--age",
-    type=ParsedParamType(_age),
+    type=ParsedParamType(_parse_age),
     metavar="DURATION|none",
     help="Keep logs this long after a run finishes, such as 30d.",
 )
 @click.option(
-    "--size", type=ParsedParamType(_size), metavar="SIZE|none", help="Maximum size of the logs, such as 10Gi."
+    "--size", type=ParsedParamType(_parse_size), metavar="SIZE|none", help="Maximum size of the logs, such as 10Gi."
 )
-@click.option("--runs", type=ParsedParamType(_number), metavar="N|none", help="Keep the logs of the newest N runs.")
+@click.option(
+    "--runs", type=ParsedParamType(_parse_run_count), metavar="N|none", help="Keep the logs of the newest N runs."
+)
 @click.option(
     "--history",
-    type=ParsedParamType(_history),
+    type=ParsedParamType(_parse_history),
     metavar="DURATION|none",
     help="Remove the runs themselves after this time.",
 )
-@click.option("--history-runs", type=ParsedParamType(_number), metavar="N|none", help="Keep at most this many runs.")
+@click.option(
+    "--history-runs", type=ParsedParamType(_parse_run_count), metavar="N|none", help="Keep at most this many runs."
+)
 @stdio.result_option
 @options.client_options
 def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table", **bounds: float | None) -> None:
     if all(bound is None for bound in bounds.values()):
         raise click.UsageError("nothing to set: give --age, --size, --runs, --history or --history-runs")
+    # The history limits are sent only if their options were given. The limits on logs are always sent, so `put` fills
+    # in their current values. In the request, None means no limit.
     history: dict[str, Any] = {}
     for option, key in (("history", "history_age_s"), ("history_runs", "history_runs_max")):
         if bounds[option] is not None:
-            history[key] = None if bounds[option] == _NONE else bounds[option]
+            history[key] = None if bounds[option] == _NO_LIMIT else bounds[option]
 
     async def put(client: Client) -> Retention:
         listed = {one["name"]: one for one in await client.fetch_retention()}
@@ -139,7 +147,7 @@ def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table"
             **history,
         )
 
-    policy = call_cluster(config, put, may_found=True)
+    policy = call_cluster(config, put, may_found=True)  # creates the local cluster if it does not exist yet
     for finding in policy.get("warnings", ()):
         stdio.print_message(f"warning: {finding['message']} ({finding['hint']})", fg="yellow")
     stdio.print_message(f"{policy['name']}: {_describe(policy)}")
@@ -221,32 +229,33 @@ def _chosen(value: Any, current: Any) -> Any:
     """
     if value is None:
         return current
-    return None if value == _NONE else value
+    return None if value == _NO_LIMIT else value
 
 
-def _history_of(one: Retention) -> str:
+def _history_text(one: Retention) -> str:
+    """Format the limits on the runs themselves, such as "30d, 100 runs". Return "-" if there are none."""
     age_s = one.get("history_age_s")
     runs = one.get("history_runs_max")
     bounds = []
     if age_s is not None:
-        bounds.append(_age_of(age_s))
+        bounds.append(_age_text(age_s))
     if runs is not None:
-        bounds.append(_runs(runs))
+        bounds.append(_runs_text(runs))
     return ", ".join(bounds) or "-"
 
 
 def _describe(policy: Retention) -> str:
-    limits = [] if policy["age_s"] is None else [f"for {_age_of(policy['age_s'])}"]
+    limits = [] if policy["age_s"] is None else [f"for {_age_text(policy['age_s'])}"]
     if policy["bytes_max"] is not None:
         limits.append(f"up to {stdio.size(policy['bytes_max'])}")
     if policy["runs_max"] is not None:
-        limits.append(f"for the newest {_runs(policy['runs_max'])}")
+        limits.append(f"for the newest {_runs_text(policy['runs_max'])}")
     logs_text = f"logs are kept {', '.join(limits)}" if limits else "all logs are kept"
-    history = _history_of(policy)
+    history = _history_text(policy)
     return logs_text if history == "-" else f"{logs_text}; runs are kept for {history}"
 
 
-def _age_of(seconds: float | None) -> str:
+def _age_text(seconds: float | None) -> str:
     """Format an age in the way that `--age` accepts."""
     if seconds is None:
         return "-"
@@ -256,5 +265,5 @@ def _age_of(seconds: float | None) -> str:
     return f"{seconds:g}s"
 
 
-def _runs(number: int) -> str:
+def _runs_text(number: int) -> str:
     return f"{number:,} run{'' if number == 1 else 's'}"

@@ -29,8 +29,8 @@ from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
-#: The target number of spare network namespaces, and the batch size for creating them. A smaller number is used until
-#: the agent has run this many containers.
+#: The target number of spare network namespaces, and the batch size for creating them. It starts at 1, and grows to
+#: this value by one for each container that is attached.
 _SPARES: Final = 8
 #: The interval for removing the namespaces of stopped containers in one batch, and for checking outbound access while
 #: containers exist.
@@ -62,11 +62,14 @@ class Networks:
         self._router: Router | None = None
         # A namespace is identified by its number, which is the offset of its address in the subnet.
         self._spares: deque[int] = deque()  # namespaces that are ready for a new container
-        self._ended: dict[int, int] = {}  # namespace number of a stopped container -> its network count
-        self._last_number = secrets.randbelow(2**24)  # random, to avoid veth pairs that the kernel is still removing
+        # The namespaces that are yet to be removed, each with the number of networks that its container had joined.
+        self._ended: dict[int, int] = {}
+        # A counter from which new namespace numbers are derived. It starts at random, to avoid the numbers of veth
+        # pairs that the kernel is still removing.
+        self._rotation = secrets.randbelow(2**24)
         self._attached_count = 0
         self._is_adopted = False  # the state from before a restart is loaded, so `_members` is complete
-        self._wanted = asyncio.Event()  # wakes `_tend`
+        self._work_is_due = asyncio.Event()  # wakes `_tend`
         # Waiters for a spare namespace, at most one per starting container.
         self._waiting: list[asyncio.Future[None]] = []
         self._tending: asyncio.Task[None] | None = None
@@ -86,14 +89,13 @@ class Networks:
                 f"no network can be created for containers ({error})",
                 hint="install iproute2 and util-linux; in a container, the agent needs to be privileged",
             ) from None
-        self._wanted.set()
+        self._work_is_due.set()
         self._tending = background.create_task(self._tend())
 
     async def attach(
         self, container: str, *, attempt_id: str, hostname: str, networks: Sequence[tuple[str, Sequence[str]]] = ()
     ) -> ContainerEndpoint:
-        """Give a container a network namespace and an IP address, unless it has them already, and return its network
-        settings.
+        """Give a container a network namespace and an IP address, unless it has them, and return its settings.
 
         `networks` lists the networks to join, as pairs of a name and the container's aliases in that network. Container
         and network names must be unique on the agent. Raise `ExecutionError` on failure.
@@ -105,7 +107,7 @@ class Networks:
             if not name_resolution.HOST_NAME.fullmatch(name):
                 raise ExecutionError(FailureClass.REFUSED, f"{name!r} is not a valid host name")
         try:
-            router = await self._ready()
+            router = await self._wait_for_spare()
             member = self._members.get(container) or await self._join(router, container, attempt_id, hostname, aliases)
         except (ToolError, OSError) as error:
             raise ExecutionError(FailureClass.LOST, f"the container's network could not be created: {error}") from None
@@ -163,19 +165,20 @@ class Networks:
     async def _adopt(self) -> None:
         """Take over the router of an earlier agent process if containers are still attached to it, or else stop it."""
         router = Router.find(self._directory, self._privileges)
-        found = await router.containers() if router else {}
-        self._members.load({number: str(router.subnet[number]) for number in found} if router else {})
         if router is None:
+            self._members.load({})
             return
+        network_counts = await router.containers()  # by namespace number
+        self._members.load({number: str(router.subnet[number]) for number in network_counts})
         if not self._members:
             await router.stop()  # start a new router, because the settings may have changed
             return
         kept = {member.number for member in self._members}
         self._router = router
-        self._ended = {number: count for number, count in found.items() if number not in kept}
+        self._ended = {number: count for number, count in network_counts.items() if number not in kept}
         await self._set_outbound_access(router)
 
-    async def _ready(self) -> Router:
+    async def _wait_for_spare(self) -> Router:
         """Wait until a spare network namespace is available for a new container, and return the `Router`.
 
         Spare namespaces are created in advance, and are already connected to that router. The caller must take a
@@ -184,17 +187,19 @@ class Networks:
         while self._router is None or not self._spares or not self._is_working(self._router):
             if self._tending is None or self._tending.done():
                 raise ToolError("the agent is stopping")
-            self._waiting.append(asyncio.get_running_loop().create_future())
-            self._wanted.set()
-            await self._waiting[-1]
+            woken = asyncio.get_running_loop().create_future()
+            self._waiting.append(woken)
+            self._work_is_due.set()
+            await woken
         return self._router
 
     async def _join(
         self, router: Router, container: str, attempt_id: str, hostname: str, aliases: Mapping[str, Sequence[str]]
     ) -> NetworkMember:
+        """Give a container a spare namespace, and connect it to its networks, which are the keys of `aliases`."""
         number = self._spares.popleft()
         self._attached_count += 1
-        self._wanted.set()
+        self._work_is_due.set()
         member = NetworkMember(
             container=container,
             attempt_id=attempt_id,
@@ -224,8 +229,9 @@ class Networks:
         clock = asyncio.get_running_loop().time
         removed_at = clock()
         while True:
-            await wait_at_most(self._wanted, _TEND_EVERY_S if self._members or self._ended else None)
-            self._wanted.clear()
+            is_idle = not self._members and not self._ended
+            await wait_at_most(self._work_is_due, None if is_idle else _TEND_EVERY_S)  # None waits without a limit
+            self._work_is_due.clear()
             try:
                 router = await self._repair()
                 if len(self._spares) < self._spares_wanted:
@@ -240,6 +246,7 @@ class Networks:
                 await self._remove_ended(self._router)
 
     def _wake(self, error: Exception | None = None) -> None:
+        """Wake the containers that wait for a spare namespace, or make them fail with `error`."""
         waiting, self._waiting = self._waiting, []
         for future in waiting:
             if error is not None:
@@ -277,6 +284,7 @@ class Networks:
         return self._router
 
     async def _set_outbound_access(self, router: Router) -> None:
+        """Turn outbound access (the router's "way out") on or off, as configured. Record a failure in `lacks`."""
         try:
             await (router.open_way_out() if self._settings.oci_outbound else router.close_way_out())
         except ToolError as error:
@@ -297,8 +305,8 @@ class Networks:
             raise ToolError(f"all addresses of oci_subnet {router.subnet} are in use")
         numbers: list[int] = []
         while len(numbers) < count:
-            self._last_number += 1
-            number = FIRST_NUMBER + self._last_number % size
+            self._rotation += 1
+            number = FIRST_NUMBER + self._rotation % size
             if number not in taken:
                 numbers.append(number)
         try:

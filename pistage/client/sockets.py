@@ -63,6 +63,7 @@ class SocketNetwork:
         parts = urlsplit(url)
         origin = f"{parts.scheme}://{parts.netloc}"
         proxy = proxy_for(url)
+        # A proxy forwards plain HTTP itself, and needs the full URL. For HTTPS, `_connect` opens a tunnel instead.
         if proxy is not None and parts.scheme == "http":
             request = _request(method, url, parts.netloc, {**headers, **proxy.headers}, body)
         else:
@@ -80,7 +81,7 @@ class SocketNetwork:
 
         Another thread can interrupt the sleep by calling `cut`, which makes this method raise an error.
         """
-        with self.explained():
+        with self.explained():  # raises the error of `cut` on exit
             deadline = time.monotonic() + seconds
             while self._cut_error is None:
                 left_s = deadline - time.monotonic()
@@ -249,7 +250,7 @@ class _Connection:
             self._send_error = error
 
     def read_head(self) -> HTTPResponse:
-        self._socket.settimeout(min(self._reader.silence_s, SIGNAL_POLL_S))
+        self._socket.settimeout(min(self._reader.silence_s, SIGNAL_POLL_S))  # `_SocketReader` retries until `silence_s`
         try:
             return read_head(self._stream)
         except OSError as error:
@@ -299,9 +300,9 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
     except socket.gaierror:
         raise BrokenError(f"the name {host} is not known") from None
     deadline = time.monotonic() + CONNECT_S
-    failure: OSError = TimeoutError()
+    failure: OSError = TimeoutError()  # replaced by the error of the latest address that fails
     selector = selectors.DefaultSelector()
-    connecting: dict[int, socket.socket] = {}
+    connecting: dict[int, socket.socket] = {}  # the attempts in progress, by file descriptor
     try:
         while addresses or connecting:
             if addresses:
@@ -310,7 +311,7 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
                 connecting[candidate.fileno()] = candidate
                 candidate.setblocking(False)
                 try:
-                    with suppress(BlockingIOError):
+                    with suppress(BlockingIOError):  # it means that the attempt is in progress
                         candidate.connect(address)
                 except OSError as error:
                     failure = error
@@ -320,15 +321,16 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
             left_s = deadline - time.monotonic()
             if left_s <= 0 or is_cut():
                 break
+            # A socket becomes writable when its attempt has ended, whether it succeeded or failed.
             for key, _ in selector.select(min(left_s, _NEXT_ADDRESS_S)):
                 selector.unregister(key.fd)
-                connected = connecting.pop(key.fd)
-                code = connected.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-                if code == 0:
-                    connected.settimeout(CONNECT_S)  # for the TLS handshake
-                    return connected
-                failure = OSError(code, os.strerror(code))
-                connected.close()
+                ended = connecting.pop(key.fd)
+                errno = ended.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                if errno == 0:
+                    ended.settimeout(CONNECT_S)  # for the TLS handshake
+                    return ended
+                failure = OSError(errno, os.strerror(errno))
+                ended.close()
         raise failure
     finally:
         selector.close()

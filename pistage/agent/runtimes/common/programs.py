@@ -113,7 +113,7 @@ def archive_of(program: Program, directory: str, packages: str) -> bytes:
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w", format=tarfile.PAX_FORMAT) as tar:
         parts = directory.strip("/").split("/")
-        for count in range(1, len(parts) + 1):
+        for count in range(1, len(parts) + 1):  # the directory and each of its parents
             tar.addfile(_member("/".join(parts[:count]), tarfile.DIRTYPE, 0o755))
         for name, content in files_of(program).items():
             member = _member(f"{directory.strip('/')}/{name}", tarfile.REGTYPE, 0o644)
@@ -203,9 +203,9 @@ def tarball_of(directory: Path, requirement: str) -> str:
 
     npm itself would need a registry to resolve this. Raises ExecutionError if there is no match.
     """
-    at = requirement.find("@", 1)  # an `@` at the start belongs to a scope, as in `@scope/name@1.0.0`
-    name, wanted = (requirement, "") if at < 0 else (requirement[:at], requirement[at + 1 :])
-    flat = name.removeprefix("@").replace("/", "-")
+    # An `@` at the start belongs to a scope, as in `@scope/name@1.0.0`. `wanted` is the version, or "" for any.
+    name, _, wanted = requirement.removeprefix("@").partition("@")
+    flat = name.replace("/", "-")  # the name as `npm pack` writes it
     try:
         found = [match for file in directory.iterdir() if (match := _TARBALL.fullmatch(file.name))]
     except OSError as error:

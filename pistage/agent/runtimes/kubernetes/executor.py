@@ -1,4 +1,8 @@
-"""Runs an attempt in a Kubernetes pod, and manages the pod's lifecycle."""
+"""Runs an attempt in a Kubernetes pod, and manages the pod's lifecycle.
+
+The pod has one container for each service, and one for each "context", in which steps run. The latter is named by the
+context's id. The attempt's notes in the agent's journal let a restarted agent continue with the same pod.
+"""
 
 from __future__ import annotations
 
@@ -58,8 +62,9 @@ from pistage.wire import Assign
 
 Container = TypeVar("Container", Context, Service)
 
-_POD: Final = "pod:running"  # journal key for the pod's uid, lease duration and security level
-_CHANNEL: Final = "pod:channel"  # journal key: the agent that created the pod gave it a supervisor with a channel
+_POD: Final = "pod:running"  # journal key for the list [the pod's uid, lease duration, security level]
+# Journal key: the pod's supervisor has a channel for requests. It is absent if an agent of version 0.5 created the pod.
+_CHANNEL: Final = "pod:channel"
 _STARTED: Final = "exec:"  # journal key prefix that marks a command as started
 _BUNDLE: Final = "ca-bundle:"  # journal key prefix that marks a container as having the CA bundle
 _COMPLAINTS_S: Final = 30.0
@@ -110,7 +115,8 @@ class KubernetesExecutor:
         self._placement = PodPlacement(site, assign, notebook, logins, template)
         self._images = PodImages(registries, logins, specs.architecture_of(site.settings, template), self._tags.pin_of)
         self._scripts: dict[str, PodScripts] = {}
-        self._kills: list[asyncio.Task[None] | None] = []  # of leftover processes
+        # The background tasks that kill leftover processes. An entry is None if the agent was shutting down.
+        self._kills: list[asyncio.Task[None] | None] = []
         self._with_directories: set[str] = set()  # containers whose directories have been created
         self._is_closed = False
         self._running: RunningPod | None = None
@@ -143,7 +149,7 @@ class KubernetesExecutor:
         """
         if self._running is not None:
             return False
-        if not self._notes.is_inherited:
+        if not self._notes.is_inherited:  # otherwise an older agent may have created the pod before the restart
             self._notes.write(_CHANNEL, True)
         specs.refuse_unless_possible(self._assign, self._namespace.settings)
         refuse_scratch_names(self._namespace.settings, self._assign.task)
@@ -153,6 +159,7 @@ class KubernetesExecutor:
             state = await self._placement.place(
                 tell, self.pulls.tell, self._pinned_task(), self.pulls.time_pull_or_start
             )
+        # For the tags that were not resolved in advance, record the digests that the node has pulled.
         for one in self._containers.values():
             pulled = as_pulled(one.image, state.containers[one.name].image_id)
             if digest_in(pulled) and not self._tags.pin_of(one.image):
@@ -218,7 +225,7 @@ class KubernetesExecutor:
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         container = self._containers[context.id]
         running = PodSupervisor(self._pod(), container.name).command(command.key)
-        if self._notes.read(_STARTED + command.key):
+        if self._notes.read(_STARTED + command.key):  # it has already been started, so only attach to it
             self._with_directories.add(container.name)
             return running
         command, before = await self._prepared(container, context, command)
@@ -272,6 +279,7 @@ class KubernetesExecutor:
         if container.name in self._with_directories:
             return []
         steps = self._assign.task.steps_in(context)
+        # If the container has a fixed user (`switches` is false), the directories need no explicit owner.
         owner = owner_of([await self._user(container, step.user) for step in steps]) if container.switches else ""
         return directory_orders(self._assign.task, context, owner, own_volumes(self._assign, context))
 
@@ -319,8 +327,12 @@ class KubernetesExecutor:
                 return str(user)
         if settings.kubernetes_security != "restricted":
             return step.user or None
+        # A restricted container runs as its numeric user, or else as the agent's `kubernetes_user`.
         numbers = numbers_of(container.user or "")
-        return str(numbers[0] if numbers else settings.kubernetes_user)
+        if numbers is None:
+            return str(settings.kubernetes_user)
+        user_id, _group_id = numbers
+        return str(user_id)
 
     async def files_of(self, step: Step) -> FileTree:
         return await self._tree(step, "/")
@@ -354,7 +366,8 @@ class KubernetesExecutor:
 
     async def _kill_leftovers(self, container: str) -> None:
         with suppress(ExecutionError):  # they are killed with the pod at the latest
-            await PodSupervisor(self._pod(), container).carry_out(order(SupervisorOrder.SIGNAL, "KILL", ""))
+            kill_all = order(SupervisorOrder.SIGNAL, "KILL", "")  # "" in place of the key of one command
+            await PodSupervisor(self._pod(), container).carry_out(kill_all)
 
     async def kill(self) -> None:
         if self._running is not None:

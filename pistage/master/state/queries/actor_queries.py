@@ -20,7 +20,7 @@ from typing import Final
 from pistage.core.machine.access.linked_accounts import provider_of
 from pistage.master.state.database import Snapshot
 
-_NO_LOGIN: Final = "[pistage]"
+_NO_LOGIN: Final = "[pistage]"  # the suffix for a user without a known login, as in `ann[pistage]`
 # The id of one repository, and the URL of its Git provider.
 _FORGE: Final = """
 SELECT repository.id, json_extract(forge.spec, '$.url') AS url FROM repository
@@ -35,21 +35,25 @@ WHERE repository.project = ? GROUP BY 1
 """
 
 # In the queries for a login, ?1 is the user's name, ?2 the provider, and ?3 a JSON list of repository ids.
+# `_LOGIN` names the results of `_LINKS` and `_SSO_ACCOUNT` `link` and `sso`, and the queries between them read those.
 _IS_PUSH_WITH_ACCOUNT: Final = "repository_id IN (SELECT value FROM json_each(?3)) AND json_valid(account)"
+# The user's linked accounts at the provider. `is_self` marks a link that the user made themselves.
 _LINKS: Final = "SELECT account_id, login, is_self, at FROM linked_account WHERE user = ?1 AND provider = ?2"
-# The user's account id, if the provider is also their single sign-on issuer. A `subject` is "ISSUER ACCOUNT_ID".
+# The user's account id, if the provider is also their single sign-on issuer. A `subject` is "ISSUER ACCOUNT_ID", such
+# as "https://git.example.com/ 42". The issuer is compared in lower case and without trailing slashes.
 _SSO_ACCOUNT: Final = """
 SELECT substr(subject, instr(subject, ' ') + 1) AS account_id FROM user
 WHERE name = ?1 AND rtrim(lower(substr(subject, 1, instr(subject, ' ') - 1)), '/') = ?2
 """
-# These come first, because a login can change after it was linked.
+# The logins in the pushes by any of the user's account ids. These come first, because a login can change after it was
+# linked.
 _REPORTED_LOGINS: Final = f"""
 SELECT json_extract(account, '$.login') AS login, 1 AS is_reported, at FROM push
 WHERE {_IS_PUSH_WITH_ACCOUNT} AND json_extract(account, '$.id') IN (
   SELECT account_id FROM link WHERE account_id != '' UNION SELECT account_id FROM sso)
 """
-# The logins in links that users made themselves do not count. Neither do those from single sign-on, because they
-# include claims that users can edit, such as a nickname.
+# The logins in the links that someone else made for the user. The account from single sign-on is left out, because its
+# logins include claims that users can edit, such as a nickname.
 _LINKED_LOGINS: Final = """
 SELECT login, 0 AS is_reported, at FROM link WHERE NOT is_self AND account_id NOT IN (SELECT account_id FROM sso)
 """
@@ -63,8 +67,11 @@ _IDS_PUSHING_AS_NAME: Final = f"""
 SELECT json_extract(account, '$.id') FROM push
 WHERE {_IS_PUSH_WITH_ACCOUNT} AND lower(json_extract(account, '$.login')) = ?1
 """
-# A link contradicts the name if it gives this user an account, or gives any user the account with that name, by login
-# or by id. Links that this user made themselves are ignored.
+# Selects the links that speak against taking the user name `ann` for the login `ann`. Such a link does one of these:
+# - It gives the user `ann` an account, which then determines her login.
+# - It gives any user the login `ann`.
+# - It gives any user the id of an account that has pushed as `ann`.
+# Links that `ann` made for herself are ignored.
 _CONTRADICTING_LINKS: Final = f"""
 SELECT 1 FROM linked_account WHERE provider = ?2 AND NOT (user = ?1 AND is_self)
 AND (user = ?1 OR login = ?1 OR (account_id != '' AND account_id IN ({_IDS_PUSHING_AS_NAME})))
@@ -95,7 +102,7 @@ async def login_of(snapshot: Snapshot, project: str, repository: str, user: str)
     """
     if not repository:
         return user
-    repository_id, url = await snapshot.row(_FORGE, (project, repository)) or ("", "")
+    repository_id, url = await snapshot.row(_FORGE, (project, repository)) or ("", "")  # "" without a Git provider
     login = await _login_at(snapshot, user, url, json.dumps([repository_id]))
     return login or user + _NO_LOGIN
 

@@ -37,9 +37,9 @@ async def movable_attempts(snapshot: Snapshot) -> list[UnplacedAttempt]:
     attempts back to the leader.
     """
     found = []
-    for attempt_id, agent_id, since, tried_on, *row in await snapshot.rows(_MOVABLE):
-        task = waiting_task(row, json.loads(tried_on))
-        number = row[-1]  # the last column of `WAITING` is the task's count of attempts
+    for attempt_id, agent_id, since, tried_on, *waiting_row in await snapshot.rows(_MOVABLE):
+        task = waiting_task(waiting_row, json.loads(tried_on))
+        number = waiting_row[-1]  # the last column of `WAITING` is the task's count of attempts
         found.append(UnplacedAttempt(attempt_id=attempt_id, agent_id=agent_id, number=number, since=since, task=task))
     return found
 
@@ -50,7 +50,7 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
     Agents that are busy at the moment count, but agents that have rejected the task do not.
     """
     row = await snapshot.row(_TASK_OF, (attempt_id,))
-    if row is None:
+    if row is None:  # the attempt is unknown, or its gang is tied to this agent
         return False
     task = waiting_task(tuple(row))
     demand = replace(demands.from_json(task.demand), is_untrusted=task.is_untrusted)
@@ -96,33 +96,43 @@ async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tu
 
 
 # Selects the agents that no run needs, if they are in the JSON list of ids, or are one-task agents that have had their
-# task (`spent`) or were lost before they got one (`fresh`).
+# task (`spent`) or were lost before they got one (`fresh`). The `IIF` adds 'fresh' to the list only for a lost agent.
 _UNUSED: Final = f"""
 SELECT id, epoch, state = 'up' FROM agent
 WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
 AND {IS_IDLE} ORDER BY id
 """
+# The agents, other than that of the given attempt, that are up and not draining.
 _OTHERS: Final = f"""{AGENTS}
 WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT agent_id FROM attempt WHERE id = ?)
 """
-#: SQL expression: whether `task` may move to another agent. Co-located tasks must share an agent, so it may not if
-#: another attempt in its group, on an agent that is up, has finished or meets the condition `holds`.
+#: A template for an SQL expression: whether `task` may move to another agent. Suppose that `build` and `test` share a
+#: volume. Once `build` has run on an agent, `test` is tied to that agent.
 #:
-#: `earlier` is that attempt, and `other` is its task. If `earlier` is not the current attempt of `other`, it has
-#: finished. `holds` is a placeholder for `str.format`, which `_IS_FREE` and `_NONE_BEGUN` fill in.
+#: A task without a gang may always move. Otherwise the subquery looks for an attempt that ties it down. That attempt is
+#: `earlier`, its task is `other`, and all of the following are true of it:
+#:
+#: - It belongs to the same gang, and its agent did not hand it back before it started (`is_returned`).
+#: - It is not the current attempt of `task` itself.
+#: - It is a past attempt of `other`, or else it meets the condition `holds`. That is a placeholder for `str.format`,
+#:   which `_IS_FREE` and `_NONE_BEGUN` fill in.
+#: - Its agent is up, and has not released its gangs in a drain (`PINS_TASKS`).
 _IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
   AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {{holds}})
   AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND {PINS_TASKS})))
 """
-#: SQL expression: whether `task` may move, given that every attempt of its gang that is not unplaced ties it down.
+#: SQL expression: whether `task` may move. The other current attempts of its gang must all be waiting for capacity.
 _IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
 #: Like `_IS_FREE`, for a task that is waiting for capacity, but evaluated once per group of co-located tasks. The
 #: innermost query picks one unplaced attempt per gang and is aliased `task`, so that `_IS_FREE` applies to it.
-_MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (SELECT run_id, gang FROM (
-  SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
-  WHERE unplaced_at IS NOT NULL AND gang IS NOT NULL GROUP BY 1, 2) AS task WHERE {_IS_FREE}))
+_MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (
+  SELECT run_id, gang FROM (
+    SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
+    WHERE unplaced_at IS NOT NULL AND gang IS NOT NULL GROUP BY 1, 2
+  ) AS task
+  WHERE {_IS_FREE}))
 """
 # Selects the attempt, its agent, the start of its wait, all agents that the task has had, and the columns of `WAITING`.
 # `instr` tests for the feature in the agent's JSON without parsing it. `CROSS JOIN` fixes the join order.
@@ -146,6 +156,7 @@ _NONE_BEGUN: Final = _IS_FREE_UNLESS.format(
     holds="earlier.state NOT IN ('queued', 'running') "
     "OR EXISTS (SELECT 1 FROM step WHERE attempt_id = earlier.id AND started_at IS NOT NULL)"
 )
+# The task of an attempt, with the columns of `WAITING`. There is no row if its gang has begun on an agent.
 _TASK_OF: Final = f"""{WAITING}
 WHERE (task.run_id, task.position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND {_NONE_BEGUN}
 """

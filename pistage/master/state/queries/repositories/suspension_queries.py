@@ -36,14 +36,18 @@ renewed_at IS NULL AND NOT EXISTS (
 """
 # The three parts select secrets whose repository is gone or has changed, the suspensions of single secrets, and
 # secrets whose rule names a suspended branch. ?1 is the project, ?2 and ?3 are the range of secret names, and ?4 is a
-# repository or NULL. `instr` tests whether the rule's JSON contains the repository's current id.
+# repository or NULL. `instr` tests whether the rule's JSON contains the repository's current id. If it does not, the
+# rule is returned as `outdated_rule`, for the remedy. In the first part, a valid binding has a NULL `reason`,
+# and the last line drops it.
 _SUSPENDED: Final = f"""
 SELECT secret, repository, branch, reason, outdated_rule FROM (
-  SELECT secret.name AS secret, named.value AS repository, '' AS branch, CASE
-    WHEN repository.id IS NULL THEN 'the repository was removed'
-    WHEN NOT instr(rule, repository.id) THEN 'the repository was removed and added again'
-    WHEN standing = 'transferred' THEN 'the repository has another owner at its Git provider'
-    WHEN standing = 'replaced' THEN 'another repository has the same address' END AS reason,
+  SELECT secret.name AS secret, named.value AS repository, '' AS branch,
+    CASE
+      WHEN repository.id IS NULL THEN 'the repository was removed'
+      WHEN NOT instr(rule, repository.id) THEN 'the repository was removed and added again'
+      WHEN standing = 'transferred' THEN 'the repository has another owner at its Git provider'
+      WHEN standing = 'replaced' THEN 'another repository has the same address'
+    END AS reason,
     IIF(NOT instr(rule, repository.id), rule, NULL) AS outdated_rule
   FROM secret, json_each(IIF(json_valid(rule), rule, '{{}}'), '$.repositories') AS named
   LEFT JOIN repository ON repository.project = secret.project AND repository.name = named.value
@@ -58,17 +62,19 @@ SELECT secret, repository, branch, reason, outdated_rule FROM (
   WHERE secret.project = ?1 AND secret.name BETWEEN ?2 AND ?3 AND {NAMES_BRANCH} AND {_IS_LISTED})
 WHERE reason IS NOT NULL AND repository = COALESCE(?4, repository) ORDER BY secret, repository, branch
 """
+# The listed suspensions of the repository ?1 as a whole, and of those of its branches that exist at present.
 _BRANCHES: Final = f"""
 SELECT branch, reason FROM branch_suspension AS listed WHERE repository_id = ?1 AND {_IS_LISTED}
 AND (branch = '' OR EXISTS (SELECT 1 FROM head WHERE head.repository_id = ?1 AND ref = 'refs/heads/' || branch))
 ORDER BY branch
 """
-# Whether the suspension `one` is of the run's repository or branch. `substr` removes `refs/heads/`.
+# Whether the suspension `one` is of the run's whole repository ('') or of its branch. `substr` removes `refs/heads/`.
+# A run of any other ref, such as a tag, matches only ''.
 _OF_RUN: Final = """
 one.repository_id = run.repository_id AND branch IN ('', IIF(git_ref GLOB 'refs/heads/*', substr(git_ref, 12), ''))
 """
-# When the commit of a run reached its branch, or NULL. If the run does not record this, the time comes from another
-# run of the same commit and ref.
+# When the commit of a run reached its branch, or NULL. If the run does not record this (`causes.at` is absent or 0),
+# the time comes from another run of the same commit and ref.
 _ARRIVED: Final = """
 COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
   SELECT NULLIF(MAX(json_extract(other.causes, '$.at')), 0) FROM run AS other
@@ -77,20 +83,32 @@ COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
 """
 # Whether a suspension applies to a run. An open one does. A renewed one still applies to commits from before the
 # renewal, which may come from an impostor who had taken the name, unless the ref still points to the commit.
+# If the arrival is unknown, a recorded time of 0 counts as before the renewal. Without any recorded time, the run's
+# creation counts instead.
 _IS_BARRING: Final = f"""
-(renewed_at IS NULL OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at AND NOT EXISTS (
-  SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit))
+(renewed_at IS NULL
+  OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at
+    AND NOT EXISTS (
+      SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND ref = git_ref AND commit_id = git_commit))
 """
 # The suspensions that block the run ?1. ?2 is a secret's name, or '' if no secret is asked for.
 #
-# A run may outlive its branch, as when a merge deletes it, so a commit that arrived up to `trusted_until` keeps its
-# rights. There are two exceptions: a deletion ends its access to secrets, and an open loss of protection blocks every
-# commit. The second SELECT adds the suspensions of the secret ?2 alone.
+# A run may outlive its branch, as when a merge deletes it, so a commit that arrived up to `trusted_until` normally
+# keeps its rights. The three alternatives in the first SELECT are the cases in which a suspension blocks the run:
+#
+# 1. The commit arrived after `trusted_until`.
+# 2. The branch was deleted, and the run asks for a secret.
+# 3. The branch has lost its protection, and that suspension is still open.
+#
+# `is_move` is also true for 'unanswered'. `is_named` means that the branch was the default branch, or that a rule named
+# it exactly. The second SELECT adds the older suspensions of the secret ?2 alone. Their table lacks the last four
+# columns, so they get `is_move` = 0, `at` = 0, `is_named` = 1 and `lacks_protection` = 0.
 _BARRING: Final = f"""
 SELECT branch, one.reason, renewed_at, former_id NOT IN ('', 'unprotected') AS is_move, one.at, is_named,
   {LACKS_PROTECTION} AS lacks_protection
 FROM run JOIN branch_suspension AS one ON {_OF_RUN} WHERE run.id = ?1 AND {_IS_BARRING}
-AND (COALESCE({_ARRIVED}, created_at) > trusted_until OR former_id = '' AND ?2 != ''
+AND (COALESCE({_ARRIVED}, created_at) > trusted_until
+  OR former_id = '' AND ?2 != ''
   OR former_id = 'unprotected' AND renewed_at IS NULL)
 UNION ALL
 SELECT branch, one.reason, renewed_at, 0, 0, 1, 0
@@ -100,7 +118,7 @@ ORDER BY branch, is_move, renewed_at, lacks_protection DESC
 """
 _UNCONFIRMED_AT: Final = f"SELECT COALESCE(MAX(at), 0) FROM {MOVES} WHERE {IS_UNCONFIRMED} AND NOT {LACKS_PROTECTION}"
 # Each branch of the repository ?1 that was once protected, with 'unprotected' or 'unanswered' if it has such an open
-# suspension, and otherwise NULL.
+# suspension, and otherwise NULL. If it has both, `MAX` picks 'unprotected'.
 _PROTECTION: Final = f"""
 SELECT branch, (
   SELECT MAX(former_id) FROM branch_suspension AS one
@@ -155,7 +173,13 @@ async def blocking_suspensions(snapshot: Snapshot, run_id: str, secret: str) -> 
 async def protection(snapshot: Snapshot, repository_id: str) -> dict[str, bool | None]:
     """Return whether each branch that was once protected still is. None means that the answer is missing."""
     rows = await snapshot.rows(_PROTECTION, (repository_id,))
-    return {branch: None if kind == "unanswered" else kind is None for branch, kind in rows}
+    is_protected: dict[str, bool | None] = {}
+    for branch, suspension in rows:
+        if suspension == "unanswered":
+            is_protected[branch] = None
+        else:
+            is_protected[branch] = suspension is None
+    return is_protected
 
 
 async def last_unconfirmed_at(snapshot: Snapshot, repository_id: str) -> int:

@@ -154,8 +154,10 @@ def _refusal_by_definition(who: Approver, terms: ApprovalTerms, *, has_demands: 
         message = (
             f"{who.name} started this run or one that led to it, or had a shell there, so somebody else must decide"
         )
-        hint = "stop it with pistage cancel; to let users approve their own runs, set `self: true` in `approve`"
-        hint = _ASK_ANOTHER if has_demands else hint
+        if has_demands:  # `self: true` would not help
+            hint = _ASK_ANOTHER
+        else:
+            hint = "stop it with pistage cancel; to let users approve their own runs, set `self: true` in `approve`"
     else:
         return None
     return PistageError(Code.FORBIDDEN, message, hint=hint)
@@ -176,7 +178,7 @@ def needs_second_person(terms: ApprovalTerms, demands: Mapping[str, Sequence[str
 
 
 def names_one_user(by: Sequence[str]) -> bool:
-    """Return whether a list of approvers leaves no room for a second one."""
+    """Return whether a list of approvers names exactly one user and no role or group, so no second one can approve."""
     return len(set(by)) == 1 and not by[0].startswith((_ROLE, GROUP))
 
 
@@ -190,16 +192,16 @@ def describe_demander(key: str) -> str:
     return f"the {'environment' if key.startswith(ENVIRONMENT) else 'secret'} {key.removeprefix(ENVIRONMENT)!r}"
 
 
-def _stored_demand_text(secret: str, approved_by: Sequence[str]) -> str:
+def _stored_demand_text(key: str, approved_by: Sequence[str]) -> str:
     """Return the sentence that the state machine stores to explain whose approval a secret or environment requires.
 
     All masters must produce the same text, so its wording cannot change. `describe_secret_requirement` returns the
-    wording for display.
+    wording for display. `key` is a key of `demands`.
     """
-    if secret.startswith(ENVIRONMENT):
+    if key.startswith(ENVIRONMENT):
         whom = f"{_one_of(approved_by)}, excluding users who started the run"
-        return f"{describe_demander(secret)} requires approval by {whom}"
-    return f"the secret {secret!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
+        return f"{describe_demander(key)} requires approval by {whom}"
+    return f"the secret {key!r} demands an approval by {_one_of(approved_by)}, other than who started the run"
 
 
 def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, has_people: bool) -> str:
@@ -208,7 +210,7 @@ def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, 
     if terms.starters and not terms.allows_self:
         whom += f" (not {_one_of(terms.starters)})"
     parts = [f"waits for an approval{whom if has_people else ''}"]
-    parts += (_stored_demand_text(*one) for one in demands.items())
+    parts += (_stored_demand_text(key, approved_by) for key, approved_by in demands.items())
     return "; ".join(parts)[: limits.REASON_CHARS_MAX]
 
 
@@ -234,7 +236,9 @@ def approve_command(project: str, pipeline: str, number: int, task: str) -> str:
     """Return the `pistage approve` command line that approves a task."""
     what = f"{pipeline}#{number}/{task}"
     flags = [] if project == DEFAULT_PROJECT else ["--project", project]
-    return shlex.join(["pistage", "approve", *flags, *(["--"] if what.startswith("-") else []), what])
+    if what.startswith("-"):  # keep it from being read as an option
+        flags.append("--")
+    return shlex.join(["pistage", "approve", *flags, what])
 
 
 def variables_of(approver: str, inputs: Mapping[str, str]) -> dict[str, str]:

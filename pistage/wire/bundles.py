@@ -5,8 +5,8 @@ block starts a new one, so an unchanged large file produces the same blocks agai
 blocks. The root lists both kinds of blocks, and its digest identifies the bundle. No block exceeds `BLOCK_BYTES_MAX`
 bytes.
 
-Links that point outside an artifact are in the root itself. Versions before 0.6.0 create every listed link without a
-check, but ignore that part of the root.
+Links that point outside an artifact ("outer links") are stored in the root, and not among the entries. Versions before
+0.6.0 would create any link among the entries without checking it, whereas they ignore that part of the root.
 """
 
 from __future__ import annotations
@@ -113,12 +113,13 @@ class BundleRoot(Frozen):
 
     def pack(self) -> bytes:
         """Serialize this top-level index of an artifact or cache, so that it can be stored as a single block."""
-        lists = [[[one.digest, one.length] for one in blocks] for blocks in (self.contents, self.entries)]
+        contents = [[one.digest, one.length] for one in self.contents]
+        entries = [[one.digest, one.length] for one in self.entries]
         rest = [_bytes(self.top), self.outer_links, self.keeps_times]
         # Omit empty optional fields at the end, so that a root without them has the same digest as in earlier releases.
         while rest and not rest[-1]:
             rest.pop()
-        packed = pack_value([_VERSION, *lists, self.files, self.size, *rest])
+        packed = pack_value([_VERSION, contents, entries, self.files, self.size, *rest])
         if len(packed) > BLOCK_BYTES_MAX:
             raise PistageError(Code.INVALID, f"an artifact or cache of {self.size} bytes is too large")
         return packed
@@ -150,7 +151,7 @@ def unpack_root(packed: bytes) -> BundleRoot:
                 size=size,
                 top=top,
                 outer_links=links,
-                keeps_times=rest[2:3] == [True],
+                keeps_times=rest[2:3] == [True],  # the slice is empty if the field is omitted
             )
         case _:
             raise _damaged()
@@ -225,6 +226,7 @@ def _has_entry_below_a_leaf(entries: Sequence[BundleEntry]) -> bool:
 
 
 def _row(entry: BundleEntry) -> list[Any]:
+    """Return the fields of a `_Row` as a list. The time is clamped to a signed 64-bit integer."""
     mtime_ns = min(max(entry.mtime_ns, -_TIME_MAX_NS), _TIME_MAX_NS - 1)
     row: list[Any] = [_bytes(entry.path), int(entry.kind), entry.mode, mtime_ns, entry.size]
     return [*row, _bytes(entry.target)] if entry.kind is FileKind.LINK else row

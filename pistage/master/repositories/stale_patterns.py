@@ -3,6 +3,9 @@
 A pattern is stale if it matched files when the task last passed, but matches none in the current commit. This usually
 means that a directory has moved. A task that discovers its tests would then pass without running any, and a task with
 `paths` would be skipped from then on.
+
+A "pass" is the record of a task's latest success. `key` names the pipeline key that has the patterns: `paths`,
+`on.paths` or `reuse.paths`. A pattern is "empty" if it matches no file.
 """
 
 from __future__ import annotations
@@ -38,6 +41,7 @@ class StalePatterns:
         self._git = git
         self._passes = passes
         self._retry_of = retry_of
+        # The results of `list_earlier_files`, by its arguments.
         self._earlier: dict[tuple[str, str | None], CommitFiles | PistageError] = {}
         self.selecting: dict[str, tuple[str, ...]] = {}  # by task, the patterns that `failures` found to select files
 
@@ -48,10 +52,11 @@ class StalePatterns:
         pattern is an error if it matched files in the commit where the task last passed. If that earlier commit cannot
         be read, the list of matching patterns that was recorded at the time is used instead.
         """
-        # A task without a pass of its own is normally compared with another task's pass. These runs never record a
-        # pass, so a task that runs only in them would be compared that way forever. Use only its own passes.
-        records_none = self._git.event is GitEvent.MANUAL or (self._git.event is GitEvent.SCHEDULE and key == "paths")
-        passes = [one for one in self._passes if one.task == task or not records_none]
+        # A task without a pass of its own is normally compared with another task's pass. But manual runs record no
+        # passes, nor do scheduled runs for `paths`. A task that runs only in them would be compared that way forever.
+        event = self._git.event
+        uses_only_own = event is GitEvent.MANUAL or (event is GitEvent.SCHEDULE and key == "paths")
+        passes = [one for one in self._passes if one.task == task] if uses_only_own else list(self._passes)
         for last, suspects in passes_to_compare(passes, task, empty).items():
             try:
                 earlier_files = await self._files_at(last)
@@ -85,20 +90,22 @@ class StalePatterns:
 
         Return an error message for each task that must fail.
 
-        `files` lists the files of the run's commit, or is the error that prevented listing them. `paths` comes
-        from `filters_of`. A stale pattern of one matrix job fails the whole matrix.
+        `files` lists the files of the run's commit, or is the error that prevented listing them. `paths` comes from
+        `filters_of`, and maps each task to its lists of patterns. A matrix can have a list for each job, and a stale
+        pattern in one of them fails the whole matrix.
         """
-        found: dict[str, str] = {}
-        selecting: defaultdict[str, dict[str, None]] = defaultdict(dict)
-        for task, patterns in ((task, one) for task, lists in paths.items() for one in lists):
+        found: dict[str, str] = {}  # each task's first error, or ""
+        selecting: defaultdict[str, dict[str, None]] = defaultdict(dict)  # the inner dicts are ordered sets
+        for task, lists in paths.items():
             key = "on.paths" if task == WHOLE_FILE else "paths"
-            try:
-                empty = await asyncio.to_thread(_unless_failed(files).empty_patterns, patterns)
-            except PistageError as problem:
-                found[task] = found.get(task) or self.failure_if_unknown(key, patterns, problem)
-            else:
-                selecting[task] |= dict.fromkeys(checked_patterns(patterns, without=empty))
-                found[task] = found.get(task) or await self.failure(key, task, patterns, empty)
+            for patterns in lists:
+                try:
+                    empty = await asyncio.to_thread(_unless_failed(files).empty_patterns, patterns)
+                except PistageError as problem:
+                    found[task] = found.get(task) or self.failure_if_unknown(key, patterns, problem)
+                else:
+                    selecting[task] |= dict.fromkeys(checked_patterns(patterns, without=empty))
+                    found[task] = found.get(task) or await self.failure(key, task, patterns, empty)
         self.selecting = {task: tuple(patterns) for task, patterns in selecting.items()}
         return {task: failure for task, failure in found.items() if failure}
 

@@ -45,7 +45,7 @@ class ContentDigests:
     Methods raise PistageError.
 
     Commits and artifacts are immutable, so their digests are cached. The callback `opened_trees` returns the local
-    working trees that may be read.
+    working trees that may be read. Its default returns none.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class ContentDigests:
         self._bundles = bundles
         self._history_of = history_of
         self._opened_trees = opened_trees
-        self._recent: BoundedCache[str] = BoundedCache(_RECENT_BYTES)
+        self._recent: BoundedCache[str] = BoundedCache(_RECENT_BYTES)  # the results of `of_bundle`
         self._selections: BoundedCache[SelectedFiles] = BoundedCache(_RECENT_BYTES)
 
     async def of_commit(self, repository: StoredRepository, commit: str, wanted: Sequence[Patterns]) -> list[str]:
@@ -107,8 +107,8 @@ class ContentDigests:
         """Like `changed`, for the differences between the commit `old` and the uploaded tree of `git`."""
         assert git.remote is not None, "the run has no uploaded tree"
         listed = await read_listing(self._bundles, git.remote.bundle)
-        tree = UploadedCommit(listed, self._history_of(repository).without_fetches(), git)
-        paths = await tree.changed_paths(old, git.commit, from_merge_base=False) or ()
+        uploaded = UploadedCommit(listed, self._history_of(repository).without_fetches(), git)
+        paths = await uploaded.changed_paths(old, git.commit, from_merge_base=False) or ()
         return await asyncio.to_thread(_among, paths, patterns)
 
     async def paths_in(self, repository: StoredRepository, commit: str) -> list[str]:
@@ -142,14 +142,16 @@ class ContentDigests:
         if top not in self._opened_trees():
             raise PistageError(Code.FORBIDDEN, "`pistage run` has not opened this working tree")
         found: dict[str, str] = {}
-        prefixes = [""]
+        prefixes = [""]  # the directory of each repository below `top`, starting with the main one
         try:
             for prefix in prefixes:  # the list grows as submodules are found
                 listed = await tree.list_tree(partial(run_git_in_tree, Path(top, prefix), timeout_s=COMMAND_S))
                 files = await asyncio.to_thread(list, tree.working_files(Path(top, prefix), listed))
                 found |= await asyncio.to_thread(_digests_of, top, prefix, files, patterns)
-                linked = (prefix + one.path for one in files if one.mode == tree.SUBMODULE and has_submodules)
-                prefixes += [f"{path}/" for path in linked if Path(top, path, ".git").exists()]  # noqa: ASYNC240 - rare
+                if has_submodules:
+                    submodules = [prefix + one.path for one in files if one.mode == tree.SUBMODULE]
+                    cloned = [path for path in submodules if Path(top, path, ".git").exists()]  # noqa: ASYNC240 - rare
+                    prefixes += [f"{path}/" for path in cloned]
         except OSError as error:
             raise PistageError(Code.UNAVAILABLE, f"a file cannot be read: {error.strerror}") from None
         return found
@@ -163,7 +165,7 @@ class ContentDigests:
         if known is None:
             root = await self._bundles.root(bundle)
             digest = hashlib.sha256(b"".join(block.digest for block in root.contents))
-            for number in range(len(root.entries)):
+            for number in range(len(root.entries)):  # the file list is stored in blocks
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.entries(root, number)))
             if root.outer_links:
                 digest.update(await asyncio.to_thread(_without_times, await self._bundles.outer_links(root)))
@@ -177,8 +179,9 @@ class ContentDigests:
         """Return the digests of the artifacts that a task receives, by destination directory."""
         found: dict[str, str] = {}
         for one in stored:  # several artifacts may share one directory
-            # A bundle's names are relative to its top directory, which is where the files go if they keep their paths.
+            # With a `source`, the files return to their original directory, `top`, so that is an input too.
             top = ascii((await self._bundles.root(one.bundle)).top) if one.source else ""
+            # From a matrix job with other values (`is_foreign`), the task gets only a part of the artifact.
             part = "only common files of " if one.is_foreign else ""
             found[one.directory] = found.get(one.directory, "") + part + top + await self.of_bundle(one.bundle)
         return found

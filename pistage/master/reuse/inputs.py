@@ -2,6 +2,9 @@
 
 A reuse key identifies a task's inputs, so that an earlier result with the same key can be used instead of running the
 task. This module collects those inputs for the tasks of a run that are due for a reuse decision.
+
+A run's files come from one of three sources: a commit, a working tree that was uploaded for a remote run
+(`git.remote`), or a local working tree that the master reads directly.
 """
 
 from __future__ import annotations
@@ -90,7 +93,7 @@ class KeyMaker:
         # By the patterns, and by whether a local working tree's submodules are included (always False for a commit).
         self._files: dict[tuple[Patterns, bool], _Files] = {}
         self._problem: PistageError | None = None  # error from reading the commit, which is not retried in this round
-        self._stale: StalePatterns | None = None
+        self._stale: StalePatterns | None = None  # compares with earlier commits; None unless the run is of a commit
         if run.repository is not None and run.git is not None and run.git.remote is None:
             list_files = partial(contents.list_earlier_files, run.repository)
             self._stale = StalePatterns(list_files, run.git, run.last_passes, retry_of=run.retry_of)
@@ -114,6 +117,7 @@ class KeyMaker:
             return (), self._stale.failure_if_unknown(key, patterns, problem)
         if self._stale is not None:
             return files.selecting, await self._stale.failure(key, pass_name, patterns, files.empty)
+        # A working tree has no earlier commit to compare with, so use the patterns that were recorded at the last pass.
         # `--fresh` skips this check, because a working tree may have switched to a branch that never had the files.
         empty = () if task.reuse.is_fresh else files.empty
         for last, suspects in passes_to_compare(self._run.last_passes, pass_name, empty).items():
@@ -172,10 +176,12 @@ class KeyMaker:
         is_of_tree = _is_of_local_tree(git)
         has_submodules = is_of_tree and task.checkout.has_submodules
         wanted = (patterns, has_submodules)
-        if wanted not in self._files and is_of_tree:
+        if wanted in self._files:
+            return self._files[wanted]
+        if is_of_tree:
             digests = await self._contents.of_tree(git.directory, patterns, has_submodules=has_submodules)
             self._files[wanted] = await asyncio.to_thread(_of_tree, digests, patterns)
-        elif wanted not in self._files:
+        else:
             await self._read_commit(git)
         return self._files[wanted]
 
@@ -183,7 +189,7 @@ class KeyMaker:
         """Fill `_files` for the patterns of all the run's tasks, from one listing of its commit or uploaded tree."""
         if self._run.repository is None:
             raise PistageError(Code.NOT_FOUND, "its repository was removed")
-        if self._problem is None:
+        if self._problem is None:  # after one failure, the same error is raised for the run's other tasks
             try:
                 if git.remote is None:
                     found = await self._contents.selections(self._run.repository, git.commit, self._run.patterns)
@@ -233,6 +239,7 @@ async def _secret_versions(snapshot: Snapshot, run: Row, position: int, task: Ta
     if run["is_untrusted"] and task.checkout is not None and task.checkout.has_submodules:
         raise PistageError(Code.FORBIDDEN, "an untrusted run gets no credentials for submodules")
     asked = names | logins
+    # `known` maps each existing secret's name to its version and the JSON of its rule.
     known = await reuse_queries.secrets(snapshot, run["project"], asked, run["id"], position) if asked else {}
     rules: dict[str, SecretRule] = {name: codec.from_json(SecretRule, rule) for name, (_, rule) in known.items()}
     if any(not rules[name].allows_untrusted for name in logins & rules.keys()):

@@ -73,8 +73,8 @@ async def list_artifacts(client: Client, *, run: str, fmt: str) -> None:
 @click.option("--json", "is_json", is_flag=True, help="Print the downloaded artifacts as JSON.")
 @connected()
 async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path | None, is_json: bool = False) -> None:
-    run = (await references.with_run(client.fetch_run, run, is_reading=True))["id"]
-    found = await _artifacts(client, run, artifact)
+    run_id = (await references.with_run(client.fetch_run, run, is_reading=True))["id"]
+    found = await _artifacts(client, run_id, artifact)
     downloaded = []
     if not found:
         raise PistageError(
@@ -82,7 +82,7 @@ async def get_artifacts(client: Client, *, run: str, artifact: str, into: Path |
         )
     for one, below in zip(found, _subdirectories(found), strict=True):
         place = (into or Path()) / below
-        saved = await client.save_artifact(run, one["task"], one["name"], place)
+        saved = await client.save_artifact(run_id, one["task"], one["name"], place)
         stdio.print_message(f"{_title(one)}: {_files(saved.files)}, {stdio.size(saved.size)}, in {place}")
         changes = {"left_out": list(saved.left_out), "renamed": list(saved.renamed)}
         downloaded.append(one | {"directory": str(place), **changes})
@@ -131,14 +131,15 @@ async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[st
 
 def _of_group(artifacts: list[dict[str, Any]], tree: TaskTree, wanted: str) -> list[dict[str, Any]]:
     """Return the artifacts that `wanted` selects as GROUP or GROUP/NAME. A group is a call or a matrix."""
+    # Both readings of `wanted` are tried: all of it as the group, and the part before its last slash.
     group, _, name = wanted.rpartition("/")
-    tasks_with_any_name = {task["name"] for task in tree.leaves(wanted)}
-    tasks_with_name = {task["name"] for task in tree.leaves(group)}
+    tasks_of_wanted = {task["name"] for task in tree.leaves(wanted)}
+    tasks_of_group = {task["name"] for task in tree.leaves(group)}
 
     def is_selected(artifact: dict[str, Any]) -> bool:
-        if artifact["task"] in tasks_with_any_name:
+        if artifact["task"] in tasks_of_wanted:
             return True
-        return artifact["task"] in tasks_with_name and artifact["name"] == name
+        return artifact["task"] in tasks_of_group and artifact["name"] == name
 
     return [one for one in artifacts if is_selected(one)]
 

@@ -73,9 +73,9 @@ class ChangedFiles:
 
     def __init__(self, commit: Commit | None) -> None:
         has_changes = commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.SCHEDULE}
-        self._paths = commit.changed if commit is not None and has_changes else None
-        self._chars = _COMPILING_CHARS + sum(len(path) + _PATH_CHARS for path in self._paths or ())
-        self._left = _MATCHING_MAX
+        self._paths = commit.changed if commit is not None and has_changes else None  # None if they are unknown
+        self._work_per_pattern_char = _COMPILING_CHARS + sum(len(path) + _PATH_CHARS for path in self._paths or ())
+        self._work_left = _MATCHING_MAX
 
     def reason_to_skip(self, paths: NameFilter | None) -> str | None:
         """Return the reason to skip a task or file with the filter `paths`, or None if it should run."""
@@ -83,8 +83,10 @@ class ChangedFiles:
 
     def matches(self, paths: NameFilter) -> bool | None:
         """Return whether a changed file passes the filter, or None if that is unknown."""
-        self._left -= self._chars * sum(map(len, paths.patterns))
-        return None if self._paths is None or self._left < 0 else paths.takes_a_file_of(self._paths)
+        self._work_left -= self._work_per_pattern_char * sum(map(len, paths.patterns))
+        if self._paths is None or self._work_left < 0:
+            return None
+        return paths.takes_a_file_of(self._paths)
 
 
 def patterns_schema() -> Schema:
@@ -108,8 +110,12 @@ def refs_field(report: DocumentReport, node: Node, label: str) -> NameFilter | N
 
 
 def pattern_nodes(node: Node) -> list[Node]:
-    """Return a node for each pattern of a filter. `*.{ts,tsx}` is two patterns; expansion stops past the limit."""
+    """Return a node for each pattern of a filter, with alternatives expanded: `*.{ts,tsx}` gives two patterns.
+
+    Once there are more patterns than a filter may have, the rest is returned unexpanded, for the caller to reject.
+    """
     found: list[Node] = []
+    # A stack with the next pattern on top. An expanded pattern goes back on it, since it may have more alternatives.
     waiting: list[Node] = list(reversed(node.items)) if isinstance(node, ListNode) else [node]
     while waiting and len(found) + len(waiting) <= limits.FILTER_PATTERNS_MAX:
         one = waiting.pop()
@@ -142,6 +148,7 @@ def _pattern(report: DocumentReport, node: Node, label: str, clean: Callable[[st
         message = f"{label} must be a pattern or a list of them, not {describe_node(node)}"
         report.slip(node, "wrong-kind", message, "write each in quotes: ['a/**', '!a/b']")
         return None
+    # `clean` validates and normalizes the pattern without its leading `!`.
     sign = NOT if node.text.startswith(NOT) else ""
     try:
         return sign + clean(node.text.removeprefix(sign))
@@ -159,7 +166,7 @@ def _checked_glob(text: str) -> str:
         raise PathPatternError("has a template", "write a plain pattern; a condition belongs in 'when'")
     if _REGEX_SYNTAX.search(text):
         raise PathPatternError("is a regular expression", "write it with *, ?, [0-9] and **, as in 'v[0-9]*'")
-    if re.search(r"\{[^{}]*,", text) or ", " in text:
+    if re.search(r"\{[^{}]*,", text) or ", " in text:  # such as `{a, b}`, which was not expanded, or `a, b`
         raise PathPatternError("contains several patterns", "write a list, with a pattern for each")
     if text.count("[") > text.count("]"):
         raise PathPatternError("has an unclosed '['", "close it, or write [[] for a literal '['")
@@ -186,7 +193,7 @@ def _ref_pattern(text: str) -> str:
 
 
 def _task_path_pattern(text: str) -> str:
-    plain = MATRIX_VALUE.sub("x", text)
+    plain = MATRIX_VALUE.sub("x", text)  # the pattern with a dummy for each matrix value
     if is_template(plain):
         raise PathPatternError("has a template", "only a matrix value can be inserted, as in 'src/{{ .matrix.name }}'")
     if any(MATRIX_VALUE.search(one) for one in CHARACTER_CLASS.findall(text)):

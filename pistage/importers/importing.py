@@ -75,26 +75,20 @@ def import_foreign_file(
     """
     if len(text) > limits.DOCUMENT_BYTES_MAX or (is_crontab(text) and text.count("\n") > _CRON_LINES_MAX):
         raise PistageError(Code.INVALID, f"{origin} is too large to be converted", hint="split it up")
-    if ".github/workflows/" in origin and all(line.strip()[:1] in {"", "#"} for line in text.splitlines()):
+    if ".github/workflows/" in origin and _has_only_comments(text):
         note = ConversionRemark(kind="dropped", at=NOT_IN_THE_DOCUMENT, message="the file has only comments")
         return [ImportedFile(name="", text="", remarks=(note,), secrets=())]
     if is_crontab(text):
-        made = []
-        names = set[str]()
-        for draft, conversion in converted_crontab(text, machine):
-            if draft["name"] in names:
-                draft["name"] += f"-{len(names) + 1}"
-            names.add(draft["name"])
-            made.append(_checked(draft["name"], draft, conversion, origin))
-        return made
+        return _import_crontab(text, origin, machine)
     conversion = Conversion(read, origin=origin, image=image)
     try:
-        root = read_gitlab(text, conversion)
+        root = read_gitlab(text, conversion)  # the tool is not known yet, and GitLab's rules are the more lenient ones
         tool = tool_of(root)
         if tool is OtherTool.GITHUB:  # read it again by stricter rules, because GitHub refuses repeated keys
             root = read_foreign(text)
     except NotConvertedError as error:
         raise PistageError(Code.INVALID, f"{origin} cannot be read: {error}") from None
+    # A file with `include` counts as GitLab's even if it was not recognized, since its jobs may all be in other files.
     if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
         message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
         raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
@@ -105,7 +99,25 @@ def import_foreign_file(
     if tool is not OtherTool.GITHUB:
         return [_checked("", draft, conversion, origin)]
     called: dict[str, ImportedFile] = {}
-    return [_with_calls("", draft, conversion, called, is_free), *called.values()]
+    top_level = _with_calls("", draft, conversion, called, is_free)  # fills in `called`
+    return [top_level, *called.values()]
+
+
+def _has_only_comments(text: str) -> bool:
+    lines = (line.strip() for line in text.splitlines())
+    return all(not line or line.startswith("#") for line in lines)
+
+
+def _import_crontab(text: str, origin: str, machine: CronMachine) -> list[ImportedFile]:
+    """Convert each entry of a crontab to a file. A name that is already taken gets a number."""
+    made = []
+    names = set[str]()
+    for draft, conversion in converted_crontab(text, machine):
+        if draft["name"] in names:
+            draft["name"] += f"-{len(names) + 1}"
+        names.add(draft["name"])
+        made.append(_checked(draft["name"], draft, conversion, origin))
+    return made
 
 
 def _with_calls(
@@ -123,13 +135,14 @@ def _with_calls(
     for task, (callee_draft, callee) in conversion.called.items():
         file_name = callee.origin.rpartition("/")[2]
         stem = re.sub(r"[^\w.-]", "-", file_name.rpartition(".")[0], flags=re.ASCII)
-        file = replace(_with_calls(f"{CALLED}/{stem}", callee_draft, callee, called, is_free), source=callee.origin)
-        file = _with_free_name(file, called, is_free)
+        converted = _with_calls(f"{CALLED}/{stem}", callee_draft, callee, called, is_free)
+        file = _with_free_name(replace(converted, source=callee.origin), called, is_free)
         called[file.name] = file
         if task in draft.get("tasks", ()):
             relative_name = file.name.removeprefix(f"{CALLED}/") if name else file.name
             draft["tasks"][task]["call"] = f"./{relative_name}.yaml"
-    # The linter looks called files up in a commit, so make one up. This file gets a placeholder path in its directory.
+    # The linter looks called files up in a commit, so make one up. The checked file needs only a path in the right
+    # directory, and gets `NAME-.yaml`. A top-level workflow that calls nothing is checked without a commit.
     files = {f".pistage/{one.name}.yaml": one.text.encode() for one in called.values()}
     git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=f".pistage/{name}-.yaml")
     commit = Commit(git=git, files=files) if name or files else None
@@ -160,16 +173,15 @@ def _checked(
     The result is linted first, and up to 20 errors are added to its `todo` key for the user to fix.
     """
     draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
-    errors = [
-        one for one in lint_pipeline(yaml_of(draft, []), actions=None, commit=commit).errors if one.code != "todo"
-    ]
-    # Of notes with the same text, keep the first.
+    lint = lint_pipeline(yaml_of(draft, comments=[]), actions=None, commit=commit)
+    errors = [one for one in lint.errors if one.code != "todo"]
+    # Of notes with the same text, keep the first: in reverse order, it is the last to be written to the dict.
     notes = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
     for error in errors[:20]:
         message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")
         notes.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
         draft.setdefault("todo", []).append(message)
-    notes.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))
+    notes.sort(key=lambda one: (one.kind != "todo", one.kind, one.at.line))  # todos first
     comments = [f"Converted from {origin} by pistage import."]
     comments += (f"{one.kind.capitalize()}: {one.message}" for one in notes if one.kind != "todo")
     tasks = draft.get("tasks", {}).values()

@@ -33,8 +33,8 @@ class Grant(Frozen):
     """
 
     account: Account
-    project: str | None
-    role: Role | None
+    project: str | None  # None for all projects
+    role: Role | None  # the highest role that the token may use; None for all of the account's rights
     ends_at: int
     is_shortened: bool
     scope: TokenScope | None = None
@@ -51,7 +51,7 @@ class Grant(Frozen):
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"
         held = _highest_role(self.account, self.project)
-        if held and self.role and held.includes(self.role):
+        if held and self.role and held.includes(self.role):  # the lower of the account's and the token's role
             return self.role
         return held
 
@@ -89,12 +89,12 @@ def grant_for(
         raise PistageError(
             Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
         )
-    if scope is not None and asked.age_s is None:
+    if scope is not None and asked.age_s is None:  # by default, a token with a scope never expires
         wanted_end = limits.TOKEN_NEVER_MS
     else:
         wanted_end = now + round(1000 * (asked.age_s or limits.TOKEN_S))
     ends_at = wanted_end
-    parent = caller.token
+    parent = caller.token  # the token with which this request was made, if any
     if parent is not None and parent.user == account.name:  # a token cannot create a stronger one for its user
         role = role or parent.role
         ends_at = min(ends_at, parent.ends_at)
@@ -129,12 +129,12 @@ def refuse_foreign_service(accounts: Mapping[str, Account], name: str, project: 
     project could add another project's account and then act in its name.
     """
     account = accounts.get(name)
-    own = accounts.get(caller.name)
-    if account is None or own is None:
+    caller_account = accounts.get(caller.name)  # None for a caller that is not a user, such as the cluster token
+    if account is None or caller_account is None:
         return
     if account.kind is not UserKind.SERVICE or project in account.roles:
         return
-    if any(own.role_in(other) is not Role.ADMIN for other in account.roles):
+    if any(caller_account.role_in(other) is not Role.ADMIN for other in account.roles):
         hint = (
             "a cluster administrator can add it here, or add another for this project: pistage user add NAME --service"
         )
@@ -154,13 +154,14 @@ def _account_for(name: str | None, caller: Caller, accounts: Mapping[str, Accoun
 def _scope_for(
     asked: TokenBody, account: Account, caller: Caller, projects: Mapping[str, Project]
 ) -> TokenScope | None:
+    """Validate the requested scope, which limits a token to one purpose, such as autoscaling. None means no scope."""
     if asked.scope != "autoscaler" and (asked.agent_labels or asked.agent_projects):
         raise PistageError(
             Code.INVALID, "only an autoscaler's token has labels and assigned projects", hint="add --scope autoscaler"
         )
     if asked.scope is None:
         return None
-    refuse_unless_permitted(caller, Permission.OPERATOR, "", projects)
+    refuse_unless_permitted(caller, Permission.OPERATOR, project="", projects=projects)  # a cluster-wide permission
     if asked.project is not None or asked.role is not None:
         raise PistageError(
             Code.INVALID, "a token with a scope has no project and no role", hint="omit --project and --role"
@@ -204,6 +205,7 @@ def _is_administered(account: Account, project: str | None, caller: Caller) -> b
 def _highest_role(account: Account, project: str | None) -> Role | None:
     """Return the account's role in `project`, or its highest role in any project if `project` is None."""
     if project is not None or account.is_operator:
+        # A cluster administrator has the same role in every project, so any project will do.
         return account.role_in(project or DEFAULT_PROJECT)
     return max(account.roles.values(), key=lambda role: role.rank, default=None)
 

@@ -65,6 +65,9 @@ class MainProcess:
 
     An "absence" is an outage of the container engine. `absences` is the number of outages that were recorded before the
     container started. Those earlier outages are ignored.
+
+    An engine can lose a container's last output if the reader is still behind shortly after the exit. The "safe time"
+    (`_safe_ns`) is when that danger ended. `_mark_possible_loss` compares it with the time of the exit.
     """
 
     def __init__(self, engine: Engine, log: ContainerLog, stream: Stream | None, *, absences: int = 0) -> None:
@@ -75,8 +78,8 @@ class MainProcess:
         self._received: dict[int, ReceivedOutput] = {}  # what arrived while attached, for stdout and stderr
         self._has_process_ended = False  # whether the process had exited when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
-        self._is_inherited = stream is None  # an earlier agent process was attached, at the latest until now
-        self._safe_ns = time.time_ns()  # from this time on, no slow agent process could make the engine lose output
+        self._is_inherited = stream is None  # an earlier agent process started the container, and was attached to it
+        self._safe_ns = time.time_ns()  # that process has gone by now; `_read_attached` sets the time for this one
         self._was_behind = False  # whether slow reading may have been blocking the engine at `_safe_ns`
         self._absences_at_start = absences
         self._absences_handled = absences  # how many outages have been ignored, dismissed or passed to the log
@@ -113,25 +116,20 @@ class MainProcess:
         is_stream_complete = await self._read_attached(sink)
         if was_attached and not is_stream_complete:
             await asyncio.sleep(_NOTICE_S)
-        # If only the engine's report of the exit is missing, wait long for it instead of reading the log needlessly.
+        # If the stream was complete and the process has ended, only the engine's report of the exit is missing. Wait
+        # long for that report, instead of reading the log needlessly.
         is_exit_expected = is_stream_complete and self._has_process_ended
         backoff = BackoffDelay(_END_DELAY_MAX_S if is_exit_expected else _END_DELAY_S, _END_DELAY_MAX_S)
         while True:
             try:
-                code = await self._end_with_stream(backoff.delay_s) if is_stream_complete else None
+                if is_stream_complete:
+                    code = await self._end_with_stream(backoff.delay_s)
+                    if code is not None:
+                        await self._mark_possible_loss(sink, is_from_log=False)
+                        return await self._exit(code)
+                    is_stream_complete = False  # the container outlived its stream, so more output may follow
+                code = await self._follow_log(sink, backoff.delay_s)
                 if code is not None:
-                    await self._mark_possible_loss(sink, is_from_log=False)
-                    return await self._exit(code)
-                # The log contains all output from the start, and the sink skips what it already has.
-                is_stream_complete = False
-                self._note_absences()
-                if not sink.is_discarding:
-                    await self._log.tell(sink)
-                code = await self._exit_code_within(backoff.delay_s)
-                if code is not None:
-                    if not sink.is_discarding:
-                        await self._log.complete(sink)
-                    await self._mark_possible_loss(sink, is_from_log=True)
                     return await self._exit(code)
                 backoff.increase()
             except EngineGoneError as gone:
@@ -141,6 +139,21 @@ class MainProcess:
                 await wait_for_engine(self._engine, gone)
             except EngineError as error:
                 raise ExecutionError(FailureClass.LOST, f"its container is gone: {error.message}") from None
+
+    async def _follow_log(self, sink: Sink, wait_s: float) -> int | None:
+        """Copy the engine's log to `sink`. Return the exit code, or None if the container still runs `wait_s` later.
+
+        The log contains all output from the start, and the sink skips what it already has.
+        """
+        self._note_absences()
+        if not sink.is_discarding:
+            await self._log.tell(sink)
+        code = await self._exit_code_within(wait_s)
+        if code is not None:
+            if not sink.is_discarding:
+                await self._log.complete(sink)
+            await self._mark_possible_loss(sink, is_from_log=True)
+        return code
 
     async def _read_attached(self, sink: Sink) -> bool:
         """Copy the container's live output from `docker attach` to `sink`, and return whether all of it is known to
@@ -191,7 +204,7 @@ class MainProcess:
         """Return whether the engine may have discarded the container's last output.
 
         `could_block` means that there was enough output to block the pipes, on an engine that closes blocked pipes.
-        Output was "read late" if reading was not safe from loss by the end of the engine's grace period after the exit.
+        The engine waits `OUTPUT_GRACE_S` after the exit. Output was "read late" if the safe time came after that.
         """
         finished_s = await self._finished_s()
         was_read_late = await self._safe_s() - finished_s > OUTPUT_GRACE_S
@@ -234,6 +247,7 @@ class MainProcess:
             self._absences_handled += 1
 
     def _note_absences(self) -> None:
+        """Tell the log of each new outage, with the output that had arrived on the attached stream before it."""
         for at_ns, _ in self._engine.absences_after(self._absences_handled):
             self._log.note_absence(at_ns, self._received)
             self._received = {}  # no client was attached when later outages started
@@ -260,6 +274,7 @@ class MainProcess:
             return None
 
     async def _exit(self, code: int) -> Exit:
+        """Convert the engine's exit code. Raise `ExecutionError` if the command itself did not cause the exit."""
         if code in _KILLED and (self._log.has_absences or self._engine.absence_count != self._absences_at_start):
             raise ExecutionError(FailureClass.LOST, "the container was killed when the engine stopped")
         if code < 0:
@@ -291,6 +306,7 @@ class MainProcess:
         has_init = bool(inspected["HostConfig"].get("Init"))
         if not has_init and is_init(main_program(inspected)):
             return False
+        # Copy the step supervisor into the container, and run its command `tell` (supervisor/container.c) as root.
         words = [supervisor.PATH, "tell", name, "init" if has_init else ""]
         try:
             await self._engine.unpack(self.container, supervisor.archive(self._engine.architecture))
@@ -339,7 +355,9 @@ class ContainerUsage:
             return None
         inspected = await self._engine.inspect(self._container) or {}
         cgroup = Cgroup(int(inspected["State"]["Pid"]))
-        return cgroup if self._container in cgroup.paths and cgroup.usage() is not None else None
+        # In another PID namespace, that id can belong to any process. A container's cgroup has its id in the path.
+        is_of_container = self._container in cgroup.paths
+        return cgroup if is_of_container and cgroup.usage() is not None else None
 
     async def _fetch(self) -> StepUsage:
         query = {"stream": "false", "one-shot": "true"}

@@ -138,7 +138,7 @@ class OciExecutor:
         )
 
     async def engine_identity(self, image: str) -> str:
-        return (await self._images.ensure(image, None)).id
+        return (await self._images.ensure(image, None)).id  # without registry credentials
 
     def gateway(self) -> AttemptGateway:
         store = self._machine.images.gateway
@@ -147,10 +147,8 @@ class OciExecutor:
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         running = self._containers.command(context.id, command.key)
-        if self._notes.is_inherited and (
-            self._notes.read(_STARTED + command.key) or self._containers.named(context.id).has_spool(command.key)
-        ):
-            return running  # the command was started before the agent restarted
+        if self._was_started_before_restart(context, command):
+            return running
         command, before = await self._prepared(context, command)
         await self._forward_ports(context)
         image = await self._image(context)
@@ -162,6 +160,16 @@ class OciExecutor:
         await running.start(words, env, workdir=command.workdir, stdin=command.input, before=before)
         self._notes.write(_STARTED + command.key, True)
         return running
+
+    def _was_started_before_restart(self, context: Context, command: StepCommand) -> bool:
+        """Return whether an earlier agent process has started the command.
+
+        The journal records a start only afterwards, so the command's spooled output counts as proof too.
+        """
+        if not self._notes.is_inherited:
+            return False
+        is_recorded = self._notes.read(_STARTED + command.key)
+        return bool(is_recorded or self._containers.named(context.id).has_spool(command.key))
 
     async def _forward_ports(self, context: Context) -> None:
         """Make the ports of the task's services reachable on localhost in a step container (`context`).
@@ -212,17 +220,22 @@ class OciExecutor:
         """
         container = await self._containers.opened(context.id, partial(self._make, context))
         if not self._containers.is_used(context.id):
-            image = (await self._image(context)).configuration
-            owner = owner_of(step.user or image.user for step in self._assign.task.steps_in(context))
-            own = [*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context)]
-            workdirs = [step.workdir for step in self._assign.task.steps_in(context)]
-            # The workspace is marked in the same call as the working directories, and then split off again.
-            *workdirs, workspace = await self._marked_if_private(context, [*workdirs, WORKSPACE])
-            workdirs += tools_directories(step.tools for step in self._assign.task.steps_in(context))
-            orders = directory_orders(self._assign.task, context, owner, [*own, workspace], workdirs)
-            image_volumes_order = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
-            await container.carry_out(*orders, image_volumes_order)
+            await self._create_directories(context, container)
         return container
+
+    async def _create_directories(self, context: Context, container: OciContainer) -> None:
+        """Create the workspace, the volumes' directories and the working directories, for the users of the steps."""
+        image = (await self._image(context)).configuration
+        steps = list(self._assign.task.steps_in(context))
+        owner = owner_of(step.user or image.user for step in steps)
+        volumes = [*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context)]
+        planned_workdirs = [step.workdir for step in steps]
+        # The workspace is marked in the same call as the working directories, and then split off again.
+        *workdirs, workspace = await self._marked_if_private(context, [*planned_workdirs, WORKSPACE])
+        workdirs += tools_directories(step.tools for step in steps)
+        orders = directory_orders(self._assign.task, context, owner, [*volumes, workspace], workdirs)
+        image_volumes_order = order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, *image.volumes)
+        await container.carry_out(*orders, image_volumes_order)
 
     async def _make(self, context: Context, container: OciContainer) -> None:
         """Start a step container, with its script packages and tools mounted."""
@@ -238,15 +251,15 @@ class OciExecutor:
         with self.pulls.time_pull_or_start(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
             options = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
-            if reaches_engine(self._assign.task, context) and engine_of(self._assign.task) is None:
-                # The task has no engine of its own, so it uses a warm builder's. The journal names no builder if the
-                # attempt was cancelled early.
-                builder = self._notes.read(BUILDER) or self._assign.attempt_id
-                await container.start(image, with_socket(options, self._machine, builder), None)
-            elif reaches_engine(self._assign.task, context):
+            if not reaches_engine(self._assign.task, context):
+                await container.start(image, options, self._networks(context))
+            elif engine_of(self._assign.task) is not None:
                 await self.private_engine().start_client(container, image, options)
             else:
-                await container.start(image, options, self._networks(context))
+                # The task has no Docker engine of its own, so it uses that of a builder which the agent keeps running.
+                # The journal names no builder if the attempt was cancelled early.
+                builder = self._notes.read(BUILDER) or self._assign.attempt_id
+                await container.start(image, with_socket(options, self._machine, builder), networks=None)
 
     def _networks(self, context: Context) -> JoinedNetworks:
         """Return the name and aliases of each network that a container joins. Raises ExecutionError if unsupported."""
@@ -261,7 +274,10 @@ class OciExecutor:
                 what = "is external" if network.is_external else f"has the driver {network.driver!r}"
                 reason = f"the network {network.name!r} {what}: the oci runtime supports only a run's own bridges"
                 raise ExecutionError(FailureClass.REFUSED, reason)
-        return [*joined, (self._containers.network, ())] if self._services else joined
+        if not self._services:
+            return joined
+        services_network = (self._containers.network, ())  # joined without aliases
+        return [*joined, services_network]
 
     async def forget_secrets(self, context: Context, command: StepCommand) -> None:
         await self._containers.named(context.id).carry_out(*secret_removals(command))
@@ -295,11 +311,12 @@ class OciExecutor:
                 self.pulls.time_pull_or_start(Phase.CONTAINER),
                 mounts_of(self._machine, self._assign, context) as mounts,
             ):
-                below = [one for one in mounts if f"{one.target}/".startswith(f"{WORKSPACE}/")]
-                await container.start(await self._image(context), OciContainerOptions(mounts=below), None)
-            own = [one for one in own_volumes(self._assign, context) if f"{one}/".startswith(f"{WORKSPACE}/")]
+                options = OciContainerOptions(mounts=[one for one in mounts if _is_in_workspace(one.target)])
+                await container.start(await self._image(context), options, networks=None)
+            own = [one for one in own_volumes(self._assign, context) if _is_in_workspace(one)]
             owner = owner_of(one.user or user for one in self._assign.task.steps_in(context))
             own += await self._marked_if_private(context, [WORKSPACE])
+            # The format is `OWNER DIRECTORY… -- OWN…`, and the first list is empty here.
             await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own))
 
         helper = self._containers.named(_FILES)
@@ -352,3 +369,7 @@ class OciExecutor:
             self._commands.pop().let_go()
         await self._containers.remove()
         self._packages.shelf.let_go(self._assign.attempt_id)
+
+
+def _is_in_workspace(path: str) -> bool:
+    return path == WORKSPACE or path.startswith(f"{WORKSPACE}/")

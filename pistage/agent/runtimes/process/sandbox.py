@@ -119,15 +119,16 @@ class SandboxExecutor(ProcessExecutor):
         return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
 
     def _bundle_mounts(self) -> list[tuple[Path, str, bool]]:
-        return [(self._ca_bundle, CA_BUNDLE, True)] if self.provisions.ca_bundle else []
+        return [_read_only(self._ca_bundle, CA_BUNDLE)] if self.provisions.ca_bundle else []
 
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
         # The sandbox launcher runs outside the sandbox, so it must not be affected by the step's PATH or LD_PRELOAD.
-        # The variables are therefore passed under numbered names, and renamed inside.
+        # The variables are therefore passed under numbered names, and renamed inside. For example, the supervisor's
+        # `rename 2 PATH HOME make` renames V0 to PATH and V1 to HOME, and then runs `make`.
         variables = _variables_of(command)
         env = {"PATH": PATH} | {f"V{number}": value for number, value in enumerate(variables.values())}
-        words = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]
-        words = [*FILTER_WAIT_ARGV, *_in_directory(command.workdir, words)]
+        renaming = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]
+        words = [*FILTER_WAIT_ARGV, *_in_directory(command.workdir, renaming)]
         spec = ProcessSpec(
             argv=self._wrapper(self._mounts_of(directory, context, command), words),
             env=env | FILTER_WAIT_VARIABLES,
@@ -147,14 +148,15 @@ class SandboxExecutor(ProcessExecutor):
         return ShellLauncher(pipes=pipes, env=_variables_of(command), workdir=".")
 
     def _mounts_of(self, directory: Path, context: Context, command: StepCommand) -> SandboxMounts:
-        binds = [(source, target, True) for source, target in command.binds]
-        binds.append((supervisor.of_this_machine(), supervisor.PATH, True))
+        """Return all mounts of a command's sandbox: the planned volumes, and the files that the agent provides."""
+        binds = [_read_only(source, target) for source, target in command.binds]
+        binds.append(_read_only(supervisor.of_this_machine(), supervisor.PATH))
         if command.summary_of:
-            binds.append((directory / SUMMARIES, self.summaries_path(directory), False))
+            binds.append(_writable(directory / SUMMARIES, self.summaries_path(directory)))
         if command.outputs is not None:
-            binds.append((command.outputs, output_files.DIRECTORY, False))
+            binds.append(_writable(command.outputs, output_files.DIRECTORY))
         if command.variables is not None:
-            binds.append((command.variables, output_files.variables_directory(command.variables_of), False))
+            binds.append(_writable(command.variables, output_files.variables_directory(command.variables_of)))
         return SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds, *self._bundle_mounts()])
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
@@ -188,6 +190,7 @@ class SandboxExecutor(ProcessExecutor):
         return replace(command, env={**command.env, **paths}, binds=(*command.binds, (directory, _SECRETS)))
 
     def _mounts(self, context: Context) -> list[tuple[Path, str, bool]]:
+        """Return the mounts that the plan gives to `context`, and create the directories of its volumes."""
         numbers = {volume.name: number for number, volume in self._assign.numbered_volumes}
         mounts = []
         for mount in context.mounts:
@@ -216,6 +219,14 @@ class SandboxExecutor(ProcessExecutor):
         yield any(volume.is_external for volume in self._assign.volumes), "external volumes need containers"
         yield any(context.resources.gpus for context in contexts), "a sandbox cannot use GPUs"
         yield self._needs_user(), "a sandbox has one user only: `user` needs containers"
+
+
+def _read_only(source: Path, target: str) -> tuple[Path, str, bool]:
+    return source, target, True
+
+
+def _writable(source: Path, target: str) -> tuple[Path, str, bool]:
+    return source, target, False
 
 
 def _variables_of(command: StepCommand) -> dict[str, str]:

@@ -104,19 +104,23 @@ def _approvers_of(waiting: Any) -> str:
     The pipeline, the environment and each secret that the task uses can have a list of approvers. An approver must be
     on all of these lists.
     """
-    lists = dict.fromkeys(", ".join(by) for by in (waiting["by"], *waiting.get("demands", {}).values()) if by)
-    if len(lists) > 1:
-        return " and ".join(f"({one})" for one in lists)
-    return next(iter(lists), "") or "role:runner"
+    # `by` is the pipeline's list, and `demands` has those of the environment and the secrets.
+    all_lists = (waiting["by"], *waiting.get("demands", {}).values())
+    texts = list(dict.fromkeys(", ".join(names) for names in all_lists if names))
+    if len(texts) > 1:
+        return " and ".join(f"({one})" for one in texts)
+    only_text = texts[0] if texts else ""
+    return only_text or "role:runner"  # without any list, whoever may start runs can approve
 
 
 def _message_of(waiting: Any) -> str:
-    first = waiting.get("first_approver")
+    """Return the approval's message, after any notes in parentheses that the approver should know."""
+    first = waiting.get("first_approver")  # set if two approvals are needed, and one has been given
     notes = [
         "debugged" if waiting.get("debugged") else "",
-        waiting.get("unknown_starter"),
+        waiting.get("unknown_starter"),  # why it is not known who started the run
         f"approved by {first}" if first else "",
-        waiting.get("shortage"),
+        waiting.get("shortage"),  # says that too few users can approve
     ]
     return "".join(f"({note}) " for note in notes if note) + str(waiting["message"])
 
@@ -165,6 +169,7 @@ def _naming_the_option() -> Iterator[None]:
 
 
 def _only_waiting(run: Run) -> str:
+    """Return the name of the task that waits for approval. Raise PistageError unless there is exactly one."""
     title = references.title_of(run)
     names = run.get("awaits_approval") or []
     if not names:

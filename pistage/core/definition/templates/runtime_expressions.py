@@ -133,14 +133,13 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
     In a called pipeline, a template names a task by its name in that file. The result has the task's full name in the
     run instead, which includes the call.
     """
-    if late.is_structure:
-        return
-    for path in paths_in(parse_template(late.template, Fuel()).segments):
-        is_of_call_item = path[0] == MATRIX and late.reads_item  # not the task's own matrix, so it is left out
-        if path[0] == NEEDS and late.call and len(path) > 1:
-            yield NEEDS, member_name(late.call, path[1]), *path[2:]
-        elif not is_of_call_item:
-            yield path
+    if not late.is_structure:  # a structure has templates only in its inner values
+        for path in paths_in(parse_template(late.template, Fuel()).segments):
+            is_of_call_item = path[0] == MATRIX and late.reads_item  # not the task's own matrix, so it is left out
+            if path[0] == NEEDS and late.call and len(path) > 1:
+                yield NEEDS, member_name(late.call, path[1]), *path[2:]
+            elif not is_of_call_item:
+                yield path
     for inner in late.late.values():
         yield from paths_read_by(inner)
 

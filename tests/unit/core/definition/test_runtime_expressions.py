@@ -13,6 +13,7 @@ from pistage.core.codec import from_json, to_json
 from pistage.core.definition import lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolve_task
 from pistage.core.definition.readers.outputs import values_in
+from pistage.core.definition.templates.runtime_expressions import paths_read_by
 from pistage.core.model import State
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Constraint, Plan, Step, Task
@@ -260,3 +261,9 @@ def test_crlf_counts_as_a_newline_in_outputs() -> None:
     files = {"version": b"a\r\nb\r\n", "rows": b"7\r\n", "names": b"users\r\n\r\nbills\r\n"}
     left = values_in(plan_of(BUILD).task_of("build").outputs, files)
     assert json.loads(left.text) == {"version": "a\r\nb", "rows": 7, "names": ["users", "bills"]}
+
+
+def test_matrix_list_reads_an_output_in_one_of_its_items() -> None:
+    task = use_of(matrix={"version": ["plain", VERSION]})
+    [late] = [one.text for one in task.late if one.text.is_structure]
+    assert list(paths_read_by(late)) == [("needs", "build", "outputs", "version")]

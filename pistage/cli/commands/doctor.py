@@ -289,7 +289,7 @@ async def _user_checks(client: Client, chosen: str | None) -> list[Check]:
 
 
 async def _project_checks(client: Client, project: str, accessible: Sequence[str]) -> list[Check]:
-    """Check the rights, expiries and strictness of `project`, and the Git providers of all `accessible` projects."""
+    """Check `project`'s rights, expiries and strictness, and the Git providers of the first `accessible` projects."""
     strictness = await fetch_strictness(client, project)
     checks = [Check(name="rights", verdict="note", text=one) for one in strictness.get("warnings", ())]
     stops = await _stops(client, project)

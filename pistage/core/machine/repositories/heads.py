@@ -90,7 +90,7 @@ def _note(tx: Transaction, repository: StoredRepository, command: c.NoteReposito
         tx.db.execute(_SET_PIPELINES, (codec.canonical_json(command.pipelines), repository.id))
     if command.has_caught_up and repository.is_restored:
         _claim_skips(tx, repository)
-    if command.cause:  # a webhook delivery that updated no ref
+    if command.cause:  # an event that updated no ref, such as a webhook delivery or a refused schedule
         no_move = c.HeadMove(ref="", before="", after="", reason=command.reason)
         _record_event(tx, repository, command.cause, no_move)
 

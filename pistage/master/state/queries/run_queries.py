@@ -143,7 +143,7 @@ class RunToRetry(Frozen):
 async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     """Load the state and tasks of a run to be retried. The run must exist."""
     [run] = await snapshot.rows("SELECT name, number, state FROM run WHERE id = ?", (run_id,))
-    # A matrix job has an empty `spec`, so its `files` is NULL.
+    # A matrix job without a plan of its own has an empty `spec`, so its `files` is NULL.
     rows = await snapshot.rows(
         f"SELECT name, state, needs, gang, is_skip_planned, {MATRIX_NAME} AS leg_of, {IS_REPLACED} AS is_replaced,"
         f" {CALL_NAME} AS called_by,"

@@ -126,7 +126,7 @@ def pauses_of(row: Row) -> dict[PauseKind, str]:
     reasons: dict[PauseKind, str] = {}
     if row["freeze_reason"]:
         reasons[PauseKind.FREEZE] = f"frozen by {row['frozen_by']}: {row['freeze_reason']}"
-    if not row["is_known"]:  # no deployment has started since a backup was restored
+    if not row["is_known"]:  # a backup was restored, and the pause that follows has not ended
         reasons[PauseKind.RESTORE] = "paused by a restore"
     if row["rollback_run"]:
         reasons[PauseKind.ROLLBACK] = f"paused by the rollback {row['rollback_run']}"

@@ -235,8 +235,8 @@ class ForgeHttp:
             Requester.current().is_redirected = True
             answer = await self._exchange(method, new_prefix + path[repository.end() :], headers, body)
         is_refused = answer.status >= 300 and not (etag and answer.status == 304)
-        message = _error_message_in(answer.body, token) if is_refused else ""
-        pause_s = _pause_after(answer, message)
+        provider_error = _error_message_in(answer.body, token) if is_refused else ""
+        pause_s = _pause_after(answer, provider_error)
         if pauses:
             self._note_limit(answer, pause_s)
         if pause_s and answer.status in {403, 429}:
@@ -244,7 +244,7 @@ class ForgeHttp:
         if is_refused:
             challenge = answer.headers.get("WWW-Authenticate", "")
             raise ForgeRefusalError(
-                self._origin, f"{method} {_without_query(path)}", answer.status, message, challenge=challenge
+                self._origin, f"{method} {_without_query(path)}", answer.status, provider_error, challenge=challenge
             )
         return answer
 
@@ -353,14 +353,14 @@ def _without_query(path: str) -> str:
     return path.partition("?")[0]
 
 
-def _meaning_of(status: int, message: str = "") -> tuple[Code, str | None]:
+def _meaning_of(status: int, provider_error: str = "") -> tuple[Code, str | None]:
     """Return the error code and hint for a provider's HTTP status.
 
     The code is never `unauthenticated` or `forbidden`, because a client would blame its own token.
     """
     if status < 400:
         return Code.CONFLICT, "redirects are not followed, except for a renamed repository: has the Git provider moved?"
-    if status in {400, 410} and "version" in message.lower():
+    if status in {400, 410} and "version" in provider_error.lower():
         return Code.CONFLICT, "the Git provider does not support the API version that Pistage uses: upgrade Pistage"
     if status == 401:
         return Code.CONFLICT, "the credentials are wrong or have expired: give new ones with pistage forge add"
@@ -390,11 +390,11 @@ def _error_message_in(body: bytes, token: str) -> str:
     return "".join(char if char.isprintable() else " " for char in truncate_end(text, _MESSAGE_CHARS_MAX))
 
 
-def _pause_after(answer: _Answer, message: str) -> float:
+def _pause_after(answer: _Answer, provider_error: str) -> float:
     """Return how many seconds to pause requests after this response, or 0 for no pause.
 
     The first of these decides: `Retry-After` on a refusal, the reset time of a limit that is used up, or a default
-    pause if only the status or the error `message` reports a rate limit.
+    pause if only the status or `provider_error` reports a rate limit.
     """
     headers = answer.headers
     is_refused = answer.status in {403, 429}
@@ -402,7 +402,7 @@ def _pause_after(answer: _Answer, message: str) -> float:
     if pause_s is None and _limit_in(headers, "Remaining") == 0:
         reset_in_s = _reset_in(headers)
         pause_s = _PAUSE_S if reset_in_s is None else reset_in_s
-    is_rate_limited = answer.status == 429 or (is_refused and "rate limit" in message.lower())
+    is_rate_limited = answer.status == 429 or (is_refused and "rate limit" in provider_error.lower())
     if pause_s is None and is_rate_limited:
         pause_s = _PAUSE_S
     return 0.0 if pause_s is None else min(max(pause_s, 1.0), _PAUSE_MAX_S)

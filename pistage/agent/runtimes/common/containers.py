@@ -90,9 +90,14 @@ def own_check(interval_s: float, retries: int) -> HealthCheck:
 def service_environment(service: Service) -> dict[str, str]:
     """Return a service's own variables without the reserved PISTAGE_* names, and the command of its health check."""
     env = {name: value for name, value in service.env.items() if not name.startswith("PISTAGE_")}
-    if service.health is not None and service.health.command:
-        env[_CHECK_VARIABLE] = service.health.command
-    return env
+    return env | check_environment(service)
+
+
+def check_environment(service: Service) -> dict[str, str]:
+    """Return the variable that the command of `health_check_of` evaluates. Without it, the check always passes."""
+    if service.health is None or not service.health.command:
+        return {}
+    return {_CHECK_VARIABLE: service.health.command}
 
 
 def health_check_of(service: Service) -> HealthCheck | None:

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from pistage.agent.runtimes.common.containers import (
+    check_environment,
     container_argv,
     health_check_of,
     own_check,
@@ -30,6 +31,7 @@ from pistage.agent.runtimes.common.registry.documents import ImageConfiguration
 from pistage.background import running
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass, HealthCheck, Service
+from pistage.value import replace
 
 #: The command key of a service's main command.
 KEY: Final = "service"
@@ -79,7 +81,8 @@ class SupervisedService(ABC):
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
         """Start the service and wait until it is ready. See `Executor.start_service`."""
-        self.command = command or self.command
+        if command is not None:
+            self.command = replace(command, env={**command.env, **check_environment(self._service)})
         was_ready = self._notes.read(self._ready_key)
         if not was_ready:
             image = await self.image()

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from pistage.agent.runtimes.common.private_engine import SHARED
 from pistage.core.attempt_events import Finished
 from pistage.core.model import State
 from pistage.core.plans.builds import BUILT_REPOSITORY, ENGINE_IMAGE, Build, BuildValue
@@ -112,6 +113,11 @@ async def test_the_engine_runs_a_local_image_but_not_as_another_platform(
     foreign = "docker pull --platform linux/mips64le alpine:3 2>&1 | grep -o 'no match for platform'"
     work = with_docker(f"{foreign}; docker run --network none alpine:3 echo ran")
     assert await output_of(master, work) == "no match for platform\nran\n"
+
+
+async def test_steps_start_only_once_the_engine_is_ready(master: FakeMaster, agent: AgentProcess) -> None:
+    """The engine prunes its images before it is ready, which would break a pull that a step has begun."""
+    assert await output_of(master, with_docker(f"ls {SHARED}/ready")) == f"{SHARED}/ready\n"
 
 
 @nightly

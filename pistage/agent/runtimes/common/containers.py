@@ -94,7 +94,7 @@ def service_environment(service: Service) -> dict[str, str]:
 
 
 def check_environment(service: Service) -> dict[str, str]:
-    """Return the variable that the command of `health_check_of` evaluates. Without it, the check always passes."""
+    """Return the variable that the command of `health_check_of` evaluates. Without it, the check always fails."""
     if service.health is None or not service.health.command:
         return {}
     return {_CHECK_VARIABLE: service.health.command}
@@ -104,7 +104,8 @@ def health_check_of(service: Service) -> HealthCheck | None:
     """Return the pipeline's health check for a service, with a command that does not show in process arguments."""
     if service.health is None or not service.health.command:
         return service.health
-    return replace(service.health, command=f'eval "${_CHECK_VARIABLE}"')
+    # `:?` makes the shell fail if the variable is missing. An empty `eval` would succeed, and report a ready service.
+    return replace(service.health, command=f'eval "${{{_CHECK_VARIABLE}:?}}"')
 
 
 def service_command(service: Service, index: int = 0) -> StepCommand:

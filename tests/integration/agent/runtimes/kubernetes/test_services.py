@@ -44,7 +44,7 @@ async def test_service_runs_as_its_user_behind_a_port_forwarder(
         if container == "s0" and kind in {SupervisorOrder.START, SupervisorOrder.USER, SupervisorOrder.SIGNAL}
     ]
     forwards = f"{PROGRAM} forward 5433 {0x7F000001} 5432"
-    assert told == [forwards, "postgres", "serve", "postgres", '/bin/sh -c eval "$PISTAGE_CHECK"', "KILL service"]
+    assert told == [forwards, "postgres", "serve", "postgres", '/bin/sh -c eval "${PISTAGE_CHECK:?}"', "KILL service"]
     assert [words for _, _, words in cluster.orders if b"PISTAGE_CHECK=ask" in words]
     assert master.stdout(end.attempt_id, service_step(0)) == b"at work\n"
     master.check_output(end.attempt_id)

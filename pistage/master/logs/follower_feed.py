@@ -208,17 +208,21 @@ class FollowerFeed:
                     if self.last_error:
                         log.info("master=%s accepts logs again", self.node_id)
                     self.last_error = ""
+            self._sends_singly = False  # the queue is empty, so the rejected run is no longer in it
 
     def _on_refusal(self, refusal: PistageError) -> None:
         if not self.last_error:
             log.warning("master=%s does not accept logs: %s", self.node_id, refusal)
         self.last_error = str(refusal)
         self.compared_at = float("-inf")  # the follower may miss logs in the meantime, so compare again soon
-        if refusal.code is Code.INVALID:
-            # One bad run must not stop the others: send the runs one by one to find it, then skip it.
-            if self._sends_singly:
-                self.forget(self._sent_alone)
-            self._sends_singly = not self._sends_singly
+        if refusal.code is not Code.INVALID:
+            return
+        # One bad run must not stop the others: send the runs one by one to find it, then skip it.
+        if self._sends_singly:
+            self.forget(self._sent_alone)
+            self._sends_singly = False
+        else:
+            self._sends_singly = True
 
     def _next_runs(self) -> list[ReplicatedRun]:
         if self._sends_singly:

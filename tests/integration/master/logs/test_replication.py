@@ -25,7 +25,7 @@ from pistage.master.logs.follower_feed import FollowerFeed, FollowerPosition, Re
 from pistage.master.logs.run_index import RECORD_BYTES
 from pistage.master.logs.store import OutputStore
 from pistage.master.logs.writer import OutputLimits
-from pistage.wire.log_replication import Copy, CopyAnswer, Extent, Fit, RecordBatch, Survey
+from pistage.wire.log_replication import Copied, Copy, CopyAnswer, Extent, Fit, RecordBatch, Survey
 from tests.support.master.fakes import a_replica
 from tests.support.master.logs.replicas import (
     ATTEMPT,
@@ -406,3 +406,25 @@ async def test_discarding_a_run_during_a_rejected_batch_does_not_skip_other_runs
         await until(lambda: len(asked) >= 2 + is_another_due)
         assert not feed._has_due.is_set()
     assert list(feed.due) == (["other"] if is_another_due else [])
+
+
+async def test_runs_are_batched_again_after_a_rejection_that_does_not_repeat() -> None:
+    class Store:
+        async def read_batch(self, run_id: str, start: int, end: int, most: int) -> RecordBatch:
+            return RecordBatch(run_id, start, b"", b"x" * RECORD_BYTES, b"")
+
+    class Transport:
+        async def ask(self, node_id: str, question: Copy, timeout_s: float) -> CopyAnswer:
+            asked.append([batch.run_id for batch in question.batches])
+            if len(asked) == 1:
+                raise PistageError(Code.INVALID, "a record does not follow the one before it")
+            return Copied(tuple(Fit(is_taken=True, count=1) for _ in question.batches))
+
+    asked: list[list[str]] = []
+    feed = FollowerFeed("m2", 1, Store(), Transport(), timing=SHORT_WAITS, on_match=lambda run: None)  # type: ignore[arg-type]
+    async with running(feed.serve()):
+        for run_ids in (["a", "b"], ["c", "d"]):
+            for run_id in run_ids:
+                feed.offer(ReplicatedRun(run_id, count=1, positions={"m2": FollowerPosition(0)}))
+            await until(lambda: not feed.due)
+    assert asked == [["a", "b"], ["a"], ["b"], ["c", "d"]]

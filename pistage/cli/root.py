@@ -13,7 +13,8 @@ from typing import Any, Final, NamedTuple
 import click
 
 from pistage import __version__
-from pistage.cli.arguments.command_group import CommandGroup, without_leading_options
+from pistage.cli.arguments.command_group import CommandGroup
+from pistage.cli.arguments.leading_options import without_leading_options
 from pistage.cli.arguments.suggested_commands import choose_project, for_this_shell, with_project
 from pistage.cli.screen import terminal
 from pistage.cli.screen.exit_errors import INTERRUPTED, expected_error

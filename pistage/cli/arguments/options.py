@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from pistage.cli.arguments.command_group import reject_missing_value
+from pistage.cli.arguments.leading_options import reject_missing_value
 from pistage.cli.arguments.parsed import ParsedParamType
 from pistage.cli.arguments.suggested_commands import choose_project
 from pistage.config.client import ClientConfig

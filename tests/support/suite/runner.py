@@ -263,7 +263,7 @@ def _left_to_ci(*, has_nearest: bool) -> list[str]:
     nearest = "" if has_nearest else "`scripts/test --changed` adds the tests nearest to your changes, and "
     return [
         f"left to CI: the other integration tests, and the {rest} {', '.join(others)}",
-        f"{nearest}`scripts/test --all` runs everything",
+        f"{nearest}`scripts/test --all` runs all of these",
     ]
 
 

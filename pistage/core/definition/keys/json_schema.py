@@ -2,7 +2,7 @@
 
 The schema accepts every file for which `lint` reports nothing. It also accepts more, since it does not follow
 references: only `lint` checks templates, cron expressions and the names of tasks and actions. Editors that support only
-draft 7 can use it, because `$defs` is the only later feature that it needs.
+draft 7 can use it too. They ignore `dependentSchemas`, and so leave the rules that it expresses to `lint`.
 
 A key whose value is null counts as absent. `{"properties": {KEY: NULL}}` therefore means "KEY is not set", and
 `{"required": [KEY], "properties": {KEY: {"not": NULL}}}` means "KEY is set".

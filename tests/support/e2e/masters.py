@@ -135,7 +135,7 @@ class Asking:
         """Wait for this many voters, including all running masters, and no learners. Return the leader's view."""
 
         async def promoted() -> dict[str, Any] | None:
-            said = [await self.cluster(name) for name in self.masters.running]
+            said = [await self.cluster(name) for name in self.masters.running if name in self.masters.urls]
             leading = [one for one in said if one and one["node"] == one["leader"]]
             voting = [master["id"] for one in leading for master in one["masters"] if master["is_voter"]]
             is_whole = len(voting) == voters and len(leading[0]["masters"]) == voters

@@ -377,7 +377,8 @@ class Cluster:
                 with urllib.request.urlopen(request, timeout=30) as response:
                     return bytes(response.read())
             except urllib.error.HTTPError as error:
-                said = error.read().decode(errors="replace")
+                with error:
+                    said = error.read().decode(errors="replace")
                 if "this was not done" not in said or time.monotonic() > until:  # a busy machine causes elections
                     error.add_note(f"{method} {path}: {said}")
                     raise

@@ -55,7 +55,8 @@ async def test_large_file_is_planned_alone(monkeypatch: pytest.MonkeyPatch) -> N
     planner = CountedPlanner()
     sizes = [0, 0, 0, 100_000, 0, 0]
     await asyncio.gather(*(planner.lint(a_document("d", size=size), "") for size in sizes))
-    assert planner.hops == [1, 1, 1, 1, 2]  # the first two start immediately, one per thread
+    # The first two files start immediately, one per thread. The threads record their batches in any order.
+    assert sorted(planner.hops) == [1, 1, 1, 1, 2]
 
 
 async def test_cancelled_requests_do_not_affect_the_others() -> None:

@@ -20,6 +20,7 @@ from pistage.core.repositories.pushes import RefSpan
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH
 from pistage.wire.invitations import JOIN_PATH, parse_join_token
+from tests.support.e2e.processes import until
 from tests.support.forges.github import FakeGitHub
 from tests.support.forges.organizations import HOOK_SECRET, GitHubOrganizations, create_app
 from tests.support.forges.previews import PREVIEW
@@ -124,7 +125,7 @@ async def stop_a_preview(api: CheckedApi, forge: FakeGitHub) -> None:
             await agent.accept(assign := await agent.receive(wire.Assign))
             await agent.finish(assign)
             await agent.send(wire.AgentHeartbeat(number=0))
-    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
+    await remove_agent(api, agent.id)
     run = await ask(api, "POST", "/api/v1/environments/review%2Ffix/stop")
     await ask(api, "POST", f"/api/v1/runs/{run['id']}/cancel")
     await ask(api, "DELETE", route_of("site"))
@@ -234,7 +235,18 @@ async def deploy_and_roll_back(api: CheckedApi) -> None:
     await ask(api, "POST", f"{one}/resume", json={"kinds": ["rollback"]})
     await ask(api, "GET", one)
     await ask(api, "DELETE", one)
-    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
+    await remove_agent(api, agent.id)
+
+
+async def remove_agent(api: CheckedApi, agent_id: str) -> None:
+    """Remove an agent whose connection was closed. The master refuses until it has noticed that."""
+
+    async def is_disconnected() -> bool:
+        agents = await ask(api, "GET", "/api/v1/agents")
+        return not any(agent["is_connected"] for agent in agents["items"] if agent["id"] == agent_id)
+
+    await until(is_disconnected)
+    await ask(api, "DELETE", f"/api/v1/agents/{agent_id}")
 
 
 async def let_a_held_task_fail(api: CheckedApi) -> None:
@@ -243,7 +255,7 @@ async def let_a_held_task_fail(api: CheckedApi) -> None:
         await ask(api, "GET", f"/api/v1/runs/{assign.run_id}/why")
         await ask(api, "POST", f"/api/v1/runs/{assign.run_id}/resume", json={"task": "main", "fail": True})
         await agent.finish(assign)
-    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
+    await remove_agent(api, agent.id)
 
 
 async def open_a_shell(api: CheckedApi) -> None:
@@ -257,7 +269,7 @@ async def open_a_shell(api: CheckedApi) -> None:
             api.exchanges.seen.add("GET /api/v1/runs/{id}/shells/{shell}")
         await agent.finish(assign)
         await ask(api, "GET", f"/api/v1/runs/{assign.run_id}")
-    await ask(api, "DELETE", f"/api/v1/agents/{agent.id}")
+    await remove_agent(api, agent.id)
 
 
 async def look_at_artifacts(api: CheckedApi) -> None:

@@ -68,7 +68,8 @@ _REMOVAL_RETRY_S = 5.0
 _KILL_RETRY_S = 0.5
 _HELD_CHECK_S = 1.0  # poll interval for a task that is paused just before its timeout
 _PLACED = "placed"  # journal key: when the task's timeout started, if the attempt had to wait for capacity
-_CLEANUP = frozenset({When.ALWAYS, When.FAILURE})
+_CLEANUP = frozenset({When.ALWAYS, When.FAILURE})  # the `when` conditions of steps that still run after a timeout
+_NOT_WAITING = ""  # reported in place of a reason for waiting, to tell the masters that the wait is over
 
 
 class Runner:
@@ -77,8 +78,14 @@ class Runner:
     After an agent restart, a new runner continues the attempt from its journal entry. Steps may therefore have been
     started by an earlier agent process before `run` is called.
 
-    An attempt is "placed" once the runtime has the capacity to start it. A step is "held" while it is paused for
-    debugging. A stop is "ordered" if the agent evicted the attempt, as opposed to a failure that ended it.
+    Terms used below:
+
+    - An attempt is "placed" once the runtime has the capacity to start it.
+    - A step is "held" while it is paused for debugging.
+    - A "stop" is a request to end the attempt early, such as a cancellation or a timeout. A stop is "ordered" if it
+      comes from `evict`. A stop interrupts the code inside `self._stops.scope()` with StoppedError. That error can be
+      ignored, because the stop is remembered and later decides the result in `_result_of_steps`.
+    - The `fence` is the attempt's fencing token, a number by which the masters recognize outdated attempts.
     """
 
     is_abandoned = False  # the masters have discarded the attempt
@@ -319,12 +326,15 @@ class Runner:
             missing_volume=self._missing_volume,
             provider_wait_ms=self._provider_wait_ms,
             problem=self._secrets.problem,
-            is_returned=result.failure in self._requeued_failures and not self._steps.has_begun(self._assign.task.body),
+            is_returned=self._returns_to_queue(result),
         )
         await self._report(finished)
         # Mask the reason here. It may be truncated in the middle of a secret, which the log filter cannot know.
         reason = results.masked(result, self._masks).reason
         log.info("attempt=%s task=%s %s %s", self.attempt_id, self._assign.task.name, result.state, reason)
+
+    def _returns_to_queue(self, result: Result) -> bool:
+        return result.failure in self._requeued_failures and not self._steps.has_begun(self._assign.task.body)
 
     def _must_remove_before_report(self, result: Result, *, have_steps_failed: bool) -> bool:
         """Return whether to remove the resources before reporting `result`, which may start a retry immediately."""
@@ -467,15 +477,9 @@ class Runner:
     async def _execute(self) -> Result:
         """Wait for capacity, then prepare the task and run its steps within the task's timeout."""
         self._steps.resume_stop()
-        # A task that this agent rejects normally returns to the queue. It must not do so if the masters denied a
-        # secret, or if an earlier agent process may have started a step without recording it.
-        if self._stops.stop is None and not self._entry.is_inherited:
-            self._requeued_failures.add(FailureClass.REFUSED)
+        self._allow_requeue_if_refused()
         if self._assign.shows_pulls:
-            self._executor.pulls.tell = partial(self._report_waiting, is_pull=True)
-            # Clear the pull status, which an earlier agent process may have left by exiting during a pull.
-            if self._steps.has_begun(self._assign.task.body):
-                await self._executor.pulls.tell("")
+            await self._begin_reporting_pulls()
         self._check_engine_strings()
         await self._fetch_built_images()
         await self._wait_for_place()
@@ -489,18 +493,41 @@ class Runner:
             self._deadline.cancel()
         return self._result_of_steps(is_ok=is_ok)
 
+    def _allow_requeue_if_refused(self) -> None:
+        """Let the task return to the queue if this agent goes on to reject it, so that another agent can try it."""
+        if self._stops.stop is not None:
+            return  # the attempt is already ending, for example because the masters denied a secret
+        if self._entry.is_inherited:
+            return  # an earlier agent process may have started a step without recording it
+        self._requeued_failures.add(FailureClass.REFUSED)
+
+    async def _begin_reporting_pulls(self) -> None:
+        self._executor.pulls.tell = partial(self._report_waiting, is_pull=True)
+        # Clear the pull status, which an earlier agent process may have left by exiting during a pull.
+        if self._steps.has_begun(self._assign.task.body):
+            await self._executor.pulls.tell(_NOT_WAITING)
+
     def _result_of_steps(self, *, is_ok: bool) -> Result:
         """Choose between the result of the steps and that of a stop. `is_ok` means that the steps succeeded."""
         stop = self._stops.stop
-        if stop is not None:
-            is_timeout = stop.failure is FailureClass.TIMEOUT
-            # A stop may arrive too late to affect any step (`was_untouched`). If the steps succeeded, the attempt then
-            # succeeds. If they failed, their failure is reported in place of an eviction or a timeout, but any other
-            # stop, such as a cancellation, is reported in place of their failure.
-            ended_by_itself = self._steps.was_untouched and (is_ok or self._is_stop_ordered or is_timeout)
-            if not ended_by_itself:
-                return self._steps.after_first_failure(stop.result()) if is_timeout else stop.result()
-        return Result(state=State.SUCCEEDED, exit_code=0) if is_ok else self._steps.first_failure()
+        if stop is not None and self._stop_decides_result(stop, is_ok=is_ok):
+            if stop.failure is FailureClass.TIMEOUT:
+                return self._steps.after_first_failure(stop.result())  # also names a step that failed earlier
+            return stop.result()
+        if is_ok:
+            return Result(state=State.SUCCEEDED, exit_code=0)
+        return self._steps.first_failure()
+
+    def _stop_decides_result(self, stop: Stop, *, is_ok: bool) -> bool:
+        has_affected_steps = not self._steps.was_untouched
+        if has_affected_steps:
+            return True
+        # The stop arrived too late to affect any step, so steps that succeeded keep their result.
+        if is_ok:
+            return False
+        # A failure of the steps wins over a late eviction or timeout, but loses to other stops, such as a cancellation.
+        is_eviction_or_timeout = self._is_stop_ordered or stop.failure is FailureClass.TIMEOUT
+        return not is_eviction_or_timeout
 
     def _check_engine_strings(self) -> None:
         """Fail the attempt, before it creates anything, if a value in the task (such as a volume name) has characters
@@ -595,18 +622,15 @@ class Runner:
         if self._steps.has_begun(self._assign.task.body) or self._assign.task.only_publishes:
             return
         queue_timeout_s = self._assign.task.queue_timeout_s
-        deadline = None
-        if queue_timeout_s is not None and self._entry.read(_PLACED) is None:
-            loop_time = asyncio.get_running_loop().time()
-            waited_s = (now_ms() - self._accepted_at()) / 1000
-            deadline = loop_time + queue_timeout_s - waited_s
+        deadline = self._queue_deadline(queue_timeout_s)
         try:
             async with self._stops.scope(deadline):
                 had_to_wait = await self._executor.wait_for_place(self._report_waiting)
                 if had_to_wait:
                     self._entry.write(_PLACED, now_ms())
         except StoppedError as stopped:
-            if stopped.stop is None:  # the deadline has passed
+            has_deadline_passed = stopped.stop is None
+            if has_deadline_passed:
                 limit = results.seconds(queue_timeout_s or 0)
                 reason = f"it waited for capacity for longer than its queue_timeout of {limit}"
                 if awaited := self._wait_reason():
@@ -614,14 +638,26 @@ class Runner:
                 self._fail_at_once(ExecutionError(FailureClass.TIMEOUT, reason))
         except ExecutionError as failure:
             self._fail_at_once(failure)
-        await self._report_waiting("")
+        await self._report_waiting(_NOT_WAITING)
+
+    def _queue_deadline(self, queue_timeout_s: float | None) -> float | None:
+        """Return when the wait for capacity must end, in event loop time, or None if the wait has no limit."""
+        if queue_timeout_s is None:
+            return None
+        was_placed_earlier = self._entry.read(_PLACED) is not None
+        if was_placed_earlier:
+            return None
+        loop_time = asyncio.get_running_loop().time()
+        waited_s = (now_ms() - self._accepted_at()) / 1000
+        return loop_time + queue_timeout_s - waited_s
 
     def _wait_reason(self) -> str:
-        """Return the last reported reason for waiting, or "" if the attempt is not waiting."""
-        return next((event.reason for event in reversed(self._entry.events) if isinstance(event, AttemptWaits)), "")
+        """Return the last reported reason for waiting, or `_NOT_WAITING`."""
+        newest_first = (event.reason for event in reversed(self._entry.events) if isinstance(event, AttemptWaits))
+        return next(newest_first, _NOT_WAITING)
 
     async def _report_waiting(self, reason: str, *, is_pull: bool = False) -> None:
-        """Report why the attempt waits for capacity or for an image pull. An empty `reason` ends the wait."""
+        """Report why the attempt waits for capacity or for an image pull. `_NOT_WAITING` ends the wait."""
         reason = reason[: limits.REASON_CHARS_MAX]
         self._is_waiting_for_capacity = bool(reason) and not is_pull
         self._phases.switch(Phase.CAPACITY if self._is_waiting_for_capacity else None)
@@ -636,7 +672,7 @@ class Runner:
 
     async def _prepare(self) -> None:
         """Set up everything that the steps need: containers, mounts, files, services and the private engine."""
-        if self._assign.task.only_publishes:
+        if self._assign.task.only_publishes:  # `publish` steps need neither a container nor a workspace
             return
         # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.
         cases = _CLEANUP if self._steps.has_begun(self._assign.task.body) else NO_CASES

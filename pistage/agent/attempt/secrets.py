@@ -35,7 +35,7 @@ from pistage.wire.stored_files import pack_fields, unpack_fields
 
 # Longest time to collect a batch while the previous request is pending, for example on a slow Vault.
 _BATCH_WAIT_S: Final = 0.05
-_TOKENS = "provider tokens"  # journal key
+_TOKENS = "provider tokens"  # journal key: digests of the access tokens for the Git provider that the steps got
 _BATCH_ATTEMPTS_MAX: Final = 100
 _OUTAGE_PAUSE_S: Final = 5.0
 
@@ -49,7 +49,10 @@ async def no_secrets(_: Assign) -> Mapping[str, str]:
 
 
 def secret_fetcher(calls: MasterCalls, incarnation: str) -> FetchSecrets:
-    """Return a function that fetches secrets from the masters. All attempts of an agent process share one."""
+    """Return a function that fetches secrets from the masters. All attempts of an agent process share that function.
+
+    `incarnation` identifies this agent process to the masters.
+    """
     return _SecretCalls(calls, incarnation).fetch
 
 
@@ -82,23 +85,24 @@ class _SecretCalls:
     async def _lead_batch(self, assign: Assign) -> Mapping[str, str] | None:
         """Start a batch request for secrets, and return the secrets of the attempt `assign`.
 
-        Other attempts can join the batch until the previous request completes or a short timeout passes. Return None if
-        the batch did not fetch the secrets for `assign`. That happens, for example, if no other attempt joined, in
-        which case no request is sent.
+        Other attempts can join the batch until the previous request completes or a short timeout passes. If none joins,
+        no batch request is sent. Return None if the caller must request the secrets of `assign` separately.
         """
         batch = self._open_batch = _Together({assign.attempt_id: assign.fence})
         values: Mapping[str, Mapping[str, str]] = {}
         try:
             await wait_at_most(self._answered, _BATCH_WAIT_S)
-            if self._open_batch is batch:
-                self._open_batch = None
+            self._close_to_joiners(batch)
             if len(batch.attempts) > 1:
                 values = await self._ask_for_batch(batch)
         finally:  # if this attempt was stopped, the others send their own requests
-            if self._open_batch is batch:
-                self._open_batch = None
+            self._close_to_joiners(batch)
             batch.answer.set_result(values)
         return values.get(assign.attempt_id)
+
+    def _close_to_joiners(self, batch: _Together) -> None:
+        if self._open_batch is batch:  # a full batch may already have been replaced by a newer one
+            self._open_batch = None
 
     async def _ask_for_batch(self, batch: _Together) -> Mapping[str, Mapping[str, str]]:
         request = pack_fields(ManySecretsRequest(attempts=batch.attempts, incarnation=self._incarnation))
@@ -169,7 +173,7 @@ class AttemptSecrets:
         self._fetch_login = fetch_login
         self.is_needed = any(assign.task.secret_uses()) or bool(stored_password_names(assign.task))
         self._values: Mapping[str, str] = {}
-        self.problem = ""  # the masters' refusal, if it has a remedy
+        self.problem = ""  # set if the masters deny a request with an error that tells the user how to fix it
 
     @property
     def values(self) -> Collection[str]:
@@ -219,16 +223,23 @@ class AttemptSecrets:
             await asyncio.sleep(_OUTAGE_PAUSE_S)
 
     def check_tokens(self, entry: JournalEntry, *, has_begun: bool) -> None:
-        """Record which provider tokens the steps get. Raise ExecutionError if steps that have begun have others.
+        """Make sure that the steps' access tokens for the Git provider stay the same across an agent restart.
 
-        A restarted agent fetches the secrets again, and a different master would create a new token. The running steps
-        would still use the old token, which stays valid but could no longer be masked in their logs.
+        Before the first step (`has_begun` is false), record digests of the tokens in the journal. Once steps have
+        begun, raise ExecutionError if the tokens that were just fetched differ from the recorded ones.
+
+        They can differ because a restarted agent fetches the secrets again, and a different master creates a new token.
+        The running steps would still use the old token, which stays valid but could no longer be masked in their logs.
         """
         tokens = sorted(value for name, value in self._values.items() if name.startswith(PROVIDER_TOKEN))
         digests = [hashlib.sha256(token.encode()).hexdigest()[:16] for token in tokens]
-        if digests and not has_begun:
+        if not digests:
+            return
+        if not has_begun:
             entry.write(_TOKENS, digests)
-        elif digests and list(entry.read(_TOKENS) or ()) != digests:
+            return
+        recorded_digests = list(entry.read(_TOKENS) or ())
+        if recorded_digests != digests:
             reason = "the agent restarted without the provider token of the steps, so their logs cannot be masked"
             raise ExecutionError(FailureClass.LOST, reason)
 

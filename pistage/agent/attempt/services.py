@@ -32,9 +32,15 @@ _DRAIN_S: Final = 30.0  # time to read the rest of a service's log after killing
 
 
 class _ServiceLog(Frozen, kw_only=False):
+    """A started service container, and the asyncio task that reads its log into `output`."""
+
     command: RunningCommand
     output: StepOutput
-    reading: asyncio.Task[Exit | None]
+    reading: asyncio.Task[Exit | None]  # its result is the service's exit status, or None if reading failed
+
+    def known_exit(self) -> Exit | None:
+        """Return the service's exit status, or None if its log is still being read or could not be read."""
+        return self.reading.result() if self.reading.done() else None
 
 
 class AttemptServices:
@@ -110,15 +116,16 @@ class AttemptServices:
         try:
             if is_new and service.links:
                 await self._refuse_dangling_links(service)
-            env = {**command.env, **self._secrets.variables(service)}
+            own_env = {**command.env, **self._secrets.variables(service)}
             files = self._secrets.files(service)
             has_secrets = bool(service.secrets or self._defaults.secrets)
-            env = self._defaults.under(env, files)
+            env = self._defaults.under(own_env, files)  # adds the agent's default variables
             command = replace(command, env=env, secret_files=files, has_secrets=has_secrets, is_resumed=not is_new)
             await self._executor.start_service(index, command, partial(self._follow, index))
         except ExecutionError as failure:
             reason = failure.reason
-            if failure.failure is FailureClass.FAILURE and not reason.startswith("service "):
+            already_names_service = reason.startswith("service ")
+            if failure.failure is FailureClass.FAILURE and not already_names_service:
                 reason = f"service {service.name} could not be started: {failure.reason}"
             self._failures[index] = results.failed(failure.failure, reason)
             raise ExecutionError(failure.failure, reason) from None
@@ -169,15 +176,9 @@ class AttemptServices:
         `is_lost` means that the attempt ended with the result `lost`. In that case, only collect the messages, without
         waiting for the containers.
         """
-        if (complaints := self._entry.read(_STOPPED)) is not None:  # by an earlier agent process
+        if (complaints := self._entry.read(_STOPPED)) is not None:  # an earlier agent process stopped the services
             return list(complaints)
-        # Omit the first failure, which is already in the attempt's reason, and services that never started.
-        first_failed = min((index for index, result in self._failures.items() if result.failure), default=None)
-        omitted_prefixes = tuple(
-            f"service {service.name} "
-            for index, service in enumerate(self._task.services)
-            if index == first_failed or index not in self._logs
-        )
+        omitted_prefixes = self._prefixes_of_omitted_messages()
         messages = await self._executor.complaints()
         complaints = [self.masks.in_text(one) for one in messages if not one.startswith(omitted_prefixes)]
         if self._logs and not is_lost:
@@ -185,31 +186,50 @@ class AttemptServices:
             await all_of(self._stop(index, log) for index, log in self._logs.items())
         return complaints
 
+    def _prefixes_of_omitted_messages(self) -> tuple[str, ...]:
+        """Return the beginnings, such as "service db ", of the failure messages that `stop` leaves out.
+
+        It leaves out the first service that failed to start, because the attempt's reason already describes that
+        failure. It also leaves out the services that never started.
+        """
+        first_failed = min((index for index, result in self._failures.items() if result.failure), default=None)
+        return tuple(
+            f"service {service.name} "
+            for index, service in enumerate(self._task.services)
+            if index == first_failed or index not in self._logs
+        )
+
     async def _stop(self, index: int, log: _ServiceLog) -> None:
         """Kill one service and read the rest of its log. If the log is kept, report the service as a finished step.
 
         A service that was ready counts as succeeded, unless it has already exited with an error.
         """
         result = Result(state=State.SUCCEEDED)
-        ended = log.reading.result() if log.reading.done() else None
+        ended = log.known_exit()
         if ended is not None and ended.code:
             result = results.result_of(ended, self._task.services[index])
         with suppress(TimeoutError):
             async with asyncio.timeout(_DRAIN_S):
-                has_exited = log.reading.done() and log.reading.result() is not None
+                has_exited = log.known_exit() is not None
                 if not has_exited:
                     await log.command.signal("KILL")
                 await asyncio.wait([log.reading])
-        if not self._entry.assign.keeps_service_logs:
-            return
+        if self._entry.assign.keeps_service_logs:
+            await self._report_as_step(index, log, result)
+
+    async def _report_as_step(self, index: int, log: _ServiceLog, result_if_ready: Result) -> None:
+        """End a service's log and report the service as a finished step.
+
+        A service that never became ready is reported with the result of its start, in place of `result_if_ready`.
+        """
         was_still_reading = log.reading.cancel()
-        log.output.is_cut_off = was_still_reading or log.reading.result() is None
+        log.output.is_cut_off = was_still_reading or log.known_exit() is None
         await asyncio.wait([log.reading])
         with suppress(OutputRefusedError):  # `log.output.ends()` reports how much of the log is missing
             await log.output.complete(commands=0)
         stdout, stderr = log.output.ends()
         assign = self._entry.assign
-        result = self._failures.get(index, result)
+        result = self._failures.get(index, result_if_ready)
         await self._report(
             StepFinished(
                 at=now_ms(),

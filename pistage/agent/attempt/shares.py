@@ -41,9 +41,10 @@ _INSTALLED: Final = tuple(
 class _Prepared(Frozen):
     """The journal's record that the share has been written into the workspace."""
 
-    path: str  # of the share's file, as steps see it
-    files: str  # all matching files, separated by NUL, in Latin-1 because names need not be UTF-8
-    is_rerun: bool = False  # an agent of 0.5.0 has started the attempt with only the failed files
+    path: str  # the path of the file that lists the share, as steps see it
+    files: str  # all files that matched `split.files` before the steps ran, packed by `_pack_names`
+    #: Legacy: only agents of version 0.5.0 set this field, when they retried just the files whose tests had failed.
+    is_rerun: bool = False
 
 
 def share_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
@@ -78,18 +79,16 @@ class AttemptShare:
             reason = "the files that match split.files are not those that were divided among the jobs"
             hint = "start a new run if the working tree has changed; exclude artifacts and submodules with '!'"
             raise ExecutionError(FailureClass.FAILURE, f"{reason}: {hint}")
-        # Inside .git, the file does not show up in `git status`.
+        # Inside .git, the file does not show up in `git status`. A task with `reuse` gets it in the workspace's root.
         name = _FILE_NAME if self._task.reuse else f".git/{_FILE_NAME}"
         for workdir, suffix in _suffixes(self._task).items():
             paths = (posixpath.relpath(f"{WORKSPACE}/{one}", workdir) for one in split.share.files)
             text = lines_of(split, paths).encode()
             file = BundleEntry(path=name + suffix, size=len(text), mtime_ns=time.time_ns())
             await tree.write([file], _as_stream(text))
+        # `tree.names` lists the workspace's absolute paths. On the host, the last path is the real directory.
         workspace_path = tree.names[-1] if self._is_on_host else WORKSPACE
-        prepared = _Prepared(
-            path=f"{workspace_path}/{name}",
-            files="\0".join(files).encode(errors="surrogateescape").decode("latin-1"),
-        )
+        prepared = _Prepared(path=f"{workspace_path}/{name}", files=_pack_names(files))
         self._entry.write(_PREPARED_KEY, codec.to_jsonable(_Prepared, prepared))
 
     async def checked(self, result: Result) -> Result:
@@ -104,7 +103,7 @@ class AttemptShare:
             files = await self._matching(self._task.split, _INSTALLED)
         except ExecutionError as error:
             return results.failed(error.failure, f"the files of split.files could not be listed: {error.reason}")
-        known = set(prepared.files.encode("latin-1").decode(errors="surrogateescape").split("\0"))
+        known = set(_unpack_names(prepared.files))
         new = [display_path(one) for one in files if one not in known]
         if not new:
             return result
@@ -118,7 +117,7 @@ class AttemptShare:
         return ShareTimings(self._task.split, {posixpath.relpath(one.workdir, WORKSPACE) for one in self._task.steps()})
 
     async def report(self, found: ShareTimings, result: Result) -> ShareReport:
-        """Return the share's report from `found`, the result of `collector`, after it has read the test reports."""
+        """Return the share's report. `found` is the object from `collector`, and must have read the test reports."""
         return found.conclude(has_passed=result.state is State.SUCCEEDED)
 
     async def _matching(self, split: Split, omitted: Sequence[str]) -> list[str]:
@@ -142,6 +141,18 @@ def _suffixes(task: Task) -> dict[str, str]:
 def _prepared_in(entry: JournalEntry) -> _Prepared | None:
     note = entry.read(_PREPARED_KEY)
     return None if note is None else codec.from_plain(_Prepared, note)
+
+
+def _pack_names(names: Sequence[str]) -> str:
+    """Join file names with NUL into one string that JSON can store.
+
+    A file name need not be valid UTF-8, so each byte of the names is stored as one Latin-1 character.
+    """
+    return "\0".join(names).encode(errors="surrogateescape").decode("latin-1")
+
+
+def _unpack_names(packed: str) -> list[str]:
+    return packed.encode("latin-1").decode(errors="surrogateescape").split("\0")
 
 
 async def _as_stream(text: bytes) -> AsyncIterator[bytes]:

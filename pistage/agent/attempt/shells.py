@@ -22,9 +22,11 @@ _START_S: Final = 30.0
 #: When a step finishes, its debug shells get this long to exit and report their exit codes. A command in the shell may
 #: be the very thing that made the step finish.
 _GRACE_S: Final = 1.0
-# How long to wait for the reason why a shell broke off; a container may vanish before its step's end is known.
+#: A container can vanish, and break its shells, before the agent learns that its step has ended. A broken shell waits
+#: this long for that news, so that the user sees the real reason.
 _REASON_S: Final = 3.0
 _FORGET_SECRETS_S: Final = 10.0
+_WHOLE_ATTEMPT: Final = None  # in place of a context's id: every context of the attempt
 
 
 class _Open(Mutable, kw_only=False, eq=False):
@@ -38,9 +40,10 @@ class _Open(Mutable, kw_only=False, eq=False):
 class AttemptShells:
     """Runs the debug shells that users open in the running or paused steps of one attempt.
 
-    The callback `command_of(step_id, key)` returns the shell's command and where to start it: the step's container, or
-    the equivalent on the host. `key` uniquely identifies the command. The callback returns None unless the step is
-    running or paused.
+    A "context" is where a step runs: its container, or the equivalent on the host.
+
+    The callback `command_of(step_id, key)` returns the step's context and the shell's command. `key` uniquely
+    identifies the command. The callback returns None unless the step is running or paused.
     """
 
     def __init__(
@@ -49,7 +52,7 @@ class AttemptShells:
         self._executor = executor
         self._command_of = command_of
         self._open: set[_Open] = set()
-        self._ended: set[str | None] = set()  # ids of finished contexts; None means all
+        self._ended: set[str | None] = set()  # ids of finished contexts, or `_WHOLE_ATTEMPT`
         self._has_secrets = asyncio.Event()
 
     def note_secrets(self) -> None:
@@ -76,17 +79,21 @@ class AttemptShells:
             raise PistageError(Code.CONFLICT, f"no shell could be opened: {error.reason}") from None
 
     def _has_ended(self, context: Context) -> bool:
-        has_attempt_ended = None in self._ended
+        has_attempt_ended = _WHOLE_ATTEMPT in self._ended
         return has_attempt_ended or context.id in self._ended
 
     async def _serve(
         self, asked: OpenShell, line: ShellConnection, context: Context, command: StepCommand
     ) -> ShellFrame:
-        # A wrapper needs a command to run, so it gets a shell if the user did not name a command.
-        words = (*command.wrapper, *(asked.command or _BASH_OR_SH)) if command.wrapper else asked.command
+        words = asked.command
+        if command.wrapper:
+            # The wrapper is a program that the step's command line starts with. It needs a command to run, so it gets
+            # a shell if the user did not name a command.
+            words = (*command.wrapper, *(asked.command or _BASH_OR_SH))
         opened = _Open(context.id)
         self._open.add(opened)
         async with AsyncExitStack() as stack:
+            # On exit, these callbacks run in reverse order, so `is_gone` completes last.
             stack.callback(opened.is_gone.set_result, None)
             stack.callback(self._open.remove, opened)
             stack.push_async_callback(self._forget_secrets, context, command)
@@ -120,7 +127,7 @@ class AttemptShells:
         """
         self._ended.add(context_id)
         self._has_secrets.set()  # wake waiters, since the secrets may never arrive
-        shells = [opened for opened in self._open if context_id in {None, opened.context_id}]
+        shells = [opened for opened in self._open if context_id in {_WHOLE_ATTEMPT, opened.context_id}]
         if not shells:
             return
         await asyncio.wait([opened.is_gone for opened in shells], timeout=_GRACE_S)
@@ -133,6 +140,7 @@ class AttemptShells:
 
 
 async def _raise_on_close_request(opened: _Open) -> None:
+    """Wait until `AttemptShells.end` closes the shell. Then raise an error, which interrupts `_serve`."""
     await asyncio.wait([opened.to_end])
     raise PistageError(Code.CONFLICT, f"the shell has ended: {opened.to_end.result()}")
 

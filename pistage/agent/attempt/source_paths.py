@@ -37,5 +37,6 @@ async def search_sources(
             tree = await executor.workspace()
             entries = (await tree.find(Selection(patterns, _NOT_SOURCES))).entries if patterns else ()
             files = (entry.path for entry in entries if entry.kind is FileKind.FILE)
-            return await asyncio.to_thread(SourcePaths, sorted(tree.names, key=len, reverse=True), workdirs, files)
+            workspace_roots = sorted(tree.names, key=len, reverse=True)  # the absolute paths at which steps see it
+            return await asyncio.to_thread(SourcePaths, workspace_roots, workdirs, files)
     return None

@@ -46,8 +46,9 @@ from pistage.core.plans.plan import Block, Context, FailureClass, Node, Step
 from pistage.value import replace
 from pistage.wire import now_ms
 
-# Output waits this long for an `::add-mask::` line in the other stream. It waits longer if the step is known to print
-# one, or if the streams are read back from files after an agent restart.
+# A step can print `::add-mask::VALUE` to hide VALUE in its log. Stdout and stderr are read separately, so the value may
+# arrive on stderr before that line arrives on stdout. Output is therefore held back for a moment. The long delay
+# applies if the step is known to add a mask, or if its output is read back from files after an agent restart.
 _OUTPUT_DELAY_S = 0.1
 _LONG_OUTPUT_DELAY_S = 1.0
 
@@ -59,12 +60,16 @@ class StepRunner:
     (`step.context`) is retired when every step in it has finished and saved its cache.
 
     After an agent restart, `run` is called for every step again. It continues from the progress in the journal, so a
-    finished step does not run twice. `cases` are the `when` conditions under which a step may outlast a stop as a
-    cleanup step.
+    finished step does not run twice.
 
-    There are two sets of masks. `_added_masks.base` has only the attempt's secrets. A step's log starts from these,
-    and applies each value of `::add-mask::` from the position at which it was added. `masks` has the secrets and all
-    values added so far, for text that has no such position.
+    A "stop" is a request to end the attempt early, such as a cancellation. Many methods take `cases`, the step's `when`
+    conditions. They decide whether it is a cleanup step, such as one with `when: always`, which may run after a stop.
+
+    Masks are the values to hide from users. There are two sets:
+
+    - `_added_masks.base` has only the attempt's secrets. A step's log starts with this set. When a step prints
+      `::add-mask::VALUE`, the log also hides VALUE from that point on.
+    - `masks` has the secrets and all values added so far. It is for other text, such as a step's summary.
     """
 
     def __init__(
@@ -171,7 +176,10 @@ class StepRunner:
 
     @property
     def has_answered_not_yet(self) -> bool:
-        """Return whether the attempt is a probe that will end with "not yet", which is no failure."""
+        """Return whether the attempt is a probe that will end with "not yet", which is no failure.
+
+        A probe checks a condition that its task waits for. The exit code `limits.NOT_YET` means "check again later".
+        """
         if not (self._assign.is_probe and self._progress.failures):
             return False
         _, result = self._progress.failures[0]
@@ -241,7 +249,8 @@ class StepRunner:
         """Handle a step that an earlier agent process has finished. Return whether it counts as a success."""
         if self._caches.is_saving(step):  # that process was interrupted while it saved the step's cache
             return await self._wrap_up(step, result, cases)
-        # If that process finished all steps of the container, it may not have retired it. A `publish` step has none.
+        # If the earlier process finished all steps in this container, it may have exited before it retired the
+        # container. A `publish` step has no container.
         if step.publish is None and step.context not in self._steps_left:
             self._steps_left[step.context] = 0  # adds the key, so that the container is retired only once
             self._executor.retire(self._assign.task.context_of(step))
@@ -311,7 +320,9 @@ class StepRunner:
         return active.with_hint(result, self._assign.task, has_containers=self._has_containers)
 
     async def _prepare_build(self, active: ActiveStep, cases: Cases) -> None:
-        # A stop interrupts the preparation, except for a resumed build: its log still needs the passwords as masks.
+        """Fetch the registry logins of a `build` step, and mask their passwords in the step's log."""
+        # A stop normally interrupts the preparation. But a build that an earlier agent process has started already has
+        # output, in which the passwords must be masked. Its preparation therefore always completes.
         is_resumed = active.step.id in self._progress.resumed
         async with nullcontext() if is_resumed else self._stops.scope(cases=cases):
             build = active.build = await self._commands.prepare_build(active.step, self.masks)
@@ -333,9 +344,7 @@ class StepRunner:
         # A build writes its image's name before the image is pushed or stored, so its outputs count only on success.
         if result.state is State.LOST or (step.build and result.state is not State.SUCCEEDED):
             return result
-        # `as_build` is set for `build` and `publish` steps.
-        may_have_summary = step.id in self._progress.started and active.may_have_summary and step.as_build is None
-        if may_have_summary and not self._added_masks.has_overflowed:
+        if self._should_collect_summary(active):
             await collect_summary(self._entry, self._executor, step, self.masks)
         try:
             await self._outputs.collect(step, active.published)
@@ -344,6 +353,14 @@ class StepRunner:
             if result.state is State.SUCCEEDED:
                 return results.failed(failure.failure, failure.reason)
         return result
+
+    def _should_collect_summary(self, active: ActiveStep) -> bool:
+        if active.step.id not in self._progress.started or not active.may_have_summary:
+            return False
+        if active.step.as_build is not None:  # a `build` or `publish` step
+            return False
+        # If the steps have added too many masks, the summary cannot be masked completely.
+        return not self._added_masks.has_overflowed
 
     async def _with_artifacts(self, step: Step, result: Result, cases: Cases) -> Result:
         """Upload a step's artifacts before it counts as finished, so that a restarted agent repeats the upload."""

@@ -25,6 +25,8 @@ from pistage.core.plans.plan import Step
 from pistage.value import replace
 from pistage.wire import now_ms
 
+_NO_STEP = ""
+
 
 class StepCommands:
     """Describes to the runtime what to start for a step."""
@@ -60,7 +62,7 @@ class StepCommands:
         )
 
     def values_of(self, step: Step) -> dict[str, str]:
-        """Return the variables and secrets that `from_env` can read."""
+        """Return the variables and secrets that the options of a `build` or `publish` step can name with `from_env`."""
         return self._environment_of(step) | self._secrets.files(step)
 
     def command_of(
@@ -72,14 +74,19 @@ class StepCommands:
         other commands, such as `-retry1`. A `build` step needs `build`, the result of `prepare_build`.
         """
         has_secrets = bool(step.secrets or self._defaults.secrets) or self._variables.has_secrets
-        variables_of = step.id if self._assign.task.hands_on_variables else ""
-        if step.build is not None:  # `script` is ignored, because a build's container can reach the private engine
+        # `variables_of` names the step whose $PISTAGE_ENV directory the command gets. Steps use these directories to
+        # pass variables to later steps.
+        variables_of = step.id if self._assign.task.hands_on_variables else _NO_STEP
+        if step.build is not None:
+            # `script` is ignored. A build's container can reach the task's private Docker engine, so it runs nothing
+            # but the build.
             assert build is not None, "a build is prepared before its first command"
             command = build.command(key, has_secrets=has_secrets, image_owner=self._assign.image_owner)
             return replace(command, is_resumed=step.id in self._progress.resumed, variables_of=variables_of)
         env = self._environment_of(step)
         files = self._secrets.files(step)
-        # The wrapper for `shell` or `compat` puts the script in a temporary file. With secrets, it stays off the disk.
+        # A step with the key `shell` or `compat` is "wrapped": its script is first written to a temporary file. If the
+        # step has secrets, that file is kept in memory.
         is_in_memory = has_secrets and script is None and is_wrapped(step)
         command = StepCommand(
             key=key,
@@ -93,15 +100,23 @@ class StepCommands:
             secret_files=files,
             workdir=step.workdir,
             user=step.user,
-            # Commands that follow a pause are not reported as started, so they never count as resumed after an agent
-            # restart.
-            is_resumed=step.id in self._progress.resumed and self._holds.last_of(step) is None,
+            is_resumed=self._is_resumed(step),
             variables_of=variables_of,
             summary_of=step.id,
         )
-        logs_versions = key == step.id and bool(tools_note(self._entry, step))
+        # Only the first step in a container that runs with `tools` has a note. Its first try logs the tools' versions.
+        is_first_try = key == step.id
+        logs_versions = is_first_try and bool(tools_note(self._entry, step))
         command = with_tools(step, command, logs_versions=logs_versions, paths=tools_paths(self._entry, step))
         return with_client(self._assign.task, command)
+
+    def _is_resumed(self, step: Step) -> bool:
+        """Return whether the step's command was reported as started before the agent restarted."""
+        if step.id not in self._progress.resumed:
+            return False
+        # Once a failed step has been paused for debugging, its further commands are not reported as started.
+        was_paused = self._holds.last_of(step) is not None
+        return not was_paused
 
     def _environment_of(self, step: Step) -> dict[str, str]:
         env = env_vars.step_environment(

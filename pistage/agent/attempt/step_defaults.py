@@ -16,22 +16,22 @@ from pistage.core.plans.transforms import with_steps, without_publish_steps
 from pistage.value import replace
 from pistage.wire import Assign
 
-_CONTAINER_SETUP: Final = (
-    "defaults"  # journal key: whether containers have the CA bundle, and whether they can take passwords
-)
+#: Journal key of two booleans: whether containers have the CA bundle, and whether they can take passwords.
+_CONTAINER_SETUP: Final = "defaults"
 _PASSWORDS: Final = "default-passwords"  # journal key: the fingerprints of the passwords that containers got
 _LOOPBACK: Final = ("localhost", "127.0.0.1", "::1")
-#: The variables that name the CA bundle. Each maps to the variable over which tools prefer it, or to "" for none. If a
-#: step sets SSL_CERT_FILE itself, for example, it gets no default CURL_CA_BUNDLE, which would override its choice.
+_OVERRIDES_NOTHING: Final = ""
+#: The variables that name the CA bundle, each with the variable that it overrides. For example, curl ignores
+#: SSL_CERT_FILE if CURL_CA_BUNDLE is set. So a step that sets its own SSL_CERT_FILE gets no default CURL_CA_BUNDLE.
 _CA_VARIABLES: Final = {
-    "SSL_CERT_FILE": "",  # OpenSSL, Python, Go, Ruby
+    "SSL_CERT_FILE": _OVERRIDES_NOTHING,  # OpenSSL, Python, Go, Ruby
     "CURL_CA_BUNDLE": "SSL_CERT_FILE",
     "REQUESTS_CA_BUNDLE": "CURL_CA_BUNDLE",
     "PIP_CERT": "REQUESTS_CA_BUNDLE",
-    "GIT_SSL_CAINFO": "",
-    "NODE_EXTRA_CA_CERTS": "",
-    "CARGO_HTTP_CAINFO": "",
-    "AWS_CA_BUNDLE": "",
+    "GIT_SSL_CAINFO": _OVERRIDES_NOTHING,
+    "NODE_EXTRA_CA_CERTS": _OVERRIDES_NOTHING,
+    "CARGO_HTTP_CAINFO": _OVERRIDES_NOTHING,
+    "AWS_CA_BUNDLE": _OVERRIDES_NOTHING,
 }
 _WITHHELD: Final = "the passwords in the agent's proxy and default variables are given only to trusted runs"
 
@@ -39,7 +39,8 @@ _WITHHELD: Final = "the passwords in the agent's proxy and default variables are
 class AttemptDefaults:
     """The variables and the CA bundle that one attempt gets from its agent.
 
-    `secrets` must be masked. It is empty for an untrusted run, which could otherwise use masking to test guesses.
+    The attribute `secrets` holds the passwords in these variables, and the caller must mask them in logs. It is empty
+    for an untrusted run, which could otherwise print a guessed password and see whether the log masks it.
     """
 
     def __init__(self, agent: AgentDefaults, entry: JournalEntry) -> None:
@@ -52,14 +53,14 @@ class AttemptDefaults:
         self._has_secrets = bool(self.secrets)
         if any(isinstance(event, Accepted) for event in entry.events):
             # An earlier agent process, with another version or other settings, may have created the containers.
-            had_bundle, self._has_secrets = entry.read(_CONTAINER_SETUP) or (False, False)
+            # The setup that it recorded still applies. It recorded nothing if both values were False.
+            had_bundle, had_secrets = entry.read(_CONTAINER_SETUP) or (False, False)
             self._has_bundle &= had_bundle
+            self._has_secrets = had_secrets
         self._bundle = agent.ca_bundle if self._has_bundle else b""
-        if any(agent.env.get(name) for name in PROXIES):
-            direct = _no_proxy(agent.env.get(NO_PROXY, ""), assign)
-            agent = replace(agent, env={**agent.env, NO_PROXY: direct, NO_PROXY.upper(): direct})
-        self._public_env = agent.without_logins().env
-        self._env = agent.env if self._has_secrets else self._public_env
+        defaults = _with_proxy_exceptions(agent, assign)
+        self._public_env = defaults.without_logins().env
+        self._env = defaults.env if self._has_secrets else self._public_env
 
     def record(self) -> None:
         """Record how containers are set up, for a restarted agent. Call this before the attempt is accepted."""
@@ -103,8 +104,11 @@ class AttemptDefaults:
     def for_runtime(self) -> Assign:
         """Return the assignment from which the runtime decides how to create containers.
 
-        Steps and services that get a password are marked as having a secret, so the password takes the path of secrets.
-        Services get the variables without passwords here, for a runtime that puts them in a container's configuration.
+        If the defaults contain a password, the marker secret `AGENT_PASSWORD` is added to every step and service. The
+        runtime then protects the password as it protects secrets.
+
+        Each service also gets the default variables. These contain no passwords, because a runtime may store a
+        service's variables in the container's configuration.
         """
         task = without_publish_steps(self._entry.assign.task)
         if self._has_secrets:
@@ -115,6 +119,14 @@ class AttemptDefaults:
     def _service(self, service: Service) -> Service:
         secrets = (*service.secrets, AGENT_PASSWORD) if self._has_secrets else service.secrets
         return replace(service, env=self.under(service.env, {}, is_public=True), secrets=secrets)
+
+
+def _with_proxy_exceptions(agent: AgentDefaults, assign: Assign) -> AgentDefaults:
+    """If the defaults set a proxy, extend their NO_PROXY so that the task's containers reach each other directly."""
+    if not any(agent.env.get(name) for name in PROXIES):
+        return agent
+    direct = _no_proxy(agent.env.get(NO_PROXY, ""), assign)
+    return replace(agent, env={**agent.env, NO_PROXY: direct, NO_PROXY.upper(): direct})
 
 
 def _no_proxy(listed: str, assign: Assign) -> str:

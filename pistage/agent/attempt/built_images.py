@@ -1,13 +1,15 @@
 """Stores the unpushed images that an attempt builds, and fetches those that it uses.
 
-The name of a built image contains its digest and its owner, which stands for the project and the run's trust. If the
-owner ends in the suffix `STORED`, the masters store the image as an artifact, and any agent can fetch it. Any other
-image exists only on the agent that built it.
+The name of a built image contains the image's digest and an "owner". The owner is a hash of the project and of whether
+the run is trusted. If the owner ends in the suffix `STORED`, the masters store the image as an artifact, and any agent
+can fetch it. Any other image exists only on the agent that built it.
+
+An image is "private" if it may hold secrets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
@@ -64,10 +66,11 @@ class AttemptBuiltImages:
 
     @property
     def stays_on_agent(self) -> bool:
-        """Return whether the agent keeps the attempt's images for any run of their owner, instead of the masters."""
-        if self._assign.stores_images:
+        """Return whether the agent keeps the attempt's images, where any run with the same owner can use them."""
+        if self._assign.stores_images:  # the masters keep the images instead
             return False
-        return not (self._assign.stores_layers and self.is_private)
+        masters_store_private_layers = self._assign.stores_layers and self.is_private
+        return not masters_store_private_layers
 
     async def open(self, name: str) -> bool:
         """Make the blobs of a stored image readable. Return False if `name` is not that of a stored image.
@@ -79,7 +82,8 @@ class AttemptBuiltImages:
                 return False
             with explained(f"image {name} is not available"):
                 found = await self.transfers.requests.image(ImageRequest(**self.about, digest=built_digest(name)))
-                if found.is_private:  # its layers must reach no other ref through this attempt's caches
+                # This attempt's caches must not pass the layers of a private image on to another branch or tag.
+                if found.is_private:
                     self._entry.write(_HAS_PRIVATE_BASE, True)
                 await self.blobs.open(found.bundle)
             self._opened.add(name)
@@ -100,10 +104,10 @@ class AttemptBuiltImages:
         return blobs
 
     async def store(self, name: str, *, is_tagged: bool) -> None:
-        """Store an image that the private engine has sent to the agent.
+        """Store an image that the attempt's build engine has sent to the agent.
 
-        It goes to the masters if the assignment says so. Otherwise the agent keeps it, provided that `stays_on_agent`
-        is true or that the agent's runtime is to get it under the build's tags (`is_tagged`).
+        The image goes to the masters if the assignment says so. Otherwise the agent keeps it if `stays_on_agent` or
+        `is_tagged` is true. `is_tagged` means that the agent's runtime will get the image under the build's tags.
         """
         self._opened.add(name)
         with explained("the built image could not be stored"):
@@ -111,23 +115,28 @@ class AttemptBuiltImages:
             parts = await self.blobs.parts_of(digest)
             if not self._assign.stores_images:
                 kept = self._files.built_by(self.owner)
-                if not (is_tagged or self.stays_on_agent):
-                    return
-                for part in parts:
-                    if kept.size_of(part) is not None:
-                        continue
-                    await self.blobs.download(part)
-                    await kept.store(partial(self.blobs.local.copy, part), part)
+                if is_tagged or self.stays_on_agent:
+                    await self._copy_missing_blobs(parts, kept)
                 return
             artifact = image_artifact(digest, is_private=self.is_private)
             about: dict[str, Any] = {**self.about, "size": sum(parts.values()), "files": len(parts)}
-            try:
-                await self.transfers.announce(UploadRequest(**about, artifact=artifact))
-            except RefusedFilesError as refusal:
-                advice = "; set `push: true`, or raise run_artifacts_max" if refusal.code is Code.TOO_LARGE else ""
-                raise ExecutionError(refusal.failure, refusal.reason + advice) from None
+            await self._announce_upload(UploadRequest(**about, artifact=artifact))
             stored = await self.blobs.store(parts, {})
         await self.report(ArtifactStored(**about, at=now_ms(), name=artifact, bundle=stored.name))
+
+    async def _copy_missing_blobs(self, digests: Iterable[str], destination: ScopedBlobs) -> None:
+        for digest in digests:
+            if destination.size_of(digest) is None:
+                await self.blobs.download(digest)
+                await destination.store(partial(self.blobs.local.copy, digest), digest)
+
+    async def _announce_upload(self, request: UploadRequest) -> None:
+        """Tell the masters about the image before it is uploaded. They refuse it if it is too large, for example."""
+        try:
+            await self.transfers.announce(request)
+        except RefusedFilesError as refusal:
+            advice = "; set `push: true`, or raise run_artifacts_max" if refusal.code is Code.TOO_LARGE else ""
+            raise ExecutionError(refusal.failure, refusal.reason + advice) from None
 
 
 def failure_of(what: str, error: Exception) -> ExecutionError:

@@ -22,8 +22,13 @@ _SAVING = "saving:"  # journal key prefix, plus a step id: whether caches may st
 class CacheSchedule:
     """Restores each cache before the step that declares it, and saves it at one of three times.
 
-    By default, a cache is saved after the same step. If it names a saving step, it is saved after the steps of that
-    name that follow in the same container. With `save: task`, it is saved after the container's last step.
+    - By default, a cache is saved after the step that declares it.
+    - A cache can name a saving step, such as `build`. It is then saved after each following step that is called `build`
+      and runs in the same container.
+    - With `save: task`, a cache is saved after the container's last step.
+
+    `step.context` is the id of a step's container. The parameter `cases` holds the running step's `when` conditions,
+    which decide whether the work may continue after the attempt has been told to stop.
     """
 
     def __init__(
@@ -48,17 +53,20 @@ class CacheSchedule:
         self._saved_after_step: defaultdict[str, list[Step]] = defaultdict(list)
         steps = list(entry.assign.task.steps())
         for number, step in enumerate(steps):
-            if step.cache is not None and step.cache.spans_task:
+            if step.cache is None:
+                continue
+            if step.cache.spans_task:
                 self._saved_after_container[step.context].append(step)
-            elif step.cache is not None and (name := step.cache.saving_step):
-                for later in (one for one in steps[number:] if (one.name, one.context) == (name, step.context)):
-                    self._saved_after_step[later.id].append(step)
-            elif step.cache is not None:
+            elif name := step.cache.saving_step:
+                for later in steps[number:]:
+                    if later.name == name and later.context == step.context:
+                        self._saved_after_step[later.id].append(step)
+            else:
                 self._saved_after_step[step.id].append(step)
 
     async def restore(self, step: Step, cases: Cases) -> None:
         began = time.monotonic()
-        # A stop is handled when the command starts.
+        # If the attempt is told to stop meanwhile, the stop is handled when the step's command starts.
         with suppress(StoppedError), self._phases.timed(Phase.CACHE_RESTORE):
             async with self._stops.scope(cases=cases):
                 if self._tools.are_needed(step):

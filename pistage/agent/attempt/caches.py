@@ -6,6 +6,9 @@ A cache is looked up by its `key` and a `files_hash`, which covers its paths and
 exact if both match, and partial if the `files` differ. After an exact hit, a fingerprint of the restored files shows
 whether the step has changed them.
 
+A stored cache is a "bundle": a set of files that the masters keep under one name. The "journal" is the agent's record
+of the attempt, which survives a restart of the agent.
+
 Paths in the step's file system are written without the leading slash, as in `workspace/node_modules`.
 """
 
@@ -121,13 +124,14 @@ class StepCaches:
         except ExecutionError as error:
             self._warnings.add(f"the cache {step.cache.key} was not restored: {error.reason}")
             if places is not None and places.is_writing:
-                # A file may be truncated, and must not reach other runs. Without a record, `store` saves nothing.
+                # The restore may have left a truncated file, which must not reach other runs. Skipping `_record_before`
+                # makes sure that `store` does not save this cache.
                 return
         if before is not None:  # recorded last, so that an interrupted restore is repeated
             self._record_before(step, before)
 
     async def _find(self, cache: Cache, files_hash: str, places: _Places) -> FoundCache | None:
-        """Find the cache to restore. What an earlier step has saved comes first, because it is of this commit."""
+        """Find the cache to restore. Prefer a cache that this attempt has saved, since it was made from this commit."""
         for saved in reversed(self._saved()):
             if (saved.key, saved.files_hash) == (cache.key, files_hash):
                 return FoundCache(bundle=saved.bundle, is_exact=True)
@@ -180,7 +184,8 @@ class StepCaches:
         root = await self._transfers.read_root(bundle, is_kept=True)
         places.written = tree.cache_fingerprint
         renamed = await files.look_at([tree.prefix + path for path in moves.renamed])
-        # A file that was moved on its own, not with its directory, has a new change time, which alters the fingerprint.
+        # Renaming a file gives it a new change time (ctime), whereas renaming its directory does not. The fingerprint
+        # covers change times, so it must be computed again if any single file was renamed.
         changed = {one.path: one for one in renamed if one.kind is FileKind.FILE}
         if changed:
             entries = (await tree.find(_WHOLE_WORKSPACE)).entries
@@ -225,7 +230,8 @@ class StepCaches:
                 f"the cache {cache.key} was not stored: there is no file at {abbreviate_names(cache.paths)}"
             )
             return
-        # Files that are reached through a symbolic link turn out to be unchanged only now.
+        # `store` has already compared fingerprints. But if a cached path leads through a symbolic link, only the
+        # listing in `entries` shows that its files are unchanged.
         if before.is_exact and await run_in_thread(fingerprint_of, entries) == before.seen:
             return
         size = sum(entry.size for entry in files)
@@ -298,7 +304,7 @@ class _Places(LinkedTree):
         assert step.cache is not None, "the step must have a cache"
         #: The fingerprint of the files that `write` has restored.
         self.written = ""
-        self.restored: Sequence[BundleEntry] = ()
+        self.restored: Sequence[BundleEntry] = ()  # the files that `write` has restored
         self.is_writing = False  # stays true if `write` or a mount fails
         self._workdir = step.workdir
         self._home = home.strip("/")
@@ -310,16 +316,8 @@ class _Places(LinkedTree):
         self.is_in_workspace = all(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
         self.reaches_workspace = any(map(_WHOLE_WORKSPACE.takes, self.selection.starts))
         self._at_home = Selection(self._absolute(path) for path in paths if path.startswith(f"{_HOME}/"))
-        # The digest covers the cached paths, with `~/` unexpanded, the omitted mounts, and whether hits must be exact.
-        identity = sorted(
-            {posixpath.normpath(path if path.startswith(f"{_HOME}/") else self._absolute(path)) for path in paths}
-        )
-        identity += [f"!{pattern}" for pattern in left_out]
-        # An exact-only cache must not match an ordinary one, which may contain leftovers of a partial hit.
-        if step.cache.is_exact_only:
-            identity.append("\0exact")
         #: Distinguishes caches that have the same key but different paths.
-        self.digest = hashlib.sha256(pack_value([_bytes(path) for path in identity])).hexdigest()[:_PATHS_DIGEST_CHARS]
+        self.digest = self._paths_digest(step.cache, left_out)
 
     @classmethod
     async def of(cls, assign: Assign, step: Step, tree: FileTree, home: str) -> _Places:
@@ -336,10 +334,24 @@ class _Places(LinkedTree):
         is_needed = any(path.startswith(f"{_HOME}/") for path in (*step.cache.paths, *step.cache.files))
         return cls(step, tree, await tree.home() if is_needed else "", mounts)  # asking a container takes a process
 
+    def _paths_digest(self, cache: Cache, left_out_mounts: Sequence[str]) -> str:
+        """Hash the cached paths (with `~/` unexpanded), the omitted mounts, and whether hits must be exact."""
+        paths = (path if path.startswith(f"{_HOME}/") else self._absolute(path) for path in cache.paths)
+        identity = sorted({posixpath.normpath(path) for path in paths})
+        identity += [f"!{pattern}" for pattern in left_out_mounts]
+        # An exact-only cache must not match an ordinary one, which may contain leftovers of a partial hit.
+        if cache.is_exact_only:
+            identity.append("\0exact")
+        return hashlib.sha256(pack_value([_bytes(path) for path in identity])).hexdigest()[:_PATHS_DIGEST_CHARS]
+
     def _absolute(self, path: str) -> str:
         if path.startswith(f"{_HOME}/"):
-            return f"{self._home}/{path[len(_HOME) + 1 :]}"
+            return self._in_home(path)
         return posixpath.join(self._workdir, path).strip("/")
+
+    def _in_home(self, path: str) -> str:
+        """Expand a path that starts with `~/`. For example, `~/.npm` becomes `root/.npm`."""
+        return self._home + "/" + path.removeprefix(f"{_HOME}/")
 
     async def all(self) -> Sequence[BundleEntry]:
         """List the files, directories and links that currently exist under the paths that the step caches."""
@@ -365,14 +377,20 @@ class _Places(LinkedTree):
         await super().write(entries, contents)
         self.is_writing = False
         self.restored = entries
-        # The fingerprint needs change times, which `entries` lack, so list the files again. Files that were there
-        # before the restore are left out, so that they count as changes later. With `keeps_files`, as on the host, all
-        # files count, because other programs share them.
+        self.written = await self._fingerprint_after_restore(entries)
+
+    async def _fingerprint_after_restore(self, entries: Sequence[BundleEntry]) -> str:
+        """Return the fingerprint of the restored `entries`. They lack change times, so the files are listed again.
+
+        Files that existed before the restore are left out, so that they later count as changes and get saved. The
+        exception is a file system with `keeps_files`, such as the host's. Other programs share its files, so the
+        fingerprint covers all files under the cached paths.
+        """
         paths = {entry.path for entry in entries}
         listed = [entry for entry in await self.all() if self.keeps_files or entry.path in paths]
         # A sandbox has no mount points until the step starts, so a search misses the files in its volumes.
         listed += await self.look_at(sorted(paths - {entry.path for entry in listed}))
-        self.written = await run_in_thread(fingerprint_of, listed)
+        return await run_in_thread(fingerprint_of, listed)
 
     def _refuse_other_paths(self, entries: Sequence[BundleEntry]) -> None:
         if not all(self.selection.takes(entry.path) for entry in entries):
@@ -399,7 +417,7 @@ class _Places(LinkedTree):
         """Return where to restore a cached file, by replacing a leading `~/` in its stored path with the step's home
         directory.
         """
-        return f"{self._home}/{path[len(_HOME) + 1 :]}".strip("/") if path.startswith(f"{_HOME}/") else path
+        return self._in_home(path).strip("/") if path.startswith(f"{_HOME}/") else path
 
     def checked_location(self, path: str) -> str:
         """Return `located`, or raise _OtherPathsError if the step does not cache that path."""

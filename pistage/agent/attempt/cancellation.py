@@ -19,6 +19,7 @@ from pistage.value import Frozen
 #: The `when` conditions of a step and of its enclosing blocks.
 Cases = frozenset[When]
 NO_CASES: Final[Cases] = frozenset()
+_LONG_AGO: Final = 0.0  # an event loop time that has always passed
 
 
 class Stop(Frozen):
@@ -114,11 +115,12 @@ class StopController:
         """Return when a step must be interrupted because its attempt is ending early, in event loop time.
 
         `cases` are the step's `when` conditions. Return infinity if no early end has been requested. Otherwise return
-        the cleanup deadline for a cleanup step (such as `when: always`), and 0 for any other step.
+        the cleanup deadline for a cleanup step (such as `when: always`), and a time in the past for any other step.
         """
         if self.stop is None:
             return math.inf
-        return self._cleanup_until if cases & self.stop.spares else 0.0
+        is_cleanup_step = bool(cases & self.stop.spares)
+        return self._cleanup_until if is_cleanup_step else _LONG_AGO
 
     @asynccontextmanager
     async def scope(self, deadline: float | None = None, cases: Cases = NO_CASES) -> AsyncIterator[None]:
@@ -144,4 +146,5 @@ class StopController:
         except TimeoutError:
             if not timeout.expired():
                 raise
-            raise StoppedError(None if timeout.when() == own_deadline else self.stop) from None
+            reached_own_deadline = timeout.when() == own_deadline
+            raise StoppedError(None if reached_own_deadline else self.stop) from None

@@ -19,7 +19,7 @@ from pistage.agent.checkout.files import DIRECTORY_DIGEST
 from pistage.agent.checkout.stored_checkout import StoredCheckout
 from pistage.agent.journal.entries import JournalEntry
 from pistage.agent.runtimes.common.contract import ExecutionError, Executor, ProviderOutageError
-from pistage.agent.runtimes.common.file_trees import display_path
+from pistage.agent.runtimes.common.file_trees import FileTree, display_path
 from pistage.agent.runtimes.common.step_users import StepUsers, users_of
 from pistage.core.plans.plan import FailureClass
 from pistage.core.repositories.commits import DIRECTORY, ENDINGS
@@ -168,15 +168,9 @@ class AttemptCheckout:
             nonlocal script
             written.extend(path for path in new if new[path] != old.get(path))
             gone.extend(path for path in old if path not in new or _has_changed_kind(old[path], new[path]))
-            # Blank the digests of the files about to change. If the update fails halfway, the next resume redoes them.
-            blanked = {path: "" for path in (*written, *gone) if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
-            self._entry.write(_DIGESTS, json.dumps(old | blanked))
+            self._blank_digests([*written, *gone], old, new)
             was_directory = {path: old[path] == DIRECTORY_DIGEST for path in gone}
-            plain = [path for path in gone if not _NO_UTF8.search(path)]  # Docker's API cannot query non-UTF-8 paths
-            is_directory = {one.path: one.kind is FileKind.DIRECTORY for one in await tree.look_at(plain)}
-            # Skip a path that a step has already removed, or has replaced by one of the other kind.
-            skipped = {path for path in plain if is_directory.get(path) != was_directory[path]}
-            script = _removal({path: was_directory[path] for path in was_directory.keys() - skipped})
+            script = _removal(await _still_in_workspace(tree, was_directory))
             if script:
                 await run(script)
             return set(written)
@@ -186,16 +180,39 @@ class AttemptCheckout:
         self._entry.write(_DIGESTS, json.dumps(made.digests))
         edited = [display_path(path) for path in written if made.digests[path] != DIRECTORY_DIGEST]
         removed = [display_path(path) for path in gone if old[path] != DIRECTORY_DIGEST]
+        self._warn_of_edits(edited, removed)
+        changes = (
+            f"{verb} {abbreviate_names(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths
+        )
+        return script, "; ".join(changes)
+
+    def _blank_digests(self, changing: list[str], old: Mapping[str, str], new: Mapping[str, str]) -> None:
+        """Journal an empty digest for each file that is about to change. Directories keep their digests.
+
+        If the update then fails halfway, these files look edited at the next resume, and are handled again.
+        """
+        blanked = {path: "" for path in changing if DIRECTORY_DIGEST not in {old.get(path), new.get(path)}}
+        self._entry.write(_DIGESTS, json.dumps({**old, **blanked}))
+
+    def _warn_of_edits(self, edited: list[str], removed: list[str]) -> None:
         if any(path.startswith(f"{DIRECTORY}/") and path.endswith(ENDINGS) for path in edited):
             self._warnings.add(
                 "a pipeline file was edited; this run keeps its original steps: start a new run to use the edits"
             )
         if edited or removed:
             self._warnings.add("resumed with your edits: earlier steps ran without them, and no more caches are stored")
-        changes = (
-            f"{verb} {abbreviate_names(paths)}" for verb, paths in (("updated", edited), ("removed", removed)) if paths
-        )
-        return script, "; ".join(changes)
+
+
+async def _still_in_workspace(tree: FileTree, was_directory: Mapping[str, bool]) -> dict[str, bool]:
+    """Return `was_directory` without the paths that a step has removed, or changed between file and directory.
+
+    `was_directory` tells for each path whether it was checked out as a directory. Docker's API cannot look up a path
+    that is not valid UTF-8, so such a path is always kept.
+    """
+    utf8_paths = [path for path in was_directory if not _NO_UTF8.search(path)]
+    is_directory = {one.path: one.kind is FileKind.DIRECTORY for one in await tree.look_at(utf8_paths)}
+    changed_by_step = {path for path in utf8_paths if is_directory.get(path) != was_directory[path]}
+    return {path: was_directory[path] for path in was_directory.keys() - changed_by_step}
 
 
 def _removal(is_directory: Mapping[str, bool]) -> str:
@@ -207,9 +224,14 @@ def _removal(is_directory: Mapping[str, bool]) -> str:
         for start in range(0, len(words), _REMOVED_AT_ONCE):
             batch = words[start : start + _REMOVED_AT_ONCE]
             lines.append("command -p " + command.format(" ".join(batch)))
+    return _NO_UTF8.sub(_printf_of_byte, "\n".join(lines))
+
+
+def _printf_of_byte(found: re.Match[str]) -> str:
     # The script must be valid UTF-8, so printf generates the invalid bytes in file names. For example, the byte 0xFF
     # becomes '"$(printf '\377')"', which closes the name's single quotes, prints the byte, and opens them again.
-    return _NO_UTF8.sub(lambda found: f"'\"$(printf '\\{ord(found[0]) & 0xFF:o}')\"'", "\n".join(lines))
+    byte = ord(found[0]) & 0xFF  # Python represents the byte 0xFF as U+DCFF
+    return f"'\"$(printf '\\{byte:o}')\"'"
 
 
 def _has_changed_kind(old_digest: str, new_digest: str) -> bool:

@@ -19,7 +19,9 @@ from pistage.core.attempt_events import AttemptEvent, StepStarted
 from pistage.core.plans.plan import Context, Step
 from pistage.wire import now_ms
 
-_COMMANDS = "commands:"  # journal key prefix, plus a step id: the number of commands started, if above one
+# The journal key "commands:STEP_ID" holds the number of commands that the step has started. It is written only from
+# the second command on, because the step's StepStarted event already records the first.
+_COMMANDS = "commands:"
 _KILL_AGAIN_S = 10.0
 _LAUNCH_S = 5.0  # time for the engine to confirm the start of a command that must be stopped
 
@@ -53,14 +55,15 @@ class CommandRunner:
 
     async def run(self, active: ActiveStep, command: StepCommand, bounds: StopConditions) -> Exit:
         """Run one command until it exits, then remove its secret files. An interrupted command is terminated first."""
-        has_files = bool(command.secret_files)
+        must_remove_secrets = bool(command.secret_files)
         try:
             return await self._run(active, command, bounds)
         except asyncio.CancelledError:
-            has_files = False  # the command may outlive the agent; otherwise the executor removes its files
+            # The command may outlive the agent and still need its files. If it does not, the executor removes them.
+            must_remove_secrets = False
             raise
         finally:
-            if has_files:
+            if must_remove_secrets:
                 with suppress(ExecutionError):  # the files were in the memory of a container that is gone
                     await self._executor.forget_secrets(self._assign.task.context_of(active.step), command)
 
@@ -77,16 +80,13 @@ class CommandRunner:
         output = active.output
         output.begin_part()
         active.may_have_summary = True
-        # `output.commands` counts the step's commands that this agent process has reached. If more were started, an
-        # earlier process started this one. Reattach to it even after a stop, to signal it and read its log.
-        is_running = step.id in self._progress.resumed and output.commands < self.count_of(step)
-        began = asyncio.get_running_loop().time()
+        is_running = self._was_started_before_restart(step, output)
         loop = asyncio.get_running_loop()
+        began = loop.time()
+        # Reattach to a running command even if the attempt is being stopped, in order to signal it and read its log.
         scope = nullcontext() if is_running else self._stops.scope(cases=bounds.cases)
         running = await self._start(step, command, scope)
-        output.commands += 1
-        if output.commands > max(1, self.count_of(step)):
-            self._entry.write(_COMMANDS + step.id, output.commands)
+        self._count_command(step, output)
         if bounds.deadline is not None:  # the timeout excludes the container's startup
             bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
         async with asyncio.TaskGroup() as group:
@@ -104,17 +104,29 @@ class CommandRunner:
                 output.is_cut_off |= isinstance(failure, ExecutionError) and failure.is_cut_off
                 outcome = stopped
         active.annotations.save()
-        last = ended.result()
-        if isinstance(last, Exit) and last.usage is not None:
-            active.usage = last.usage.together_with(active.usage)
-        if isinstance(last, Exit) and not last.may_have_summary:
-            active.may_have_summary = False
+        ending = ended.result()  # unlike `outcome`, this can be an Exit even if the command was stopped
+        if isinstance(ending, Exit):
+            _record_exit(active, ending)
         match outcome:
             case Exit():
                 return outcome
             case OutputRefusedError():
                 await self._terminate_discarding_output(running)
         raise outcome  # raised outside the task group to avoid an ExceptionGroup
+
+    def _was_started_before_restart(self, step: Step, output: StepOutput) -> bool:
+        """Return whether an earlier agent process has already started the step's next command.
+
+        `output.commands` counts only the commands that this process has reached. If that count is 1 and `count_of`
+        returns 2, the second command was started before the agent restarted.
+        """
+        return step.id in self._progress.resumed and output.commands < self.count_of(step)
+
+    def _count_command(self, step: Step, output: StepOutput) -> None:
+        """Count one more command of the step. Journal the count, unless it is 1 or is already recorded."""
+        output.commands += 1
+        if output.commands > max(1, self.count_of(step)):
+            self._entry.write(_COMMANDS + step.id, output.commands)
 
     async def _start(
         self, step: Step, command: StepCommand, scope: AbstractAsyncContextManager[None]
@@ -146,11 +158,13 @@ class CommandRunner:
         return started
 
     async def report_started(self, step: Step, container: str = "") -> None:
-        """Report that a step has started, unless that is known."""
+        """Report that a step has started, unless it has already been reported."""
         if step.id in self._progress.started:
             return
-        cache = self._caches.take_note(step)
-        notes = ("" if self._progress.started else checkout.note_of(self._entry), tools_note(self._entry, step), cache)
+        cache_note = self._caches.take_note(step)
+        is_first_step = not self._progress.started
+        checkout_note = checkout.note_of(self._entry) if is_first_step else ""
+        notes = (checkout_note, tools_note(self._entry, step), cache_note)
         started = StepStarted(
             at=now_ms(),
             attempt_id=self._assign.attempt_id,
@@ -180,6 +194,14 @@ class CommandRunner:
         async with asyncio.TaskGroup() as group:
             ended = group.create_task(_outcome_of(running, discarding))
             await self._terminate(running, ended)
+
+
+def _record_exit(active: ActiveStep, exited: Exit) -> None:
+    """Add a command's resource usage to its step, and note if the command cannot have written a summary."""
+    if exited.usage is not None:
+        active.usage = exited.usage.together_with(active.usage)
+    if not exited.may_have_summary:
+        active.may_have_summary = False
 
 
 async def _started(executor: Executor, context: Context, command: StepCommand) -> RunningCommand | Exception:

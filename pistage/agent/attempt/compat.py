@@ -41,13 +41,7 @@ def script_of(step: Step, *, is_in_memory: bool = False) -> str | None:
     script += f"printf '%s\\n' {shlex.quote(step.script)} >\"$pistage_files/script\"\n"
     shell = shlex.join(step.shell)
     if step.compat is not None:
-        # The `host` runtime has its workspace at another path, so derive that path from $PWD. For the workdir
-        # /workspace/app, the workspace is $PWD without the suffix /app.
-        below = step.workdir.rstrip("/").removeprefix("/workspace")
-        is_inside = f"{step.workdir}/".startswith("/workspace/")
-        script += (
-            f"pistage_workspace=${{PWD%{shlex.quote(below)}}}\n" if is_inside else "pistage_workspace=/workspace\n"
-        )
+        script += _workspace_assignment(step.workdir)
         script += _BEFORE[step.compat]
         if not shell:
             shell = f"$(command -v bash >/dev/null && echo bash {_OPTIONS_OF_BASH[step.compat]} || echo sh -e)"
@@ -56,3 +50,16 @@ def script_of(step: Step, *, is_in_memory: bool = False) -> str | None:
     if step.compat is Compat.GITHUB:
         script += _AFTER_GITHUB
     return f'{script}exit "$pistage_code"\n'
+
+
+def _workspace_assignment(workdir: str) -> str:
+    """Return the line of shell code that sets $pistage_workspace to the path of the workspace.
+
+    The `host` runtime does not have its workspace at /workspace, so the path is derived from $PWD where possible. For
+    the workdir /workspace/app, the line is `pistage_workspace=${PWD%/app}`, which removes the suffix /app from $PWD.
+    """
+    is_in_workspace = f"{workdir}/".startswith("/workspace/")
+    if not is_in_workspace:
+        return "pistage_workspace=/workspace\n"
+    suffix = workdir.rstrip("/").removeprefix("/workspace")
+    return f"pistage_workspace=${{PWD%{shlex.quote(suffix)}}}\n"

@@ -1,12 +1,14 @@
 """Puts all tools into one container: learns which belong together, and restores or installs each environment.
 
-A tool is a conda package and its version, and a set is the tools of one step. An environment is a conda environment,
-which is cached as one bundle under a `files_hash`. Most tools get an environment of their own, but a Python library,
-for example, must join that of Python.
+A tool is a conda package and its version, such as ("python", "3.12"). A set is the tools of one step. An environment is
+a conda environment. It is cached as one bundle of files, under a cache key that is called its `files_hash`.
 
-A tool's facts (`ToolFacts`) decide this. They are learned by installing the tool alone, and are then cached. They are
-"plain" if they have their default values. Plain facts usually need no cache entry: the `files_hash` of a lone tool
-records whether they are plain, so finding that environment in the cache implies them.
+Most tools get an environment of their own, but a library such as numpy must join Python's environment. A tool's facts
+(`ToolFacts`) say which case applies. The facts are learned by installing the tool alone, and are then cached.
+
+Facts are "plain" if they all have their default values. Plain facts usually need no cache entry, because an environment
+with a single tool has one `files_hash` if the tool's facts are plain, and another if they are not. A cache hit for the
+first of these hashes therefore proves that the facts are plain.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from pistage.agent.runtimes.common.contract import ExecutionError, Executor
 from pistage.agent.step_defaults import load_system_bundle
 from pistage.agent.tools.activation import paths_of
 from pistage.agent.tools.installation import ToolInstallation
-from pistage.agent.tools.layout import Tool, ToolEnvironment, lay_out, libraries_to_link, links_of
+from pistage.agent.tools.layout import Tool, ToolEnvironment, ToolPlaces, lay_out, libraries_to_link, links_of
 from pistage.agent.tools.micromamba import MICROMAMBA_BUILDS, channels_in, fetch_micromamba
 from pistage.agent.tools.records import LANGUAGES, InstalledPackages, ToolFacts
 from pistage.background import all_of, run_in_thread
@@ -28,13 +30,15 @@ from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.tools import TOOLS_KEY, TOOLS_LAYOUT, ToolSet, match_specs, tools_directory
 from pistage.value import Frozen
 
+_NOT_CACHED = ""  # stands for the bundle of an environment that is in no cache
+
 
 class ProvidedTools(Frozen):
-    """The tools of a step in its container. `bundles` has "" for an environment that is in no cache."""
+    """The tools of a step in its container."""
 
-    bundles: dict[str, str]  # by `files_hash`
-    paths: tuple[str, ...] = ()  # see `with_tools`
-    is_new: bool = False  # some were installed
+    bundles: dict[str, str]  # maps each environment's `files_hash` to its bundle, or to _NOT_CACHED
+    paths: tuple[str, ...] = ()  # where each tool and its programs are; see `paths_of`
+    is_new: bool = False  # at least one environment was installed, and not restored from a cache
 
 
 class ContainerTools:
@@ -53,7 +57,7 @@ class ContainerTools:
         # serves to check the container's overlay and to learn which user owns its files.
         self._witness = f"{tools_directory(tools.step.tools)}/ca.pem"
         self._facts: dict[Tool, ToolFacts] = {}
-        self._bundles: dict[ToolEnvironment, str] = {}  # "" if there is no cache; absent if not yet looked up
+        self._bundles: dict[ToolEnvironment, str] = {}  # a bundle or _NOT_CACHED; absent if not yet looked up
         self._installed: set[ToolEnvironment] = set()
         self._errors: dict[ToolEnvironment, ExecutionError] = {}
 
@@ -62,10 +66,10 @@ class ContainerTools:
 
         Raise ExecutionError for a failure that affects all steps. Call `ToolInstallation.probe` first.
         """
-        every = sorted({tool for tools in sets for tool in tools})
+        all_tools = sorted({tool for tools in sets for tool in tools})
         # The first write may have to wait for the container to start, so look into the caches meanwhile.
-        await all_of((self._write_ca_bundle(sets), *map(self._look_up, every)))
-        await self._learn_facts(every)
+        await all_of((self._write_ca_bundle(sets), *map(self._look_up, all_tools)))
+        await self._learn_facts(all_tools)
 
         # A set has failed if one of its tools could not be installed alone. Only the others are laid out.
         errors = {tools: self._error_among(map(ToolEnvironment.of, tools)) for tools in sets}
@@ -83,21 +87,31 @@ class ContainerTools:
             outcomes[tools] = error if former is None else former
 
         await self._provide_environments(environments)
-        complete = [places for places in layout.values() if not self._error_among(places.values())]
-        await self._tools.link_libraries([one for places in complete for one in libraries_to_link(places, self._facts)])
+        await self._link_libraries(layout.values())
         for tools, places in layout.items():
-            bundles = {self._hash_of(one): self._bundles.get(one, "") for one in places.values()}
-            is_new = any(environment in self._installed for environment in places.values())
-            provided = ProvidedTools(bundles=bundles, paths=tuple(paths_of(places, links)), is_new=is_new)
-            outcomes[tools] = self._error_among(places.values()) or provided
+            outcomes[tools] = self._outcome_of(places, links)
         return outcomes
+
+    async def _link_libraries(self, places_of_sets: Iterable[ToolPlaces]) -> None:
+        """Let Python find the shared libraries of other environments, in each set that was provided without errors."""
+        complete = [places for places in places_of_sets if not self._error_among(places.values())]
+        libraries = [library for places in complete for library in libraries_to_link(places, self._facts)]
+        await self._tools.link_libraries(libraries)
+
+    def _outcome_of(self, places: ToolPlaces, links: dict[str, str]) -> ProvidedTools | ExecutionError:
+        """Describe the tools of one set, or return the error of an environment that the set needs."""
+        environments = places.values()
+        bundles = {self._hash_of(one): self._bundles.get(one, _NOT_CACHED) for one in environments}
+        is_new = any(environment in self._installed for environment in environments)
+        provided = ProvidedTools(bundles=bundles, paths=tuple(paths_of(places, links)), is_new=is_new)
+        return self._error_among(environments) or provided
 
     async def _write_ca_bundle(self, sets: Collection[ToolSet]) -> None:
         self._ca_bundle = self._ca_bundle or await run_in_thread(load_system_bundle)
         await self._tools.write({f"{tools_directory(one)}/ca.pem": self._ca_bundle for one in sets})
 
     async def _learn_facts(self, tools: Collection[Tool]) -> None:
-        """Install each tool alone whose facts are in no cache."""
+        """Learn the facts that were in no cache, by installing each of those tools in an environment of its own."""
         unknown = [tool for tool in tools if tool not in self._facts]
         for number, tool in enumerate(unknown, 1):
             alone = ToolEnvironment.of(tool)
@@ -119,7 +133,10 @@ class ContainerTools:
                 del self._bundles[alone]  # it is cached under another `files_hash`
 
     async def _keep_only(self, environments: Collection[ToolEnvironment]) -> None:
-        """Remove what was installed only to learn its facts, and store the facts that no other cache implies."""
+        """Cache the newly learned facts, and remove the installed environments that are not among `environments`.
+
+        Plain facts are not cached if the tool's own environment is kept, because its `files_hash` will record them.
+        """
         for alone in self._installed:  # so far, only `_learn_facts` has installed anything
             (tool,) = alone.tools
             if not self._facts[tool].is_plain or alone not in environments:
@@ -142,7 +159,7 @@ class ContainerTools:
             self._bundles[environment] = await self._caches.find(self._hash_of(environment))
         bundle = self._bundles[environment]
         if bundle and not await self._caches.restore(self._tools, environment, bundle, self._witness):
-            self._bundles[environment] = ""
+            self._bundles[environment] = _NOT_CACHED
 
     async def _install_and_store(self, environment: ToolEnvironment) -> None:
         if environment not in self._installed:
@@ -185,7 +202,7 @@ class ContainerTools:
         return ProvidedTools(bundles={files_hash: bundle})
 
     def _hash_of(self, environment: ToolEnvironment) -> str:
-        """Return an environment's `files_hash`. That of a lone tool shows whether its facts are plain.
+        """Return an environment's `files_hash`. With a single tool, it depends on whether the tool's facts are plain.
 
         Facts that are not known yet count as plain, which is the guess that `_look_up` tries first.
         """
@@ -208,7 +225,7 @@ class ContainerTools:
             self._errors[environment] = error
 
     async def show(self, progress: str) -> None:
-        """Show what the task is waiting for, as for the pull of an image. "" ends that."""
+        """Show users what the task is waiting for, in the same place as an image pull. Pass "" to clear the status."""
         if self._executor.pulls.tell is not None:
             await self._executor.pulls.tell(progress)
 

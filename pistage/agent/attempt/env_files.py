@@ -18,8 +18,8 @@ from pistage.core.plans.env_files import ENV, variables_in
 from pistage.core.plans.env_vars import bytes_of
 from pistage.core.plans.plan import FailureClass, Step
 
-# Journal key prefix, plus a step id: the variables that the step set. A value with a masked secret is not journaled as
-# a string, but as a list that refers to a file; see `AddedMasks.concealed`.
+# The journal key "variables:STEP_ID" holds the variables that the step has set. A value is normally a string. If the
+# value contains a masked secret, the journal holds a list that refers to a file instead; see `AddedMasks.concealed`.
 _VARIABLES_KEY = "variables:"
 
 
@@ -44,26 +44,31 @@ class ExportedVariables:
     def for_step(self, step: Step) -> dict[str, str]:
         """Return the environment variables that `step` receives from earlier steps through $PISTAGE_ENV.
 
-        If several steps exported a variable, the latest value wins. A variable that is set in the `env` of `step` is
-        left out, so that the `env` value wins. The exception is a variable with the same `env` value in both the
-        exporting step and `step`. This lets a step override a variable that all steps inherit from the task.
+        If several steps exported a variable, the latest value wins.
+
+        A variable is left out if `step` has a value of its own for it in `env`. For example, the task's `env` sets
+        MODE=debug for all steps, and the first step exports MODE=release. Later steps receive MODE=release, but a step
+        whose `env` sets MODE=test keeps that value.
         """
         received = {}
         for key, variables in self._entry.notes(_VARIABLES_KEY):
             for name, value in self._added.revealed(variables).items():
                 exporter = self._steps[key.removeprefix(_VARIABLES_KEY)]
-                if step.env.get(name) in (None, exporter.env.get(name)):
+                has_own_value = name in step.env and step.env[name] != exporter.env.get(name)
+                if not has_own_value:
                     received[name] = value
         return received
 
     @property
     def has_secrets(self) -> bool:
-        """Return whether an exported variable contains a value of `::add-mask::`."""
+        """Return whether an exported variable contains a secret that a step has masked with `::add-mask::`."""
         values = (value for _, exported in self._entry.notes(_VARIABLES_KEY) for value in exported.values())
-        return any(not isinstance(value, str) for value in values)
+        return any(not isinstance(value, str) for value in values)  # a value with a secret is journaled as a list
 
     async def collect(self, step: Step, masks: Masks, published: Mapping[str, bytes] | None = None) -> None:
         """Read the variables that `step` has set. Call this before its container is removed.
+
+        A `publish` step does not use $PISTAGE_ENV. Each value in `published` becomes a variable PUBLISH_<NAME> instead.
 
         Raises ExecutionError if any variable is rejected, for example because it contains a secret in `masks`.
         """

@@ -13,7 +13,7 @@ from pistage.core.plans.compat import compat_variables, is_fact_of_run
 from pistage.core.plans.env_vars import environment_of, matrix_variable_of, omitted_parameters, variable_of
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.git_variables import git_variables
-from pistage.core.plans.plan import Step, Task, When
+from pistage.core.plans.plan import Compat, Step, Task, When
 from pistage.core.plans.plugin_variables import OF_COMMITS, OF_STEPS, PluginStepInfo, plugin_variables
 from pistage.core.reuse.dates import date_variables
 from pistage.value import replace
@@ -48,37 +48,51 @@ def step_environment(
     PISTAGE_* names are reserved, and are ignored in the pipeline file's `env`. `has_failed` is whether an earlier step
     has failed. `handed` contains the variables that earlier steps set in $PISTAGE_ENV.
 
-    The variables are collected in two groups. `own` starts as the step's `env`, and gains defaults that `env` may
-    override: those for plugins, for tracing and for `compat`. `built_in` is set by Pistage, and wins over `own`.
+    The variables are collected in two groups. `own` has the step's `env`, and the defaults that `env` may override.
+    `built_in` is set by Pistage, and wins over `own`.
+
+    A task with `reuse` may be skipped in a later run that has the same inputs. Its steps therefore get no variables
+    that differ from run to run, such as the run's id.
     """
+    own = _own_variables(assign, step, now_ms, has_failed=has_failed, handed=handed)
+    built_in = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
+    built_in |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
+    if assign.git is not None:
+        built_in["CI"] = "true"
+    if assign.task.reuse is None:
+        built_in |= _of_run(assign, agent, own, has_several_users=has_several_users)
+    built_in |= _of_date(assign)
+    if step.compat is not None:
+        own = _of_emulated_ci(assign, step.compat, built_in) | own
+        built_in.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
+    return environment_of(replace(step, env=own)) | built_in
+
+
+def _own_variables(
+    assign: Assign, step: Step, now_ms: int, *, has_failed: bool, handed: Mapping[str, str] | None
+) -> dict[str, str]:
+    """Return the step's `env` and the variables from earlier steps, with defaults for plugins and for tracing."""
     own = {name: value for name, value in step.env.items() if not name.startswith(_RESERVED_PREFIX)}
     of_plugin = _of_plugin(assign, step, now_ms, has_failed=has_failed) if step.is_plugin else {}
     if handed:
         own |= {name: value for name, value in handed.items() if name not in of_plugin}
-    is_reusable = assign.task.reuse is not None  # such a task gets only variables that its reuse key covers
+    is_reusable = assign.task.reuse is not None
     if step.is_plugin and assign.git is not None and not is_reusable:
         # A pipeline file cannot override what a plugin is told about the commit.
         own = {name: value for name, value in own.items() if name not in OF_COMMITS}
     own = of_plugin | own
     if assign.is_traced and not is_reusable:
         own.setdefault("TRACEPARENT", traceparent_of(assign.run_id, assign.attempt_id, step.id))
-    built_in = {"PISTAGE_TASK": assign.task.name, "PISTAGE_STEP": step.name}
-    built_in |= {matrix_variable_of(name): value for name, value in assign.matrix.items()}
-    if assign.git is not None:
-        built_in["CI"] = "true"
-    if not is_reusable:
-        built_in |= _of_run(assign, agent, own, has_several_users=has_several_users)
-    built_in |= _of_date(assign)
-    if step.compat is not None:
-        git = None if assign.git is None else assign.git.as_seen
-        of_other_tool = compat_variables(step.compat, git, built_in)
-        if is_reusable:
-            of_other_tool = {
-                name: text for name, text in of_other_tool.items() if not is_fact_of_run(step.compat, name)
-            }
-        own = of_other_tool | own
-        built_in.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
-    return environment_of(replace(step, env=own)) | built_in
+    return own
+
+
+def _of_emulated_ci(assign: Assign, compat: Compat, built_in: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that GitHub Actions or GitLab CI would set, for a step that emulates one with `compat`."""
+    git = None if assign.git is None else assign.git.as_seen
+    variables = compat_variables(compat, git, built_in)
+    if assign.task.reuse is None:
+        return variables
+    return {name: text for name, text in variables.items() if not is_fact_of_run(compat, name)}
 
 
 def _of_run(assign: Assign, agent: str, own: Mapping[str, str], *, has_several_users: bool) -> dict[str, str]:

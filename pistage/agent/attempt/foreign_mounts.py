@@ -15,9 +15,10 @@ from pistage.wire import Assign
 
 
 class StepMounts:
-    """The volumes and binds of a step's container that are below `top`, by their paths relative to it.
+    """The volumes and bind mounts that a step's container has inside the directory `top`.
 
-    The path "" is `top` itself. A mount is foreign if it is a bind, an external volume or a read-only volume.
+    All paths are relative to `top`. If `top` is /workspace, a mount at /workspace/data has the path "data", and a mount
+    at /workspace has the path "". A mount is foreign if it is a bind mount, an external volume or a read-only volume.
     """
 
     def __init__(self, assign: Assign, step: Step, top: str = "/") -> None:
@@ -34,14 +35,15 @@ class StepMounts:
             self._foreign |= set(map(linked.real_path, self._foreign))
 
     def left_out(self, starts: Sequence[str]) -> list[str]:
-        """Return patterns for the mounts below the paths `starts` that must not be stored.
+        """Return glob patterns for the mounts to skip when the paths `starts` are stored as a cache or an artifact.
 
-        These are the foreign mounts, whose files may be credentials, or newer than a cache. A mount is stored after all
-        if one of `starts` is that mount or lies inside it. For example, a bind at `root/.ssh` is left out for the start
-        `root`, but not for `root/.ssh/config`.
+        Foreign mounts are skipped, because their files may be credentials, or may be newer than a cache. The exception
+        is a mount that a path in `starts` asks for explicitly. For example, a bind mount at `root/.ssh` is skipped when
+        `root` is stored, but not when `root/.ssh` or `root/.ssh/config` is stored.
         """
-        named = {part for start in starts for part in way_to(start)}
-        return sorted(glob.escape(target) for target in self._foreign - named if _is_within(target, starts))
+        starts_and_parents = {path for start in starts for path in way_to(start)}
+        not_asked_for = self._foreign - starts_and_parents
+        return sorted(glob.escape(target) for target in not_asked_for if _is_within(target, starts))
 
 
 def _is_within(path: str, directories: Sequence[str]) -> bool:
@@ -50,5 +52,6 @@ def _is_within(path: str, directories: Sequence[str]) -> bool:
 
 
 def _below(top: str, targets: Iterable[str]) -> set[str]:
+    """Make the `targets` of mounts relative to `top`, and drop the targets that are outside `top`."""
     paths = (posixpath.relpath(posixpath.join("/", target), top) for target in targets)
     return {"" if path == "." else path for path in paths if not leaves(path)}

@@ -139,6 +139,12 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
         return ""
     if _NEEDS_GIT.search(last_words):
         return "a task with 'reuse' has no .git: use 'env' to pass in the values that it needs from Git"
+    return _of_file_outside_reuse_paths(task, step, last_words)
+
+
+def _of_file_outside_reuse_paths(task: Task, step: Step, last_words: str) -> str:
+    """Return a hint if the step may need a file of the repository that `reuse.paths` does not list."""
+    assert task.reuse is not None, "the task must have `reuse`"
     name = _missing_workspace_file(step, last_words)
     artifact_directories = [posixpath.normpath(one.directory) for one in task.files if one.directory]
     provided_paths = [*task.reuse.paths, *artifact_directories]
@@ -146,8 +152,8 @@ def of_reuse(task: Task, step: Step, last_words: str) -> str:
         return f"if {shortened(name, 200)} is in the repository, add it to reuse.paths: the task has only those files"
     listed = shortened(", ".join(task.reuse.paths), 100)
     has_all_files = task.reuse.paths == ("**",)
-    may_lack = not has_all_files and _MISSES_SOMETHING.search(last_words)
-    return f"the task has only the files of reuse.paths ({listed})" if may_lack else ""
+    may_lack_file = not has_all_files and _MISSES_SOMETHING.search(last_words)
+    return f"the task has only the files of reuse.paths ({listed})" if may_lack_file else ""
 
 
 def _of_absent_variable(step: Step, last_words: str) -> str:

@@ -70,7 +70,10 @@ class AttemptEngine:
 
     @asynccontextmanager
     async def followed(self) -> AsyncIterator[None]:
-        """Read the engine's log once it has started. The runtime detects its exit that way."""
+        """Read the engine's log and serve its gateway in the background, as soon as `start` has created them.
+
+        The log must be read because that is how the runtime detects that the engine has exited.
+        """
 
         async def read() -> None:
             with suppress(ExecutionError):
@@ -119,6 +122,7 @@ class AttemptEngine:
         if isinstance(self._executor, GatewayHost):
             self._gateway = self._executor.gateway()
             if builder is not None:
+                # `start` is the function with which a gateway runs programs in its engine. Here that is the builder.
                 self._gateway.start = builder.gateway.start
             if self.builds is not None:
                 self.builds.connect(self._gateway)
@@ -137,9 +141,10 @@ class AttemptEngine:
             self._gateway.end_step(step.id)
 
     def explained(self, result: Result, options: BuildOptions | None) -> Result:
-        """Give a step that failed during a registry outage the class `pull`, so that its task is retried.
+        """If a step failed during a registry outage, return its result with the outage added to the reason.
 
-        A deployment's script is not repeated, because it may have had effects.
+        The result also gets the failure class `pull`, so that the task is retried. The exception is a script in a task
+        that deploys: the script may have had effects, so it is not repeated. `options` is None for a script.
         """
         if not self._gateway or result.failure is not FailureClass.FAILURE:
             return result
@@ -151,7 +156,10 @@ class AttemptEngine:
         return results.failed(failure, f"{result.reason}; {outage}", result.exit_code)
 
     async def stop(self, *, is_lost: bool) -> Sequence[str]:
-        """Remove the steps' containers and volumes from the layer cache. Return a message if the engine has failed."""
+        """Check the engine after the last step, and return a message if the engine has failed.
+
+        If the engine's storage is kept as a layer cache, also remove the containers and volumes that the steps created.
+        """
         if self._ready is None or is_lost:
             return ()
         with suppress(ExecutionError, TimeoutError):
@@ -189,7 +197,7 @@ class BuilderLoan:
         self._ending = asyncio.Lock()  # an expired lease removes an attempt concurrently
 
     async def begin(self, executor: Executor, env: Mapping[str, str]) -> None:
-        """Borrow a builder with the variables `env`, unless the task has its own engine."""
+        """Borrow a builder that runs with the environment variables `env`, unless the task has its own engine."""
         assign = self._entry.assign
         if private_engine.engine_of(assign.task) or not isinstance(executor, BuilderClient):
             await self._builders.free_cache(assign)
@@ -197,7 +205,8 @@ class BuilderLoan:
         if self.builder is None:
             engine = builder_context(assign)
             identity = await executor.engine_identity(engine.image)
-            # BuildKit remembers from which hosts it may pull, and that depends on the policy.
+            # BuildKit remembers from which hosts it may pull, and that depends on a build's `pull` policy. So the
+            # policies are part of the builder's key, and a builder that has served several policies is not reused.
             policies = sorted({str(step.build.pull) for step in assign.task.steps() if step.build})
             self.is_reusable = len(policies) == 1
             key = short_hash(identity, repr(engine.resources), env, policies, self._secrets.fingerprint)
@@ -224,5 +233,7 @@ async def _has_dockerd(engine: EngineContainer) -> bool:
 
 def _about_engine(reason: str) -> str:
     """Reword a runtime's error, which calls the engine a service, so that it says "the private engine"."""
-    what = reason.removeprefix(f"service {ENGINE_HOST} ")
-    return f"the private engine could not be started: {reason}" if what == reason else f"the private engine {what}"
+    prefix = f"service {ENGINE_HOST} "
+    if reason.startswith(prefix):
+        return f"the private engine {reason.removeprefix(prefix)}"
+    return f"the private engine could not be started: {reason}"

@@ -1,4 +1,8 @@
-"""Collects the annotations that steps print, and finds the files of annotations and failed tests in the workspace."""
+"""Collects the annotations that steps print, and finds the files of annotations and failed tests in the workspace.
+
+An annotation is a line of output such as `::error file=a.py,line=3::message`. The journal is the agent's record of an
+attempt on disk. It has one "note" for each step with annotations: `{"items": [...], "counts": {"error": 2}}`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import glob
 import json
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from pistage.agent.attempt.source_paths import SEARCH_S, patterns_for, search_sources
@@ -61,7 +65,8 @@ class StepAnnotations:
         if self._counts[line.name] > limits.ANNOTATIONS_MAX:
             return
         self._seen.add(line.text)
-        # Masked before parsing too, because a secret may contain a separator or an escape.
+        # Mask secrets both before and after parsing. Parsing would split or change a secret that contains a separator
+        # such as "," or an escape such as "%0A", and the secret would then no longer be recognized.
         valid_utf8 = line.text.encode(errors="surrogateescape").decode(errors="replace")
         text = masks.in_text(valid_utf8, is_cut=line.is_cut)
         if (command := parse_command(text)) is None:
@@ -98,15 +103,7 @@ async def with_annotations(report: str, entry: JournalEntry, executor: Executor)
         return report
     items = _within_limits(item for note in notes for item in note["items"])
     workdirs = {step.id: step.workdir for step in entry.assign.task.steps()}
-    # A relative path may start at the step's working directory or, as on GitHub, at the root of the repository.
-    sources = SourcePaths([WORKSPACE])
-    # So check which files exist below the working directories. `in_directory` resolves the others from the root.
-    with_file = [one for one in items if one["file"]]
-    if entry.assign.task.shares_workspace and with_file:
-        in_other_workdir = (one for one in with_file if workdirs[one["step"]] != WORKSPACE)
-        candidates = {sources.relative(workdirs[one["step"]], one["file"]) for one in in_other_workdir}
-        patterns = [glob.escape(path) for path in candidates if not leaves(path)]  # only paths inside the workspace
-        sources = await search_sources(executor, patterns) or sources
+    sources = await _search_workdirs(items, workdirs, entry.assign.task, executor)
     resolved = []
     for item in items:
         file = item["file"]
@@ -120,7 +117,10 @@ async def with_annotations(report: str, entry: JournalEntry, executor: Executor)
 async def locate_failures(
     failures: Sequence[FailedTest], task: Task, executor: Executor, warn: Callable[[str], None]
 ) -> list[FailedTest]:
-    """Make the places of failed tests relative to the workspace, and remove those that are ambiguous."""
+    """Return `failures` with the file in each test's `place` (its source location) made relative to the workspace.
+
+    If it is unclear which file of the workspace is meant, the test is kept but loses its `place`.
+    """
     paths = [ToolPath(one.place.file, one.report, package=one.place.package) if one.place else None for one in failures]
     if not any(paths):
         return list(failures)
@@ -133,6 +133,24 @@ async def locate_failures(
         place = replace(failure.place, file=file) if failure.place and file else None
         located.append(replace(failure, place=place))
     return located
+
+
+async def _search_workdirs(
+    items: Sequence[_Annotation], workdirs: Mapping[str, str], task: Task, executor: Executor
+) -> SourcePaths:
+    """Return a path resolver that knows which annotated files exist below their steps' working directories.
+
+    A relative path may start at the step's working directory or, as on GitHub, at the root of the repository. If a step
+    in `web` names `a.js`, the resolver returns `web/a.js` if that file exists, and otherwise `a.js`.
+    """
+    without_files = SourcePaths([WORKSPACE])  # resolves every path from the root
+    with_file = [item for item in items if item["file"]]
+    if not task.shares_workspace or not with_file:
+        return without_files
+    in_other_workdir = (item for item in with_file if workdirs[item["step"]] != WORKSPACE)
+    candidates = {without_files.relative(workdirs[item["step"]], item["file"]) for item in in_other_workdir}
+    patterns = [glob.escape(path) for path in candidates if not leaves(path)]  # only paths inside the workspace
+    return await search_sources(executor, patterns) or without_files
 
 
 def _within_limits(items: Iterable[_Annotation]) -> list[_Annotation]:

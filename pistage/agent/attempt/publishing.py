@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 from pistage.agent.attempt.builds import resolve_push
@@ -44,12 +44,13 @@ class AttemptPublisher(Frozen, kw_only=False):
         image = (step.publish.image.value_in(env) or "").strip()
         try:
             digest = built_digest(image) or parse_reference(image).digest
-        except ExecutionError as error:  # of class `pull`, but a retry cannot help
+        except ExecutionError as error:  # its failure class `pull` would retry the task, but the name stays invalid
             reason = error.reason if image else "its 'image' is empty: name the output of a build that has run"
             raise ExecutionError(FailureClass.FAILURE, f"cannot publish: {reason}") from None
         options, repository, note = await resolve_push(self.assign, step, env, self.fetch_login, masks)
         if options.pushes:
-            if not self.assign.is_trusted:  # the network rules of its containers do not bind the agent
+            # The agent itself pushes, so the network rules for an untrusted run's containers would not apply.
+            if not self.assign.is_trusted:
                 raise refused("an untrusted run cannot publish: add a condition such as `when: .git.event == 'push'`")
             _check_names(image, options)
             digest = await self._copy(image, digest, options, say)
@@ -72,17 +73,14 @@ class AttemptPublisher(Frozen, kw_only=False):
         source: ScopedBlobs | ImageRepository | None = None
 
         def destination(tag: ImageReference) -> ImageRepository:
+            """Return the repository of `tag`, and make the next error message name that tag."""
             nonlocal operation
             operation = f"publish {tag}"
             return client.destination(tag, options.logins.get(tag.registry))
 
         try:
             if digest:  # a rollback must work even if the original has expired
-                for target in repositories:
-                    copy = destination(target)
-                    if await _has_image(copy, digest):
-                        source = copy
-                        break
+                source = await _first_with_image(repositories, digest, destination)
             operation = f"read {image}"
             if source is None and built_digest(image):
                 assert self.fetch_built is not None, "an agent always has image files"
@@ -90,26 +88,25 @@ class AttemptPublisher(Frozen, kw_only=False):
             elif source is None:
                 auth = await logins.login_for(image, None)
                 source, digest = await _open(client, image, auth, options)
-            # No tag moves until every repository has accepted the image. The first repository needs no untagged push,
-            # because it gets the image with the first tag.
+            # Push the image without tags first, so that no tag moves unless every repository has accepted the image.
+            # The first repository is left out here, because the first tagged push below goes to that repository.
             for target in repositories[1:]:
                 await destination(target).push(source, digest)
             for tag in tags:
                 await destination(tag).push(source, digest, [tag.tag])
                 await say(f"published {tag}")
         except ExecutionError as error:
-            # Nothing has been written, so report `pull`. A `lost` deployment would pause its environment.
+            # Nothing has been published, so report the failure class `pull` instead of `lost`. A deployment that ends
+            # as `lost` would pause further deployments to its environment.
             is_lost = error.failure is FailureClass.LOST
             raise ExecutionError(FailureClass.PULL if is_lost else error.failure, error.reason) from None
         except (RegistryError, OSError) as error:
             reason = f"cannot {operation}: {error}"
             if logins.refusal:
                 reason += f"; the stored login was not used: {logins.refusal}"
-            for one in (auth, *options.logins.values()):
-                reason = mask_password(reason, one)
-            is_final = isinstance(error, RegistryError) and not error.is_outage
-            failure = FailureClass.FAILURE if is_final else FailureClass.PULL
-            raise ExecutionError(failure, truncate_end(reason, 900)) from None
+            for login in (auth, *options.logins.values()):
+                reason = mask_password(reason, login)
+            raise ExecutionError(_failure_class_of(error), truncate_end(reason, 900)) from None
         finally:
             await client.close()
         return digest
@@ -124,8 +121,28 @@ def _check_names(image: str, options: BuildOptions) -> None:
         raise ExecutionError(FailureClass.FAILURE, f"cannot publish as {tag!r}: write each tag as HOST/NAME:TAG")
 
 
+def _failure_class_of(error: RegistryError | OSError) -> FailureClass:
+    """Return `failure` if a registry rejected the request. Otherwise return `pull`, so that the task is retried."""
+    is_final = isinstance(error, RegistryError) and not error.is_outage
+    return FailureClass.FAILURE if is_final else FailureClass.PULL
+
+
+async def _first_with_image(
+    tags: Sequence[ImageReference], digest: str, repository_of: Callable[[ImageReference], ImageRepository]
+) -> ImageRepository | None:
+    """Return the first repository of `tags` that already has the image `digest`, if any."""
+    for tag in tags:
+        repository = repository_of(tag)
+        if await _has_image(repository, digest):
+            return repository
+    return None
+
+
 async def _has_image(repository: ImageRepository, digest: str) -> bool:
-    """Return whether a repository has all of an image. A cleanup of untagged manifests can remove its platforms."""
+    """Return whether a repository has an image's manifest, and also the manifest of each of the image's platforms.
+
+    The platforms' manifests have no tags, so a registry's cleanup of untagged manifests may have removed them.
+    """
     if not await with_retries(partial(repository.has_manifest, digest, digest)):
         return False
     manifest = read_document(
@@ -138,7 +155,10 @@ async def _has_image(repository: ImageRepository, digest: str) -> bool:
 async def _open(
     client: RegistryClient, image: str, auth: RegistryAuth | None, options: BuildOptions
 ) -> tuple[ImageRepository, str]:
-    """Return the repository and digest of an image. The step's login is tried before `auth`, the one for pulls."""
+    """Return the repository and digest of an image.
+
+    The step's own login for the image's registry is tried first. The fallback is `auth`, the login for pulling images.
+    """
     name = parse_reference(image)
 
     async def resolve(source: ImageRepository) -> tuple[ImageRepository, str]:

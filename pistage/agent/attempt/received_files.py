@@ -1,8 +1,12 @@
 """Restores the artifacts and checkpoints that an attempt starts with, with their times, modes and links.
 
-An artifact is "open" if it is made writable by all users, which is needed when steps run as different users. It is
-"foreign" if it comes from a matrix job with other matrix values than this job's. Of the foreign artifacts with one
-source, only the files that all of them have are restored.
+An artifact's "source" is its task and name, such as `build.dist`. A checkpoint is an artifact that an earlier attempt
+of this task stored. An artifact is "open" if it is made writable by all users, which is needed when steps run as
+different users.
+
+An artifact is "foreign" if it comes from a matrix job with other matrix values than this job's. For example, the job
+`os: windows` may need `build.dist`, which only the jobs `os: linux` and `os: macos` have stored. It then gets only the
+files that are in both of those artifacts.
 
 Symbolic links that point outside their artifact are created last. Until then they are collected in `links`, by
 workspace path. A later artifact removes from `links` the paths that it replaces.
@@ -77,7 +81,8 @@ class ReceivedFiles:
         tree = await self._executor.workspace()
         arrival = await self._prepare_arrival()
         links: dict[str, BundleEntry] = {}
-        # The foreign artifacts of a source are restored together, at the position of the first one.
+        # The foreign artifacts of a source are restored together, when the loop reaches the first of them. The list is
+        # reversed here because a dict keeps the last value that it is given for a key.
         first_foreign = {files.source: files for files in reversed(self._assign.files) if files.is_foreign}
         for files in self._assign.files:
             with _restoring(files):
@@ -107,7 +112,11 @@ class ReceivedFiles:
                 self._warnings.add(f"{where}: {wanted.task} left no artifact {wanted.artifact}{whose}")
 
     async def _prepare_arrival(self) -> _Arrival:
-        """Choose the artifacts' times and permissions. Lookalikes are files with the same name and size."""
+        """Choose the artifacts' modification times and permissions.
+
+        "Lookalikes" are files with the same name and size, such as `a/VERSION` and `b/VERSION`. BuildKit confuses them
+        if their times are equal too, so lookalikes with different contents get different time offsets.
+        """
         lookalikes = ArtifactLookalikes(self._transfers)
         for files in self._assign.files:
             if not _is_checkpoint(files):
@@ -124,14 +133,14 @@ class ReceivedFiles:
         return _Arrival(mtime_ns=time.time_ns(), offsets_ns=await lookalikes.time_offsets(), is_open=is_open)
 
     async def _fetch_user(self, step: Step) -> str:
-        """Return the user of a step, and pull its image to learn it. An unknown user counts as root.
+        """Return the user that a step runs as, or "0" (root) if that is unknown. This may pull the step's image.
 
-        A second non-root user makes the artifacts writable by all. Steps may package and publish those files with
-        their modes, so the user is looked up and not guessed.
+        The steps' users decide whether the artifacts are made writable by all. A step may publish the files with those
+        modes, so it is worth a pull to know the user. The image of a step that only runs after a failure is not pulled.
         """
         user = await self._executor.known_user(step)
         if user is None and step.when is not When.FAILURE:
-            with suppress(ExecutionError):  # the step reports it
+            with suppress(ExecutionError):  # a failed pull is reported when the step starts
                 await self._executor.files_of(step)  # called only to pull the image
                 user = await self._executor.known_user(step)
         return user or "0"
@@ -139,9 +148,15 @@ class ReceivedFiles:
     async def _copy_common_files(
         self, tree: FileTree, first: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
     ) -> None:
-        """Write the files that all jobs with other matrix values have stored. Their contents are known to be equal."""
+        """Write the files that are in every foreign artifact of `first.source`, and warn if others are left out.
+
+        The files are copied from `first`. `find_conflict` has checked that they are equal in all of the artifacts.
+        """
         bundles = {files.bundle for files in self._assign.files if files.is_foreign and files.source == first.source}
-        listings = [(await self._transfers.read_placed(bundle, is_kept=True))[1] for bundle in bundles]
+        listings = []
+        for bundle in bundles:
+            _, bundle_entries = await self._transfers.read_placed(bundle, is_kept=True)
+            listings.append(bundle_entries)
         if paths := common_paths(listings):
             await self._copy(tree, first, arrival, links, only=paths)
         entries = (entry for listing in listings for entry in listing)
@@ -176,7 +191,10 @@ class ReceivedFiles:
     async def _mount(
         self, mounted: MountedTrees, files: StoredFiles, arrival: _Arrival, links: dict[str, BundleEntry]
     ) -> bool:
-        """Try to mount an artifact, with the same effect on the workspace and `links` as `_copy`."""
+        """Mount an artifact, with the same effect on the workspace and `links` as `_copy`.
+
+        Return False if the artifact must be copied instead.
+        """
         bundle = files.bundle
         below = _directory_of(files)
 
@@ -190,14 +208,16 @@ class ReceivedFiles:
         if _is_checkpoint(files) or not mounted.wants_artifact(bundle):
             return False
         tree = await self._executor.workspace()
+        unpack_key = (below, arrival.is_open)  # everything besides `bundle` that affects what `unpack` writes
         provided = await mounted.provide(
-            bundle, (below, arrival.is_open), unpack, tree, mtime_ns=arrival.mtime_ns, offsets_ns=arrival.offsets_ns
+            bundle, unpack_key, unpack, tree, mtime_ns=arrival.mtime_ns, offsets_ns=arrival.offsets_ns
         )
         if provided is None:
             return False
         unpacked, _ = provided
         root = await self._transfers.read_root(bundle, is_kept=True)
-        # Drop the earlier links that this artifact replaces. A parent directory that it only implies replaces none.
+        # Drop each earlier link at whose path this artifact has an entry. Implied directories do not count: an artifact
+        # with the file `a/b` but no entry for `a` leaves an earlier link `a` in `links`.
         for replaced in await unpacked.look_at(sorted(links.keys() - unpacked.implied)):
             del links[replaced.path]
         for path, link in unpacked.outer_links.items():
@@ -206,7 +226,10 @@ class ReceivedFiles:
 
 
 def _is_checkpoint(files: StoredFiles) -> bool:
-    """Return whether an earlier attempt of this task stored the files. Other tasks' have a directory or a source."""
+    """Return whether an earlier attempt of this task stored the files.
+
+    An artifact of another task always has a `directory` or a `source`, and a checkpoint has neither.
+    """
     return not (files.directory or files.source)
 
 

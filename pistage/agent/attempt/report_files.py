@@ -97,16 +97,12 @@ class ReportFiles:
         timings = self._share.collector() if self._share else None  # only a job with `split` collects timings
         tests = timings.tests if timings else JUnitResults()
         coverage = CoverageReport()
-        notes = await self._read_declared(tests, coverage)
+        notes = await self._read_declared(tests, coverage)  # messages about problems, such as a missing report
         self._missing_reasons = [*notes, _NEEDS_RESULTS] if tests.is_incomplete and notes else []
         await asyncio.to_thread(tests.merge_reruns)
         notes += await self._merge_sources(coverage)
         found = self._contradictions_in(tests, timings, is_strict=self._declared.is_strict)
-        if result.state is State.SUCCEEDED:
-            self.contradictions = found
-        elif cached := found.get(ContradictionCode.CACHED_REPORTS):
-            # There is no success to contradict, but the user should still learn that reports were left out.
-            notes.append(contradiction_text(ContradictionCode.CACHED_REPORTS, cached))
+        notes += self._record_contradictions(found, result)
         # With `strict`, `checked` puts the contradictions into the result's reason, so they need no warnings.
         warnings = {} if self._declared.is_strict else self.contradictions
         for note in (*starmap(contradiction_text, warnings.items()), *notes):
@@ -116,7 +112,21 @@ class ReportFiles:
             coverage.is_incomplete |= timings.is_partial
         task = self._entry.assign.task
         tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
-        return await asyncio.to_thread(summary_of, tests, coverage, notes, timings.share if timings else None, warnings)
+        share = timings.share if timings else None
+        return await asyncio.to_thread(summary_of, tests, coverage, notes, share, contradictions=warnings)
+
+    def _record_contradictions(self, found: dict[str, Contradiction], result: Result) -> list[str]:
+        """Store `found` as `contradictions` if the attempt has succeeded. Return any notes for the user.
+
+        A failed attempt has no success to contradict, but the user should still learn that reports from a cache were
+        left out.
+        """
+        if result.state is State.SUCCEEDED:
+            self.contradictions = found
+            return []
+        if cached := found.get(ContradictionCode.CACHED_REPORTS):
+            return [contradiction_text(ContradictionCode.CACHED_REPORTS, cached)]
+        return []
 
     async def _read_declared(self, tests: JUnitResults, coverage: CoverageReport) -> list[str]:
         """Read the declared reports into `tests` and `coverage` within the time limit. Return the problems."""
@@ -150,7 +160,7 @@ class ReportFiles:
         found = await tree.find(Selection(patterns))
         files = [entry for entry in found.entries if entry.kind is FileKind.FILE]
         paths = [file.path for file in files]
-        missing = [display_path(one) for one in patterns if not any(map(Selection([one]).takes, paths))]
+        missing = [display_path(pattern) for pattern in patterns if not _matches_any(pattern, paths)]
         notes = [f"there is no report at {abbreviate_names(missing)}"] if missing else []
         links = [display_path(entry.path) for entry in found.entries if entry.kind is FileKind.LINK]
         if files and links:
@@ -164,7 +174,11 @@ class ReportFiles:
         return notes
 
     async def _merge_sources(self, coverage: CoverageReport) -> list[str]:
-        """Merge the coverage of each source file that several reports have. Return a message if that is impossible."""
+        """Merge the coverage of each source file that appears in several reports.
+
+        Two reports may both name `util.py` and yet mean different files, so such paths are looked up in the workspace
+        first. Return a message if some of the paths could not be resolved.
+        """
         namesakes = await asyncio.to_thread(coverage.namesakes)  # paths that may be the same source file
         if not namesakes:
             return []
@@ -191,6 +205,11 @@ class ReportFiles:
         return {code: one for code, one in found.items() if one["count"]}
 
 
+def _matches_any(pattern: str, paths: Sequence[str]) -> bool:
+    selection = Selection([pattern])
+    return any(selection.takes(path) for path in paths)
+
+
 async def _parse(tree: FileTree, files: Sequence[BundleEntry], reports: _Reports) -> list[str]:
     """Add the data of `files` to `reports`, and return a message for each problem."""
     notes = []
@@ -198,6 +217,7 @@ async def _parse(tree: FileTree, files: Sequence[BundleEntry], reports: _Reports
     if len(kept) < len(files):
         most = f"{limits.REPORT_FILES_MAX} files and {limits.REPORT_FILES_BYTES_MAX >> 20} MiB"
         notes.append(f"only {len(kept)} of {len(files)} reports were read: the limit is {most}")
+    # `contents` is one stream for all files. It yields a chunk of each requested length, so no chunk spans two files.
     contents = tree.read(kept, [length for file in kept for length in _chunk_lengths(file.size)])
     try:
         for file in kept:

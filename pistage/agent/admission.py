@@ -34,7 +34,10 @@ class Admission:
 
     @property
     def refusal(self) -> str:
-        """Return the most serious reason for rejecting assignments, or "" if they are accepted."""
+        """Return the most serious reason for rejecting assignments, or "" if they are accepted.
+
+        A shutdown is the most serious. Next comes the oldest problem with the journal or the runtime, then the disk.
+        """
         if "leaving" in self._refusals:
             return self._refusals["leaving"]
         for blocker, reason in self._refusals.items():  # the oldest comes first
@@ -87,8 +90,8 @@ class Admission:
     def note_trouble(self, trouble: str, *, of: str = "runtime") -> None:
         """Reject new tasks because of a problem with the runtime or the disk. An empty `trouble` clears the problem.
 
-        `of` is "runtime" or "disk". Its first reason is kept until it is cleared, except that a real problem replaces
-        the placeholder `STARTING`.
+        `of` names what has the problem: "runtime" or "disk". Each keeps its first problem until that is cleared, and
+        ignores later ones. The exception is the placeholder `STARTING`, which a real problem replaces.
         """
         if not trouble:
             self._reopen(of)
@@ -113,13 +116,17 @@ class Admission:
         Return once the agent accepts tasks again. Returning closes the connection to the master, so the agent
         reconnects and registers as available.
         """
-        while self.is_closed or not self._reported_reason:
+        while not self._has_reopened_since_report():
             if self.refusal != self._reported_reason:
                 self._reported_reason = self.refusal
                 await send(Leaving(reason=self._reported_reason))
             else:
                 self._changed.clear()
                 await self._changed.wait()
+
+    def _has_reopened_since_report(self) -> bool:
+        """Return whether the agent accepts tasks, although the master was last told that it rejects them."""
+        return not self.is_closed and bool(self._reported_reason)
 
     def _close(self, blocker: str, reason: str) -> None:
         self._refusals[blocker] = reason

@@ -1,8 +1,9 @@
 """The values that steps mask with `::add-mask::`, and how they survive an agent restart.
 
-A restarted agent reads the output of running commands again, and skips as many masked bytes as the masters have. It
-must therefore mask each byte exactly as its predecessor did. For each value, the journal records the position that
-every log stream had reached when the value was added. The value itself is stored only in a memory-backed file.
+A restarted agent reads and masks the output of running commands again. If the masters already have 500 bytes of a log,
+the agent skips the first 500 bytes of the masked output. It must therefore mask each byte exactly as it did before the
+restart. For each value, the journal records the position that every log stream had reached when the value was added.
+The value itself is stored only in a memory-backed file.
 
 A position is a pair: the number of a command, and a byte offset in its output. A value with the position `[2, 100]` for
 a stream is masked there from byte 100 of command 2 onwards. A stream without a position is masked from its start.
@@ -29,7 +30,8 @@ from pistage.agent.runtimes.process.secret_files import SecretFiles
 from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
-# Journal key prefix, plus the name of a file. The note has the positions for a mask, and is None for a variable.
+# Each stored value has a file, and a note in the journal under this prefix plus the file's name. The note of a masked
+# value holds its positions. The note of a variable's value, which `concealed` stores, is None.
 _NOTE: Final = "masked:"
 _DIRECTORY: Final = "values"
 _TOO_SHORT: Final = f"::add-mask:: does not mask values shorter than {limits.ADDED_MASK_BYTES_MIN} bytes"
@@ -69,7 +71,9 @@ class AddedMasks:
         self.base = Masks(())  # the attempt's secrets; set when the attempt starts
         self.streams: WeakSet[MaskedStream] = WeakSet()
         self.has_overflowed = False  # a value was not masked, so nothing that steps produce may leave the agent
-        self._since: dict[str, Mapping[str, list[int]]] = {}  # by value, in order: the position of each stream
+        # The position from which each value is masked in each stream, oldest value first.
+        # For example: {"hunter2": {"1:stdout": [2, 100]}}.
+        self._since: dict[str, Mapping[str, list[int]]] = {}
         self._stored: dict[str, str] = {}  # the contents of the files, by name
         # For each set of base masks: the number of added values that were last compiled with it, and the result.
         self._compiled: WeakKeyDictionary[Masks, tuple[int, Masks]] = WeakKeyDictionary()
@@ -91,43 +95,49 @@ class AddedMasks:
         """Mask the value of an `add-mask` line from its `offset` in `source`, and in other streams from now on."""
         command = parse_command(line.text)
         value = command.message.strip() if command else ""
-        self.add_value(value, {_name_of(source): [source.position[0], offset]}, is_cut=line.is_cut)
+        command_number, _ = source.position
+        self.add_value(value, {_name_of(source): [command_number, offset]}, is_cut=line.is_cut)
 
     def add_value(self, value: str, since: Mapping[str, list[int]], *, is_cut: bool = False) -> None:
         """Mask a value from now on, or from the position that `since` has for a stream.
 
         `is_cut` tells that the value was truncated. It cannot be masked in full, so it counts as exceeding the limits.
         """
-        if value in self._since and not is_cut:
+        if is_cut:
+            self._fail_with_overflow()
             return
-        sizes = [len(one.encode(errors="surrogateescape")) for one in (*self._since, value)]
-        if sizes[-1] < limits.ADDED_MASK_BYTES_MIN and not is_cut:
+        if value in self._since:
+            return
+        if _size_of(value) < limits.ADDED_MASK_BYTES_MIN:
             if value:
                 self._warnings.add(_TOO_SHORT)
-        elif is_cut or len(sizes) > limits.ADDED_MASKS_MAX or sum(sizes) > limits.ADDED_MASKS_BYTES_MAX:
-            self.has_overflowed = True
-            self._entry.write(f"{_NOTE}overflow", None)  # it has no file, so a restarted agent gives up
-            self._fail(ExecutionError(FailureClass.FAILURE, _TOO_MANY))
+        elif self._would_exceed_limits(value):
+            self._fail_with_overflow()
         else:
             positions = {_name_of(stream): list(stream.position) for stream in self.streams}
             self._since[value] = {**positions, **since}
             self._store(value, self._since[value])
 
     def due_at(self, stream: MaskedStream) -> tuple[int, int | None]:
-        """Return how many values apply at the position of `stream`, and after how many bytes that changes, if known.
+        """Return how many values are masked at the position of `stream`, and after how many bytes more will be.
+
+        For example, `(3, 40)` means that the first three values apply now, and another starts to apply 40 bytes later.
+        The second number is None if no further value is known to start in the output of the current command.
 
         The search starts at the newest value. Once a value applies, all older ones apply too.
         """
         name = _name_of(stream)
         command, offset = stream.position
-        length = None
+        bytes_until_change: int | None = None
         for count, positions in zip(range(len(self._since), 0, -1), reversed(self._since.values()), strict=True):
             since_command, since_offset = positions.get(name, (0, 0))
             if (since_command, since_offset) <= (command, offset):
-                return count, length
+                return count, bytes_until_change
             if since_command == command:
-                length = min(since_offset - offset, length or since_offset)
-        return 0, length
+                distance = since_offset - offset
+                if bytes_until_change is None or distance < bytes_until_change:
+                    bytes_until_change = distance
+        return 0, bytes_until_change
 
     async def masks(self, base: Masks, count: int | None = None) -> Masks:
         """Return `base` plus the first `count` values, or plus all of them."""
@@ -137,8 +147,9 @@ class AddedMasks:
             return base
         async with self._compiling:
             if self._compiled_count(base) != count:
-                self._compiled[base] = count, await asyncio.to_thread(base.plus, (), list(self._since)[:count])
-            masks = self._compiled[base][1]
+                values = list(self._since)[:count]
+                self._compiled[base] = count, await asyncio.to_thread(base.plus, (), values)
+            masks = self._compiled_masks(base)
         if base is self.base and count == len(self._since):
             self._on_change(masks)
         return masks
@@ -147,12 +158,13 @@ class AddedMasks:
         """Pass the masks of all secrets and values to `on_change`."""
         while self._since and self._compiled_count(self.base) != len(self._since):
             await self.masks(self.base)
-        self._on_change(self._compiled[self.base][1] if self._since else self.base)
+        self._on_change(self._compiled_masks(self.base) if self._since else self.base)
 
     async def concealed(self, variables: Mapping[str, str]) -> dict[str, str | list[str]]:
-        """Return `variables` in a form for the journal, in which those with a masked value refer to a file.
+        """Return `variables` in a form that is safe to write to the journal.
 
-        Such a reference is a list that holds only the file's name. All other values remain strings.
+        A value that contains masked text is moved to a file, and replaced by a list with only the file's name. For
+        example, `{"TOKEN": "hunter2", "CI": "true"}` becomes `{"TOKEN": ["9f86d081884c7d65"], "CI": "true"}`.
         """
         if not self._since:
             return dict(variables)
@@ -169,6 +181,21 @@ class AddedMasks:
             with suppress(OSError):  # the next agent process removes them
                 self._files.remove(self._entry.attempt_id)
 
+    def _would_exceed_limits(self, new_value: str) -> bool:
+        sizes = [_size_of(value) for value in (*self._since, new_value)]
+        return len(sizes) > limits.ADDED_MASKS_MAX or sum(sizes) > limits.ADDED_MASKS_BYTES_MAX
+
+    def _fail_with_overflow(self) -> None:
+        self.has_overflowed = True
+        # This note has no file, so `restore` fails the attempt after a restart too.
+        self._entry.write(f"{_NOTE}overflow", None)
+        self._fail(ExecutionError(FailureClass.FAILURE, _TOO_MANY))
+
+    def _compiled_masks(self, base: Masks) -> Masks:
+        """Return the masks that were last compiled from `base` and added values."""
+        _, masks = self._compiled[base]
+        return masks
+
     def _compiled_count(self, base: Masks) -> int:
         """Return how many added values were last compiled together with `base`."""
         count, _ = self._compiled.get(base, (0, base))
@@ -183,6 +210,10 @@ class AddedMasks:
                 self._files.write(self._entry.attempt_id, _DIRECTORY, {name: json.dumps(value)})
         self._entry.write(_NOTE + name, positions)
         return name
+
+
+def _size_of(value: str) -> int:
+    return len(value.encode(errors="surrogateescape"))
 
 
 def _name_of(stream: MaskedStream) -> str:

@@ -1,4 +1,8 @@
-"""Connects an attempt's runtime and private engine to the built images and layers that the masters store."""
+"""Connects an attempt's runtime and private engine to the built images and layers that the masters store.
+
+The private engine is the attempt's own Docker engine, in which its `build` steps run. That engine pulls and pushes
+images through the gateway, which is a registry that the agent serves.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,11 @@ from pistage.core.plans.plan import FailureClass, Step
 if TYPE_CHECKING:  # the gateway needs an HTTP server, which only some runtimes load
     from pistage.agent.runtimes.gateway.attempt import AttemptGateway
 
-_KEPT: Final = "kept-digest:"  # journal key prefix: the earlier digest that the image of a command keeps
+# Journal key prefix. If a command rebuilt an unchanged image, the note holds the digest from the earlier build.
+_KEPT: Final = "kept-digest:"
+# Two keys of `BuildResults._errors`.
+_BUILT_IMAGE_PULL: Final = (f"library/{BUILT_REPOSITORY}", False)
+_BUILT_IMAGE_UPLOAD: Final = ("image", True)
 
 
 @runtime_checkable
@@ -83,14 +91,17 @@ class BuildResults:
         self._layers = StoredLayers(self._entry, self.images, registry, self._secrets, self._warn)
 
     async def prepare(self, step: Step, options: BuildOptions) -> dict[str, str]:
-        """Offer a build its layers, and return the variables with which its script finds them and names its image."""
+        """Make the cached layers of a build available, and return the variables for the build's script.
+
+        `LAYER_FLAGS` has the flags that make the build use the layers. `IMAGE_OWNER` becomes part of the image's name.
+        """
         if self._layers is None:
             return {}
         return {"IMAGE_OWNER": self.images.owner, "LAYER_FLAGS": " ".join(await self._layers.restore(step, options))}
 
     def check_pulls(self, *, has_failed: bool) -> None:
-        """Call this after each command. If it has failed, and was denied a stored image, raise the cause."""
-        error = self._errors.pop((f"library/{BUILT_REPOSITORY}", False), None)
+        """Call this after each command. If the command failed and so did a pull of a built image, raise the cause."""
+        error = self._errors.pop(_BUILT_IMAGE_PULL, None)
         if error and has_failed:
             raise failure_of("the private engine could not pull a built image", error)
 
@@ -111,40 +122,58 @@ class BuildResults:
         if self._gateway is None or self._layers is None:
             return ""
         if not options.pushes:
-            name = await self._variable(step, "BUILD_IMAGE")
-            if built_owner(name) != self.images.owner:
-                raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
-            if not await self._gateway.export(name):
-                error = self._errors.get(("image", True)) or RegistryError("the private engine did not send it")
-                raise failure_of("the built image could not be copied to the agent", error)
+            await self._copy_from_engine(step, self._gateway)
         digest = await self._variable(step, "BUILD_DIGEST")
         pushes = self._gateway.pushes
-        if re.fullmatch(DIGEST, digest) and "SOURCE_DATE_EPOCH" not in options.args:  # that sets the times itself
+        sets_own_timestamps = "SOURCE_DATE_EPOCH" in options.args
+        if re.fullmatch(DIGEST, digest) and not sets_own_timestamps:
             read = pushes.blobs.read if options.pushes else self.images.blobs.read
-            # The earlier image's documents by digest, starting with the image's own. Empty if the image has changed.
-            earlier = await self._layers.settle_digest(step, digest, read)
-            with explained("the built image could not be copied to the agent"):
-                if earlier and (not options.pushes or await pushes.substitute(options, earlier)):
-                    self._entry.write(_KEPT + key, next(iter(earlier)))
+            earlier_documents = await self._layers.settle_digest(step, digest, read)
+            if earlier_documents:  # the image is the same as the earlier one
+                await self._keep_earlier_digest(key, earlier_documents, options, self._gateway)
         return str(self._entry.read(_KEPT + key) or "")
 
     async def store_image(self, step: Step, options: BuildOptions) -> None:
         """Store the image of a successful build, or upload it to its registries if the build pushes."""
-        if self._gateway is not None:
-            await self._gateway.push(options)
-        if self._gateway is None or options.pushes:
+        if self._gateway is None:
+            return
+        await self._gateway.push(options)
+        if options.pushes:
             return
         store = self._gateway.store
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
         name = await self._variable(step, "BUILD_IMAGE")
         await self.images.store(name, is_tagged=is_tagged)
         runtime_needs_image = is_tagged or self.images.stays_on_agent
-        if runtime_needs_image and not store.own.tags.source.is_remote:
+        if runtime_needs_image and not store.own.tags.source.is_remote:  # a remote runtime stores no images here
             await self.images.fetch(name)
             try:
                 await store.adopt(name, options.tags if is_tagged else ())
             except (RegistryError, OSError) as problem:
                 self._warn(f"the agent's runtime did not get the built image: {problem}")
+
+    async def _copy_from_engine(self, step: Step, gateway: AttemptGateway) -> None:
+        """Make the private engine send the image that `step` has built to the agent."""
+        name = await self._variable(step, "BUILD_IMAGE")
+        if built_owner(name) != self.images.owner:
+            raise ExecutionError(FailureClass.FAILURE, f"{name[:100]!r} is not the name of a built image")
+        if not await gateway.export(name):
+            error = self._errors.get(_BUILT_IMAGE_UPLOAD) or RegistryError("the private engine did not send it")
+            raise failure_of("the built image could not be copied to the agent", error)
+
+    async def _keep_earlier_digest(
+        self, key: str, earlier_documents: dict[str, bytes], options: BuildOptions, gateway: AttemptGateway
+    ) -> None:
+        """Record that the image of the command `key` keeps the digest of an earlier build.
+
+        `earlier_documents` maps digests to the earlier image's manifests and configuration. The first digest is that of
+        the image itself. A build that pushes keeps the digest only if the gateway can push the earlier image instead.
+        """
+        with explained("the built image could not be copied to the agent"):
+            if options.pushes and not await gateway.pushes.substitute(options, earlier_documents):
+                return
+            earlier_digest = next(iter(earlier_documents))
+            self._entry.write(_KEPT + key, earlier_digest)
 
     async def _variable(self, step: Step, name: str) -> str:
         """Return a variable that the build's script has exported, or ""."""

@@ -72,31 +72,41 @@ def build_script(
 ) -> str:
     """Return the script of a build. It needs `agent_env`, `CLIENT_VARIABLES` and the `secret_files`.
 
-    If the build pushes, the output `image` names `repository`, or is empty without one. `note` is printed at the end.
-    `is_open` tells that the checkout is world-writable, which the files in the image must not be.
+    If the build pushes, the step's output `image` is "REPOSITORY@DIGEST", or empty if `repository` is empty. `note` is
+    printed at the end. `is_open` tells that the checkout is world-writable, which the files in the image must not be.
 
-    $LAYER_FLAGS has further flags. With $KEPT_DIGEST, the script only writes the outputs of its last build again.
+    The caller may set two more variables. $LAYER_FLAGS holds further flags for Buildx. If $KEPT_DIGEST is set, the
+    script builds nothing, and writes the outputs of its last build again with that digest.
     """
-    words = ["${LAYER_FLAGS:-}", *map(shlex.quote, _flags(options, agent_env))]
-    words += (shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{at}"' for at, name in enumerate(options.secrets))
-    pushed = shlex.quote(f"{repository}@") + "$digest" if repository else ""
-    name_image = f"image={pushed}" if options.pushes else _TAG
+    words = ["${LAYER_FLAGS:-}", *map(shlex.quote, _flags(options, agent_env)), *_secret_flags(options)]
+    pushed_name = shlex.quote(f"{repository}@") + "$digest" if repository else ""
+    name_image = f"image={pushed_name}" if options.pushes else _TAG
     print_note = shlex.join(["echo", note]) if note else ""
-    return (
-        f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}\n{_CHECKS}"
+    set_paths = f"context={shlex.quote(options.context)} dockerfile={shlex.quote(options.dockerfile)}\n"
+    build_unless_kept = (
         'if [ -z "${KEPT_DIGEST:-}" ]; then\n'
         f"{_COPY_CONTEXT if is_open else ''}"
         f'docker buildx build {" ".join(words)} --metadata-file="$DOCKER_CONFIG/result" --file="$dockerfile" "$context"'
-        f"\nfi{_READ_DIGEST}{name_image}{_OUTPUTS}{print_note}"
+        "\nfi"
     )
+    return set_paths + _CHECKS + build_unless_kept + _READ_DIGEST + name_image + _OUTPUTS + print_note
 
 
 def secret_files(options: BuildOptions) -> dict[str, str]:
-    """Return the build secrets and the client's config.json with the logins, keyed by the variable with their path."""
+    """Return the contents of the script's secret files, each keyed by the variable that will hold the file's path.
+
+    `SECRET_0`, `SECRET_1` and so on are the build's secrets. `LOGINS` is Docker's config.json with the registry logins.
+    """
     files = {f"SECRET_{at}": value for at, value in enumerate(options.secrets.values())}
     pairs = {address_of(registry): f"{one.username}:{one.password}" for registry, one in options.logins.items()}
     auths = {address: {"auth": b64encode(pair.encode()).decode()} for address, pair in pairs.items()}
     return files | ({"LOGINS": json.dumps({"auths": auths})} if auths else {})
+
+
+def _secret_flags(options: BuildOptions) -> Iterator[str]:
+    """Yield a quoted flag for each secret, such as `--secret=id=token,src="$SECRET_0"`."""
+    for index, name in enumerate(options.secrets):
+        yield shlex.quote(f"--secret=id={name},src=") + f'"$SECRET_{index}"'
 
 
 def _flags(options: BuildOptions, agent_env: Mapping[str, str]) -> Iterator[str]:

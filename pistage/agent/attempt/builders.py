@@ -1,8 +1,12 @@
-"""Warm builders: private engines that outlive an attempt, and serve the next builds of the same cache owner.
+"""Warm builders: Docker engines for `build` steps that keep running after an attempt, so that later builds reuse them.
 
-To its runtime, a builder is an attempt of its own, which has an engine but neither a workspace nor a run's networks.
-The attempt that uses it mounts only its socket, and keeps a copy of its notes in the journal for a restarted agent.
-An idle builder is in no journal, so the sweep after a crash removes it. See decision 0036.
+Only attempts with the same owner share a builder. The owner is `Assign.layer_cache`, which identifies whose layer cache
+the builds use.
+
+The runtime treats a builder as a separate attempt, which has an engine but neither a workspace nor a run's networks.
+The attempt that borrows a builder mounts only the engine's socket. That attempt also copies the builder's notes (the
+runtime's saved state) into its own journal, so that a restarted agent finds the builder again. An idle builder is in
+no journal, so the cleanup after a crash removes it. See decision 0036.
 
 A builder alternates between being lent to one attempt and being idle, until it is retired, which starts its removal.
 """
@@ -77,7 +81,7 @@ class WarmBuilders:
     def without_engine(self, assign: Assign) -> Assign:
         """Remove the engine's container from a task that uses a builder instead."""
         task = assign.task
-        may_borrow = self._idle_s and assign.layer_cache and assign.is_trusted
+        may_borrow = self._keeps_idle_builders and assign.layer_cache and assign.is_trusted
         if not may_borrow or task.has_docker or task.services:
             return assign
         return replace(assign, task=replace(task, contexts=tuple(one for one in task.contexts if one.id != ENGINE)))
@@ -90,7 +94,10 @@ class WarmBuilders:
         return self._add(builder_id, entry, "", notes)  # it needs no key, because an inherited builder is not reused
 
     async def acquire(self, entry: JournalEntry, key: str) -> WarmBuilder:
-        """Lend an attempt a working builder with the same owner and `key`, or else a new one. Call `release` later."""
+        """Lend an attempt a working builder with the same owner and `key`, or else a new one. Call `release` later.
+
+        `key` is a hash of the engine's configuration, such as its image, resources and environment.
+        """
         owner = entry.assign.layer_cache
         task = entry.assign.task.name
         await self._settle(owner)
@@ -117,26 +124,20 @@ class WarmBuilders:
         return builder
 
     async def free_cache(self, assign: Assign) -> None:
-        """Remove the idle builders that a task has used last, so that its new engine gets their layer cache."""
+        """Remove the idle builders whose last build was for this task, so that its new engine gets their layers."""
         await self._settle(assign.layer_cache)
         self._retire(*(one for one in self._idle if (one.owner, one.task) == (assign.layer_cache, assign.task.name)))
         await self._settle(assign.layer_cache)
 
     async def release(self, builder: WarmBuilder, entry: JournalEntry, *, may_stay: bool) -> None:
-        """Take a builder back once the attempt's containers are gone. On return, it is idle or removed."""
+        """Take a builder back once the attempt's containers are gone. On return, the builder is idle or removed."""
         builder.notes.values[DEBUGGED] = entry.read(DEBUGGED)
-        may_stay = may_stay and not (entry.read(DEBUGGED) or builder.notes.is_inherited)
-        may_stay = may_stay and builder.uses < limits.BUILDER_USES_MAX
-        is_reset = may_stay and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}")
-        if is_reset and self._idle_s:  # `close` may have been called during the reset
+        should_keep = may_stay and _is_reusable(builder, entry)
+        is_reset = should_keep and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}")
+        if is_reset and self._keeps_idle_builders:  # `close` may have been called during the reset
             with suppress(JournalError):
-                entry.write(BUILDER, "")
-                builder.notes.entry = None
-                builder.used_ns = time.time_ns()
-                self._idle[builder] = asyncio.get_running_loop().call_later(self._idle_s, self._retire, builder)
-                builder.is_released.set()
-                oldest_over_limit = list(self._idle)[: -limits.IDLE_BUILDERS_MAX]
-                self._retire(*oldest_over_limit)
+                entry.write(BUILDER, "")  # the attempt no longer has a builder
+                self._make_idle(builder)
                 return
         self._retire(builder)
         await builder.is_released.wait()
@@ -173,13 +174,26 @@ class WarmBuilders:
         self._retire(*self._idle)
         await self._settle()
 
+    @property
+    def _keeps_idle_builders(self) -> bool:
+        return self._idle_s != 0
+
+    def _make_idle(self, builder: WarmBuilder) -> None:
+        """Start a builder's idle timer. If too many builders are then idle, retire the oldest."""
+        builder.notes.entry = None
+        builder.used_ns = time.time_ns()
+        self._idle[builder] = asyncio.get_running_loop().call_later(self._idle_s, self._retire, builder)
+        builder.is_released.set()
+        oldest_over_limit = list(self._idle)[: -limits.IDLE_BUILDERS_MAX]
+        self._retire(*oldest_over_limit)
+
     def _best_idle(self, owner: str, key: str, task: str) -> WarmBuilder | None:
         """Return the matching builder that became idle last, preferring one that has built for `task`."""
         matching = [one for one in reversed(self._idle) if (one.owner, one.key) == (owner, key)]
         return min(matching, key=lambda one: one.task != task, default=None)
 
     async def _settle(self, owner: str | None = None) -> None:
-        """Wait for the builders that are about to become idle or to be removed."""
+        """Wait for the builders that are about to become idle or to be removed: those of `owner`, or by default all."""
         ending = (one for one in self.by_id.values() if one.is_ending and owner in {None, one.owner})
         await all_of([wait_at_most(one.is_released, _WAIT_S) for one in ending])
 
@@ -193,7 +207,8 @@ class WarmBuilders:
     def _add(self, builder_id: str, entry: JournalEntry, key: str, notes: _BuilderNotes) -> WarmBuilder:
         notes.entry = entry
         builder = self.by_id[builder_id] = WarmBuilder(self._runtime, _assign_of(builder_id, entry.assign), key, notes)
-        contextvars.Context().run(self._spawn, self._serve(builder))  # the attempt's context has its secrets
+        # Use an empty context: the current one holds the attempt's secrets, and the builder outlives the attempt.
+        contextvars.Context().run(self._spawn, self._serve(builder))
         return builder
 
     async def _serve(self, builder: WarmBuilder) -> None:
@@ -214,7 +229,7 @@ class WarmBuilders:
 
 
 class WarmBuilder:
-    """One builder. Only attempts with the same cache `owner` and `key` share it. `task` is the last one's name."""
+    """One builder. Only attempts with the same `owner` and `key` share it. `task` names the task that used it last."""
 
     def __init__(self, runtime: Runtime, assign: Assign, key: str, notes: _BuilderNotes) -> None:
         self.id = assign.attempt_id
@@ -290,6 +305,14 @@ class _BuilderNotes:
         if self.entry is not None:
             with suppress(JournalError):  # a full disk must not prevent the removal, and no builder survives a reboot
                 await self.entry.flush()
+
+
+def _is_reusable(builder: WarmBuilder, entry: JournalEntry) -> bool:
+    """Return whether a builder may serve other attempts after the attempt of `entry`."""
+    had_debug_shell = entry.read(DEBUGGED)
+    if had_debug_shell or builder.notes.is_inherited:
+        return False
+    return builder.uses < limits.BUILDER_USES_MAX
 
 
 def _assign_of(builder_id: str, user: Assign) -> Assign:

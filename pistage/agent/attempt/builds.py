@@ -66,11 +66,12 @@ class PreparedBuild(Frozen):
             return _NO_EMULATION
         if found := re.match(r"(\S+): failed to resolve source .*no match for platform", error):
             return f"the base image {found[1]} lacks a platform of this build: change FROM or 'platforms'"
-        # A registry that the error names comes first.
-        registries = sorted(map(registry_of, self.options.pushed_names), key=lambda one: one not in error)
-        if not (registries and _DENIED.match(error)):
+        registries = [registry_of(name) for name in self.options.pushed_names]
+        is_push_refused = registries and _DENIED.match(error)
+        if not is_push_refused:
             return truncate_end(error, _ERROR_CHARS_MAX)
-        registry = registries[0]
+        named_in_error = [one for one in registries if one in error]
+        registry = named_in_error[0] if named_in_error else registries[0]
         if registry in self.options.logins:
             return f"{registry} refused the push: check the password, and that the user may write to the repository"
         return f"{registry} refused the push without a login: store one with `{_login_command(registry)}`"
@@ -103,20 +104,8 @@ async def resolve_push(
     They are the step's options with all logins, the repository that its output `image` names, and a note for its log
     that explains what was left out. The last two may be empty.
     """
-    build = step.as_build
-    note = ""
-    assert build is not None
-    try:
-        if _is_of_working_tree(assign):
-            # The step that obtains a password may have been skipped.
-            build = replace(build, logins=tuple(one for one in build.logins if one.password in step_env))
-            build, removed = without_incomplete_names(build, step_env)
-            why = "a working tree has no repository name or Git tag, so nothing is pushed"
-            note = f"skipped the incomplete name {', '.join(removed)}: {why}" if removed else ""
-        options = build_options(build, step.workdir, step_env)
-    except PistageError as error:
-        raise ExecutionError(FailureClass.FAILURE, str(error)) from None
-    if options.pushes and assign.git is not None and assign.git.remote is not None:
+    options, note = _options_and_note(assign, step, step_env)
+    if options.pushes and _is_remote_run(assign):
         # Even a registry that needs no login can hold a tag that other runs rely on.
         options = replace(options, pushes=False)
         note = "not pushed: a remote run publishes no image"
@@ -129,6 +118,24 @@ async def resolve_push(
     if options.pushes and not repository:
         note = "the output 'image' is empty, because every tag contains a secret"
     return options, repository, note
+
+
+def _options_and_note(assign: Assign, step: Step, step_env: Mapping[str, str]) -> tuple[BuildOptions, str]:
+    """Return the step's options, and a note about the image names that a run of a working tree had to skip, or ""."""
+    build = step.as_build
+    note = ""
+    assert build is not None
+    try:
+        if _is_of_working_tree(assign):
+            # Drop each login whose password variable is unset, because the step that sets it may have been skipped.
+            build = replace(build, logins=tuple(one for one in build.logins if one.password in step_env))
+            build, removed = without_incomplete_names(build, step_env)
+            why = "a working tree has no repository name or Git tag, so nothing is pushed"
+            note = f"skipped the incomplete name {', '.join(removed)}: {why}" if removed else ""
+        options = build_options(build, step.workdir, step_env)
+    except PistageError as error:
+        raise ExecutionError(FailureClass.FAILURE, str(error)) from None
+    return options, note
 
 
 async def _with_stored_logins(options: BuildOptions, assign: Assign, fetch_login: FetchLogin) -> BuildOptions:
@@ -146,7 +153,13 @@ async def _with_stored_logins(options: BuildOptions, assign: Assign, fetch_login
 
 
 def _is_of_working_tree(assign: Assign) -> bool:
+    """Return whether the run uses the files of a user's own checkout, instead of a pushed commit."""
     return assign.git is not None and assign.git.event is GitEvent.LOCAL
+
+
+def _is_remote_run(assign: Assign) -> bool:
+    """Return whether the run uses a user's working tree, but executes on another machine."""
+    return assign.git is not None and assign.git.remote is not None
 
 
 def _not_pushed(registry: str) -> str:

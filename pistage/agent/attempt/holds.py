@@ -1,7 +1,8 @@
 """Pause on failure: a failed step is paused for debugging ("hold" in identifiers).
 
 The step's container stays available until a user resumes the step or the pause expires. While a step is paused, no
-other step starts and the task's timeout does not advance. If a pause ends without a resume, no later step is paused.
+other step starts and the task's timeout does not advance. Once a pause has ended in any other way than a resume, the
+attempt stops pausing: later steps that fail simply fail.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from pistage.core.plans.plan import Block, Node, Step
 from pistage.value import Frozen
 from pistage.wire import EndHold, now_ms
 
-_NOTE = "hold:"  # journal key prefix, plus the hold number: the step's try count and log position
+# The prefix of journal keys. For example, "hold:2" stores the step's try count and log position at the second pause.
+_NOTE = "hold:"
 
 
 class StepHold(Frozen):
@@ -52,15 +54,9 @@ class AttemptHolds:
         self._orders: dict[int, EndHold] = {}  # the masters' requests to end a pause, by hold number
         self._is_drained = False
         self._changed = asyncio.Event()
-        finished = {event.step for event in entry.events if isinstance(event, StepFinished)}
-        last_end_by_step = {hold.event.step: self._ends.get(hold.event.number) for hold in self._holds}
         #: The ids of the steps that prevent other steps from starting. A step is in this set from the time it is paused
         #: until it is resumed or has finished.
-        self._pausing = {step for step, end in last_end_by_step.items() if not _is_resume(end)} - finished
-
-    def _hold_from_journal(self, event: StepHeld) -> StepHold:
-        tries, output = self._entry.read(f"{_NOTE}{event.number}")
-        return StepHold(event=event, tries=tries, output=codec.from_plain(StepLogPosition, output))
+        self._pausing = self._pausing_steps_from_journal()
 
     @property
     def open(self) -> tuple[StepHeld, ...]:
@@ -158,7 +154,8 @@ class AttemptHolds:
                 while number not in self._orders and not self._is_drained:
                     await self._changed.wait()
         except StoppedError as stopped:
-            return await self._end(hold.event, HoldOutcome.EXPIRED if stopped.stop is None else HoldOutcome.STOPPED)
+            has_reached_deadline = stopped.stop is None
+            return await self._end(hold.event, HoldOutcome.EXPIRED if has_reached_deadline else HoldOutcome.STOPPED)
         if (order := self._orders.get(number)) is None:
             return await self._end(hold.event, HoldOutcome.DRAINED)
         return await self._end(hold.event, order.outcome, order.by)
@@ -192,11 +189,24 @@ class AttemptHolds:
         """
         if step.id not in self._pausing:
             return
+        # A finished step still has an open pause if the agent restarted during the pause and then skipped the step.
         for event in self.open:
-            if event.step == step.id:  # it was skipped after a restart of the agent
+            if event.step == step.id:
                 await self._end(event, HoldOutcome.STOPPED)
         self._pausing.discard(step.id)
         self._wake()
+
+    def _hold_from_journal(self, event: StepHeld) -> StepHold:
+        tries, output = self._entry.read(f"{_NOTE}{event.number}")
+        return StepHold(event=event, tries=tries, output=codec.from_plain(StepLogPosition, output))
+
+    def _pausing_steps_from_journal(self) -> set[str]:
+        """Return the ids of the steps that were paused, and have neither been resumed nor finished since then."""
+        finished = {event.step for event in self._entry.events if isinstance(event, StepFinished)}
+        # A step can be paused several times. Its last pause overwrites the earlier ones here.
+        last_end_by_step = {hold.event.step: self._ends.get(hold.event.number) for hold in self._holds}
+        not_resumed = {step for step, end in last_end_by_step.items() if not _is_resume(end)}
+        return not_resumed - finished
 
     async def _end(self, held: StepHeld, outcome: HoldOutcome, by: str = "") -> HoldEnded:
         ended = self._ends[held.number] = HoldEnded(

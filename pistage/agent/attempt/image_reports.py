@@ -15,7 +15,9 @@ from pistage.core.attempt_events import AttemptEvent, ImageResolved
 from pistage.core.plans.plan import FailureClass
 from pistage.wire import Assign, now_ms
 
-_ANSWER_S: Final = 300.0  # the report is resent to each new leader, and lease expiry ends the wait sooner
+# How long a matrix job waits for the masters to choose a digest. The wait survives a change of leader, because the
+# agent resends the report. It ends early if the agent loses contact with the masters and its lease expires.
+_ANSWER_S: Final = 300.0
 
 
 class ImageReports:

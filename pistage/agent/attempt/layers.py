@@ -1,12 +1,16 @@
 """Restores the layers of a build from the masters, and stores them afterwards. Errors become warnings.
 
-BuildKit leaves secrets out of its cache keys, and the agent's data root outlives `pistage cache rm`. Each build
-therefore gets a salt, as a host name: BuildKit adds that to the key of every RUN, but not to the image. The salt covers
-the secrets and the cache's generation, which is the run that has started the cache. After a secret has changed or the
-cache was removed, the salt differs, so the layers that remain on the agent no longer match.
+BuildKit imports and exports layers through the agent's `BuildRegistry`. The masters store the layers as one bundle (a
+set of files), which has three labels:
 
-BuildKit imports and exports layers through the agent's `BuildRegistry`. The masters store them as one bundle, whose
-labels are the generation, the digest of BuildKit's cache manifest, and the digest of the last image built from them.
+- `generation`: the id of the run that created the cache. A cache that is removed and created again gets a new one.
+- `manifest`: the digest of BuildKit's cache manifest.
+- `image`: the digest of the last image that was built from the layers.
+
+Layers also stay on the agent's own disk, where BuildKit would wrongly reuse them in two cases: after a secret has
+changed, because BuildKit leaves secrets out of its cache keys, and after `pistage cache rm`. To prevent this, each
+build gets a salt, which is a hash of the secrets and the generation. The salt is passed as a made-up host name
+(`--add-host`), because BuildKit adds host names to the cache key of every RUN instruction, but not to the image.
 """
 
 from __future__ import annotations
@@ -48,8 +52,8 @@ class _Cache(Frozen, kw_only=False):
     files_hash: str = ""  # the name under which the masters store the layers; without it, they are not stored
     generation: str = ""  # the id of the run that started the cache
     bundle: str = ""  # the stored layers to restore
-    failed_try: str = ""  # the key of the command that could not read the bundle
-    image: str = ""  # the digest of the image that was last built with it
+    failed_try: str = ""  # the key of the build command that could not read the bundle (see `has_failed`)
+    image: str = ""  # the digest of the image that was last built with this cache
 
 
 class StoredLayers:
@@ -75,10 +79,7 @@ class StoredLayers:
         """Offer a build its stored layers, and return its cache flags for `docker buildx build`."""
         if self._entry.read(_NOTE + step.id) is None:
             self._begun.add(step.id)
-            cache = _Cache(short_hash(self._assign.attempt_id, step.id))  # matches no layer
-            with self._warning("restored"):
-                cache = await self._find(step, options) or cache
-            self._entry.write(_NOTE + step.id, astuple(cache))
+            self._save(step, await self._choose_cache(step, options))
         cache = self._cache_of(step)
         tag = short_hash(step.id)
         flags = ["--no-cache"] if self._assign.task.renews_layers or cache.failed_try else []
@@ -95,40 +96,41 @@ class StoredLayers:
         return flags
 
     def has_failed(self, step: Step, key: str) -> bool:
-        """Return whether the failed command `key` could not read stored layers. The build then goes without them."""
-        # The registry's errors are lost when the agent restarts, so a restart counts as a failed read.
-        restart_error = None if step.id in self._begun else RegistryError("the agent restarted during the build")
+        """Return whether a build command that has failed was unable to read the stored layers.
+
+        `key` identifies the command: the step's id, with a suffix such as "-retry1" for a retry. If the result is True,
+        the caller runs the build again, and `restore` then turns the cache off.
+        """
         cache = self._cache_of(step)
-        error = self._registry.errors.pop(_READS, restart_error) if cache.bundle else None
-        if error:
+        if cache.bundle and (error := self._take_read_error(step)):
             self._warn_of("restored", error)
             cache = replace(cache, bundle="", image="", failed_try=key)
-            self._entry.write(_NOTE + step.id, astuple(cache))
+            self._save(step, cache)
         return cache.failed_try == key
 
     async def settle_digest(self, step: Step, digest: str, read: FetchBlob) -> dict[str, bytes]:
         """Record the image `digest` as the cache's last image, unless it is the previous image under a new digest.
 
         An unchanged build from stored layers can get a new digest, because BuildKit's cache loses some metadata. In
-        that case, return the previous image's documents by digest, so that the caller can keep the previous digest.
-        Otherwise return {}.
+        that case, return the previous image's documents (its manifests and configuration) by digest, so that the caller
+        can keep the previous digest. Otherwise return {}.
         """
         cache = self._cache_of(step)
         blobs = self._images.blobs
-        with suppress(ExecutionError, RegistryError, OSError):  # the new digest is valid too
+        with suppress(ExecutionError, RegistryError, OSError):  # after an error, the caller just uses the new digest
             if digest == cache.image or not cache.generation:
                 return {}
             # If anything below fails, the cache is left without a last image.
-            self._entry.write(_NOTE + step.id, astuple(replace(cache, image="")))
+            self._save(step, replace(cache, image=""))
             built = await read_documents(read, digest)
             if cache.image:
                 earlier = await read_documents(blobs.read, cache.image)
                 if is_same_image(earlier, built):
-                    self._entry.write(_NOTE + step.id, astuple(cache))
+                    self._save(step, cache)
                     return earlier
             for content in built.values():
                 await blobs.put(content)
-            self._entry.write(_NOTE + step.id, astuple(replace(cache, image=digest)))
+            self._save(step, replace(cache, image=digest))
         return {}
 
     async def store(self, step: Step, options: BuildOptions) -> None:
@@ -140,16 +142,28 @@ class StoredLayers:
         if not (cache.files_hash and manifest):  # BuildKit exports nothing if the Dockerfile adds no layer
             return
         with self._warning("stored"):
-            # The cache of an earlier run may have been removed or renewed (`cache rm`, `--fresh`) during the build.
-            # Storing the layers would undo that.
-            if cache.generation != self._assign.run_id:
-                bundle = (await self._ask(step, options)).bundle
-                if not bundle or (await self._images.blobs.open(bundle)).get("generation") != cache.generation:
-                    return
+            if await self._was_discarded(cache, step, options):
+                return  # storing the layers would bring the discarded cache back
             files_hash = cache.files_hash
-            if self._images.has_private_base:  # the layers may hold secrets, so no other ref may read them
+            if self._images.has_private_base:  # the layers may hold secrets, so no other Git ref may read them
                 files_hash += OWN_REF
             await self._send(replace(cache, files_hash=files_hash), manifest)
+
+    def _take_read_error(self, step: Step) -> Exception | None:
+        """Remove and return the registry's error from reading the stored layers, if there is one."""
+        # The registry's errors are lost when the agent restarts, so a restart counts as a failed read.
+        restart_error = None if step.id in self._begun else RegistryError("the agent restarted during the build")
+        return self._registry.errors.pop(_READS, restart_error)
+
+    async def _was_discarded(self, cache: _Cache, step: Step, options: BuildOptions) -> bool:
+        """Return whether a cache from an earlier run was removed (`cache rm`) or renewed (`--fresh`) meanwhile."""
+        if cache.generation == self._assign.run_id:  # this run created the cache
+            return False
+        found = await self._ask(step, options)
+        if not found.bundle:
+            return True
+        labels = await self._images.blobs.open(found.bundle)
+        return labels.get("generation") != cache.generation
 
     async def _ask(self, step: Step, options: BuildOptions) -> FoundLayers:
         """Ask the masters for the stored layers of this build, with a hash of the secrets that can end up in them."""
@@ -161,38 +175,55 @@ class StoredLayers:
         wanted = LayersRequest(**self._images.about, build=short_hash(self._assign.task.name, step.id), secrets=secrets)
         return await self._images.transfers.requests.layers(wanted)
 
+    async def _choose_cache(self, step: Step, options: BuildOptions) -> _Cache:
+        """Return the cache for a build. If none is usable, return one with a unique salt, which matches no layer."""
+        with self._warning("restored"):
+            if cache := await self._find(step, options):
+                return cache
+        return _Cache(salt=short_hash(self._assign.attempt_id, step.id))
+
     async def _find(self, step: Step, options: BuildOptions) -> _Cache | None:
         """Return the cache that a build uses, or None if it must not reuse any layer."""
         if not options.uses_cache:
             return None
         is_kept_by_masters = self._assign.stores_layers and not options.cache_image
         if not is_kept_by_masters and not secrets_in_layers(step):
-            return _Cache(salt="")  # there is neither a generation nor a secret for a salt to cover
+            return _Cache(salt="")  # without a generation and without secrets, the build needs no salt
         if not self._assign.stores_layers:
-            return None
+            return None  # the build has secrets, and the salt needs a digest of them from the masters
         found = await self._ask(step, options)
-        if options.cache_image:
+        if options.cache_image:  # the user's own registry holds the layers, so there is no generation
             return _Cache(salt=short_hash(found.secrets))
-        bundle = ""
+        return await self._open_stored_cache(found)
+
+    async def _open_stored_cache(self, found: FoundLayers) -> _Cache:
+        """Return the cache that the masters have found. If they have none, start a new generation."""
         labels = dict[str, str]()
         if found.bundle:
             with self._warning("restored"):
-                bundle = found.bundle
                 labels = await self._images.blobs.open(found.bundle)
         generation = labels.get("generation", self._assign.run_id)
         files_hash = found.files_hash if self._assign.layer_cache else ""
         cache = _Cache(
-            short_hash(found.secrets, generation), files_hash, generation, bundle, image=labels.get("image", "")
+            salt=short_hash(found.secrets, generation),
+            files_hash=files_hash,
+            generation=generation,
+            bundle=found.bundle,
+            image=labels.get("image", ""),
         )
         if files_hash and not found.bundle:
             # Store the new generation at once, without layers. If this build fails, the next one then gets the same
-            # salt, and can use the layers that remain in the data root.
+            # salt, and can use the layers that remain on the agent's disk.
             with self._warning("stored"):
-                await self._send(cache, "")
+                await self._send(cache, manifest="")
         return cache
 
     async def _send(self, cache: _Cache, manifest: str) -> None:
-        """Store the layers of `manifest` (none if it is "") and the last image's documents, and report a change."""
+        """Upload the cache as a bundle, and report the bundle to the masters if it differs from the restored one.
+
+        The bundle holds the layers that `manifest` lists, and the documents of the last image. If `manifest` is "", the
+        bundle has no layers.
+        """
         parts = await self._images.blobs.parts_of(manifest) if manifest else {}
         if cache.image:
             for digest in await read_documents(self._images.blobs.read, cache.image):
@@ -208,6 +239,9 @@ class StoredLayers:
     def _cache_of(self, step: Step) -> _Cache:
         fields = self._entry.read(_NOTE + step.id)
         return _Cache(*fields) if fields else _Cache(salt="")
+
+    def _save(self, step: Step, cache: _Cache) -> None:
+        self._entry.write(_NOTE + step.id, astuple(cache))
 
     @contextmanager
     def _warning(self, what: str) -> Iterator[None]:

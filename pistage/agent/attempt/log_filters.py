@@ -20,20 +20,23 @@ _Piece = bytes | CommandLine
 class FilterSettings(Mutable):
     """The settings that the filters of a step's stdout and stderr share."""
 
-    masks: Masks  # without added values; a change applies from the next command on
+    masks: Masks  # the secrets, without the values of `::add-mask::`; a change applies from the next command on
     on_annotation: Callable[[CommandLine, Masks], None] | None = None
-    delay: OutputDelay | None = None  # with one, `StepOutput.release_delayed` must run during a command
+    delay: OutputDelay | None = None  # if this is set, `StepOutput.release_delayed` must run alongside each command
 
 
 class StreamFilter:
-    """Passes raw output through the scanner of workflow commands, the delay and the masker, to `sent`.
+    """Filters a step's stdout or stderr in three stages, and passes the result to `sent`.
 
-    The scanner splits the output into pieces: plain bytes, and workflow command lines such as `::add-mask::VALUE`.
-    `added` collects the values of those lines for the whole attempt, each with the position in every stream from which
-    it is masked. Without `added`, workflow commands are ordinary output.
+    1. The scanner splits the output into pieces: plain bytes, and workflow command lines such as `::add-mask::VALUE`.
+    2. The optional delay withholds the pieces briefly. An `add-mask` line on stdout can then still mask a value that
+       arrived slightly earlier on stderr.
+    3. The masker replaces the secrets and the added values.
 
-    The optional delay withholds the pieces briefly, so that an `add-mask` line on the step's other stream can still
-    take effect. "Command" alone means one of the commands that the step runs.
+    `added` collects the values of the `add-mask` lines of the whole attempt. It "overflows" when a value exceeds its
+    limits and cannot be masked, and all later output is then discarded. If `added` is None, only stage 3 runs.
+
+    "Command" alone means one of the commands that the step runs, not a workflow command.
     """
 
     def __init__(self, sent: SentStream, settings: FilterSettings, added: AddedMasks | None) -> None:
@@ -44,10 +47,10 @@ class StreamFilter:
         self.position = (0, 0)  # the number of the current command, and how much of its output has been masked
         self._masker: Masker | None = None
         self._scanner = CommandScanner()
-        self._scanned = 0  # output of the current command that has left the scanner, and may still be delayed
+        self._scanned = 0  # how many plain bytes of the current command have left the scanner
         self._added_count = 0  # how many added values the masker has
         self._arrived_at: int | None = None  # when the delayed output that is being sent arrived
-        self._ends_at_overflow = False  # the last line is the `add-mask` line that exceeded a limit
+        self._has_caused_overflow = False  # an `add-mask` line of this stream made `added` overflow
         if added is not None:
             added.streams.add(self)
 
@@ -65,14 +68,14 @@ class StreamFilter:
             await self._accept(self._scanner.feed(chunk), len(chunk))
 
     async def flush_scanner(self) -> None:
-        await self._accept(self._scanner.finish(), 0)
+        await self._accept(self._scanner.finish(), size=0)
 
     async def flush_masker(self) -> None:
         if self._masker is not None:
             await self._send(self._masker.finish())
 
     async def _accept(self, pieces: Iterable[_Piece], size: int) -> None:
-        """Send or delay the `pieces` of a chunk of `size` bytes. An `add-mask` line never waits for delayed output."""
+        """Send or delay the `pieces` of a chunk of `size` bytes. Values of `add-mask` lines are added at once."""
         scanned = await self._with_masks_added(pieces)
         if self._settings.delay is None:
             await self._take(scanned)
@@ -80,7 +83,7 @@ class StreamFilter:
             await self._settings.delay.add(self.key.stream, size, partial(self._take_delayed, scanned, now_ms()))
 
     async def _with_masks_added(self, pieces: Iterable[_Piece]) -> list[_Piece]:
-        """Add the value of each `add-mask` line to the masks. Return `pieces`, up to a line that exceeds a limit."""
+        """Add the value of each `add-mask` line to the masks. Return `pieces`, without those after an overflow."""
         scanned: list[_Piece] = []
         for piece in pieces:
             if self._added is None or self._added.has_overflowed:
@@ -90,15 +93,18 @@ class StreamFilter:
                 self._scanned += len(piece)
             elif piece.name == ADD_MASK:
                 self._added.add(piece, self, self._scanned)
-                self._ends_at_overflow = self._added.has_overflowed
+                self._has_caused_overflow = self._added.has_overflowed
             else:
-                await asyncio.sleep(0)  # a chunk may have thousands of annotations
+                await asyncio.sleep(0)  # let other tasks run, because a chunk may have thousands of annotations
         return scanned
 
     async def _take_delayed(self, pieces: Iterable[_Piece], at: int) -> None:
-        """Send delayed output, unless it may have overtaken an `add-mask` line whose value could not be masked."""
-        # The stream that has that line was cut off right after it, so its delayed output is known to come before it.
-        if not self._ends_at_overflow and self._added and self._added.has_overflowed:
+        """Send delayed output that arrived at the time `at`, or discard it if another stream has caused an overflow.
+
+        The order of output across streams is unknown, so these pieces might contain the value that could not be masked.
+        The stream that caused the overflow is safe: all its delayed output was written before that `add-mask` line.
+        """
+        if self._added and self._added.has_overflowed and not self._has_caused_overflow:
             return
         self._arrived_at = at
         await self._take(pieces)
@@ -116,20 +122,28 @@ class StreamFilter:
                 self._settings.on_annotation(piece, await self._added.masks(self._settings.masks))
 
     async def _send_masked(self, data: bytes) -> None:
-        """Mask and send `data`. Each added value is masked from the position that was recorded for it."""
+        """Mask and send `data`.
+
+        An added value is masked only from the position at which it was added. If that is 100 bytes into `data`, the
+        first 100 bytes are sent with the current masks, and the rest is sent with the value added to the masks.
+        """
         while data:
-            # `count` added values apply here. More apply after `length` bytes, unless that is None.
-            count, length = self._added.due_at(self) if self._added else (0, None)
-            if self._added and count != self._added_count:
-                masks = await self._added.masks(self._settings.masks, count)
-                self._masker = self._masker or Masker(masks)
-                self._masker.masks = masks
-                self._added_count = count
+            due_count, bytes_until_next_value = self._added.due_at(self) if self._added else (0, None)
+            if self._added and due_count != self._added_count:
+                await self._update_masker(self._added, due_count)
                 continue  # more values may have been added in the meantime
-            piece, data = (data, b"") if length is None else (data[:length], data[length:])
+            length = len(data) if bytes_until_next_value is None else bytes_until_next_value
+            piece, data = data[:length], data[length:]
             command_number, offset = self.position
             self.position = (command_number, offset + len(piece))
             await self._send(self._masker.feed(piece) if self._masker is not None else piece)
+
+    async def _update_masker(self, added: AddedMasks, count: int) -> None:
+        """Make the masker hide the secrets and the first `count` added values."""
+        masks = await added.masks(self._settings.masks, count)
+        self._masker = self._masker or Masker(masks)
+        self._masker.masks = masks
+        self._added_count = count
 
     async def _send(self, data: bytes) -> None:
         await self._sent.send(data, self._arrived_at)

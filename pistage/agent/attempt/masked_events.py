@@ -65,7 +65,7 @@ def masked_summary(summary: str, masks: Masks) -> str:
 
 
 def _share(report: ShareReport | None, masks: Masks) -> ShareReport | None:
-    """Mask the test names in the report of a job of a task with `split`."""
+    """Mask the names of failed and flaky tests. A task with `split` divides its tests among jobs, which report them."""
     if report is None or report.rerun is None:
         return report
     rerun = report.rerun
@@ -75,7 +75,7 @@ def _share(report: ShareReport | None, masks: Masks) -> ShareReport | None:
 
 
 def _notes(notes: tuple[str, ...], masks: Masks) -> tuple[str, ...]:
-    """Mask notes. One that has the maximum length may have been cut in the middle of a secret."""
+    """Mask notes. A note that has the maximum length may have been truncated in the middle of a secret."""
     return tuple(masks.in_text(note, is_cut=len(note) >= limits.REASON_CHARS_MAX) for note in notes)
 
 

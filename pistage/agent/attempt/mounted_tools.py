@@ -1,5 +1,8 @@
 """Mounts cached tools copy-on-write. Each container with tools gets an overlay of its own on /pistage.
 
+The agent unpacks a cached tool environment once, as a "tree" that all attempts share. Mounting moves the tree into a
+container's overlay. `or_copied` suppresses the errors of mounting, and the caller then copies the files instead.
+
 See docs/internals/decisions/0040-tools.md.
 """
 
@@ -30,7 +33,7 @@ log = logging.getLogger(__name__)
 
 
 class MountedTools:
-    """The overlays for the tools of one attempt. Its runtime unmounts them."""
+    """The overlays for the tools of one attempt. The attempt's runtime unmounts the overlays."""
 
     def __init__(
         self, entry: JournalEntry, executor: Executor, transfers: FileTransfers, trees: UnpackedTrees | None
@@ -46,7 +49,9 @@ class MountedTools:
         task = self._entry.assign.task
         executor = self._executor
         trees = self._trees
-        if self._entry.is_inherited or not task.has_tools:
+        if self._entry.is_inherited:  # the attempt began before the agent restarted
+            return
+        if not task.has_tools:
             return
         if trees is None or not isinstance(executor, ToolsHost):
             return
@@ -65,8 +70,10 @@ class MountedTools:
     ) -> bool:
         """Mount a cached environment, whose `root` must exist. Return False if it must be copied instead.
 
-        `witness` is the path of a file that was written through the container. Finding it in the overlay proves that
-        the container sees the overlay. Its owner is the one that copied files would get, so the mounted files get it.
+        `witness` is the path of a file that the caller has written through the container. The file has two purposes:
+
+        - If the file appears in the overlay, the container really uses the overlay.
+        - The mounted files get the same owner as this file, just as copied files would.
         """
         if (overlay := self._overlays.get(context_id)) is None or self._trees is None:
             return False

@@ -44,7 +44,8 @@ log = logging.getLogger(__name__)
 #: A tree below both limits is copied about as fast as it is mounted.
 _FILES_MIN = 500
 _BYTES_MIN = 4 * limits.MIB
-_TOUCHED_BYTES_MIN: Final = 128 * limits.KIB  # per file; a smaller one is copied faster than it gets a new time
+#: Below this size, copying a file is faster than changing its modification time in the overlay.
+_TOUCHED_BYTES_MIN: Final = 128 * limits.KIB
 
 
 class MountedTrees:
@@ -70,7 +71,9 @@ class MountedTrees:
         trees = self._trees
         if trees is None or not trees.is_enabled:
             return
-        if self._entry.is_inherited or not task.shares_workspace:
+        if self._entry.is_inherited:  # the attempt began before the agent restarted
+            return
+        if not task.shares_workspace:
             return
         has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
         if not (has_cache or self._entry.assign.files):
@@ -81,25 +84,27 @@ class MountedTrees:
             with or_copied(self._entry.attempt_id):
                 await self._choose_artifacts(trees)
                 if has_cache or self._artifacts:
-                    if not may_mount():
-                        raise UnmountableError("the agent is not root, or has SELinux or its own mount namespace")
-                    if (target := await self._executor.workspace_directory()) is None:
-                        raise UnmountableError("the engine's volumes are not on this machine")
-                    await run_in_thread(self._mount, trees, target)
+                    await run_in_thread(self._mount, trees, await _mount_target(self._executor))
         if self._overlay is not None:
             self._entry.write(WORKSPACE_MOUNT, str(self._target))
 
     async def _choose_artifacts(self, trees: UnpackedTrees) -> None:
         """Select the received artifacts that are worth mounting.
 
-        A large artifact that keeps its modification times (`touch: false`) always is. Any other needs a new time on
-        every file, so it is mounted only if its files are large on average, and only from its second use on.
+        Small artifacts are always copied. A large artifact with `touch: false` keeps its modification times, so it is
+        always mounted. Other large artifacts need a new modification time on every file, which makes mounting slower.
+        They are mounted only if their files are large on average, and the agent has received them before.
         """
         await self._transfers.prefetch(artifact_bundles(self._entry.assign.files))
         for bundle in {one.bundle for one in self._entry.assign.files if _is_artifact(one)}:
             root = await self._transfers.read_root(bundle, is_kept=True)
-            if _is_large(root) and (root.keeps_times or root.size >= root.files * _TOUCHED_BYTES_MIN):
-                if root.keeps_times or trees.was_used(bundle):
+            if not _is_large(root):
+                continue
+            if root.keeps_times:
+                self._artifacts.add(bundle)
+                trees.note_use(bundle)
+            elif _has_large_files(root):
+                if trees.was_used(bundle):
                     self._artifacts.add(bundle)
                 trees.note_use(bundle)
 
@@ -134,13 +139,16 @@ class MountedTrees:
     ) -> tuple[UnpackedTree, TreeMoves] | None:
         """Put a bundle into the workspace as if it were written to `files`. Return None if it must be copied instead.
 
-        `unpack` creates the tree if the agent does not have it yet. `place` is part of the tree's key, so it must
-        include everything besides `bundle` that affects what `unpack` writes. `top` is the path of the workspace in
-        `files`.
-
-        `mtime_ns` and `offsets_ns` set modification times as in `FileTransfers.put`. `before_s` is only checked here:
-        `unpack` must make the files older than that. Once `before_move` has been called, a failure may leave a part of
-        the bundle in the workspace.
+        - `unpack` creates the tree if the agent does not have it yet.
+        - `place` is part of the key under which the agent keeps the tree. It must include everything besides `bundle`
+          that affects what `unpack` writes.
+        - `files` gives access to the container's files, and `top` is the path of the workspace in `files`.
+        - `mtime_ns` replaces the files' modification times, unless the artifact has `touch: false`. `offsets_ns` has
+          an amount to add to that time for some paths.
+        - `before_s` is a time in seconds. The tree is mounted only if all its files are older. This method does not
+          backdate files, so `unpack` must do that.
+        - `before_move` is called just before the workspace is changed. After that call, a failure may leave a part of
+          the bundle in the workspace.
         """
         async with self._lock:
             if (overlay := self._overlay) is None or self._trees is None:
@@ -154,8 +162,7 @@ class MountedTrees:
                 if tree in self._moved:
                     raise UnmountableError("the task has received them before")
                 try:
-                    if before_s is not None and tree.newest_ns // SECOND_NS >= before_s:
-                        raise UnmountableError("they were unpacked for a later task, and are too new for this one")
+                    _check_age(tree, before_s)
                     moves = await _plan(overlay, tree, files)
                 except Exception:
                     await self._trees.release_unused(self._entry.attempt_id, tree)
@@ -163,13 +170,17 @@ class MountedTrees:
                 if before_move is not None:
                     await before_move(tree)
                 self._moved.add(tree)
-                await run_in_thread(overlay.move_in, tree, moves, None if root.keeps_times else mtime_ns, offsets_ns)
+                new_mtime_ns = None if root.keeps_times else mtime_ns
+                await run_in_thread(overlay.move_in, tree, moves, new_mtime_ns, offsets_ns)
                 log.info("attempt=%s tree=%s was mounted", self._entry.attempt_id, tree.directory.name)
                 return tree, moves
         return None
 
     async def _probe(self, files: FileTree, top: str) -> tuple[int, int]:
-        """Return the owner of what is written to `files`. Raises OSError if the container does not see the overlay."""
+        """Return the user id and group id that a new file in the container gets.
+
+        Raises OSError if the container does not see the overlay.
+        """
         assert self._overlay is not None, "the workspace is mounted"
         found = await files.look_at([top])
         inode_numbers = [one.inode.number if one.inode else None for one in found]
@@ -195,6 +206,21 @@ class MountedTrees:
                 await self._trees.release(self._entry.attempt_id)
 
 
+async def _mount_target(executor: WorkspaceHost) -> Path:
+    """Return the workspace's directory on this machine. Raises UnmountableError if the agent cannot mount there."""
+    if not may_mount():
+        raise UnmountableError("the agent is not root, or has SELinux or its own mount namespace")
+    if (target := await executor.workspace_directory()) is None:
+        raise UnmountableError("the engine's volumes are not on this machine")
+    return target
+
+
+def _check_age(tree: UnpackedTree, before_s: int | None) -> None:
+    """Raise UnmountableError if a file of `tree` was modified in or after the second `before_s`."""
+    if before_s is not None and tree.newest_ns // SECOND_NS >= before_s:
+        raise UnmountableError("they were unpacked for a later task, and are too new for this one")
+
+
 async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) -> TreeMoves:
     """Plan the renames of `tree`, and check that the container sees the same inodes at the paths that already exist."""
     moves = await run_in_thread(overlay.plan, tree)
@@ -205,14 +231,22 @@ async def _plan(overlay: WorkspaceOverlay, tree: UnpackedTree, files: FileTree) 
 
 
 def artifact_bundles(received: Iterable[StoredFiles]) -> set[str]:
-    """Return the bundles of the artifacts that a task gets whole. Its own checkpoints are not among them."""
+    """Return the bundles of the artifacts that a task receives in full.
+
+    This leaves out "foreign" artifacts, which come from a matrix job with other values and are only partly restored.
+    """
     return {one.bundle for one in received if _is_artifact(one) and not one.is_foreign}
 
 
 def _is_artifact(files: StoredFiles) -> bool:
-    """Return whether received files are an artifact, as opposed to the task's own checkpoint."""
+    """Return whether received files are an artifact, as opposed to a checkpoint from the task's previous attempt."""
     return bool(files.directory or files.source)
 
 
 def _is_large(bundle: BundleRoot | StoredBundle) -> bool:
     return bundle.files >= _FILES_MIN or bundle.size >= _BYTES_MIN
+
+
+def _has_large_files(root: BundleRoot) -> bool:
+    """Return whether the average size of the bundle's files is at least `_TOUCHED_BYTES_MIN`."""
+    return root.size >= root.files * _TOUCHED_BYTES_MIN

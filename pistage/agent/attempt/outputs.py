@@ -14,7 +14,8 @@ from pistage.core import limits
 from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass, Step, Task
 
-# Journal key prefix: a container's output files, stored because it may be gone after an agent restart.
+# The prefix of the journal keys that store each container's output files. The container itself may be gone after the
+# agent restarts.
 _NOTE = "outputs:"
 
 
@@ -36,20 +37,14 @@ class AttemptOutputs:
     async def collect(self, step: Step, published: Mapping[str, bytes] | None = None) -> None:
         """Read the output files in the step's container. Call this before the container is removed.
 
-        A `publish` step has `published` instead. Raises ExecutionError if they cannot be read or contain a secret.
+        For a `publish` step, nothing is read: the caller passes the output files as `published`, by name.
+
+        Raises ExecutionError if the files cannot be read or contain a secret.
         """
         if not self._task.outputs:
             return
-        declared = {one.name for one in self._task.outputs}
         found = (published or {}) if step.publish else await self._executor.outputs(self._task.context_of(step))
-        # For files that are not declared outputs, store only the name, which is used in a hint. Invalid UTF-8 in a name
-        # is replaced, because neither the journal nor the masters accept it.
-        files: dict[str, bytes] = {}
-        for name in sorted(found.keys() - declared):
-            valid_name = name.encode(errors="replace").decode()
-            files[self.masks.in_text(valid_name)] = b""
-        for name in sorted(found.keys() & declared):
-            files[name] = found[name]
+        files = self._files_to_store(found)
         if self.masks:
             await asyncio.to_thread(self._refuse_secrets, files)
         note = f"{_NOTE}{step.context}"
@@ -70,6 +65,20 @@ class AttemptOutputs:
             result = results.failed(FailureClass.FAILURE, "; ".join(problems)[: limits.REASON_CHARS_MAX])
         return result, text
 
+    def _files_to_store(self, found: Mapping[str, bytes]) -> dict[str, bytes]:
+        """Return the declared outputs with their contents, and all other files as empty files.
+
+        The names of the other files are kept because they are used in a hint to the user.
+        """
+        declared = {one.name for one in self._task.outputs}
+        files: dict[str, bytes] = {}
+        for name in sorted(found.keys() - declared):
+            valid_name = name.encode(errors="replace").decode()  # the journal and the masters reject invalid UTF-8
+            files[self.masks.in_text(valid_name)] = b""
+        for name in sorted(found.keys() & declared):
+            files[name] = found[name]
+        return files
+
     def _refuse_secrets(self, files: Mapping[str, bytes]) -> None:
         """Raise ExecutionError if an output file or its parsed value contains a secret.
 
@@ -86,14 +95,14 @@ class AttemptOutputs:
 
 def _values(task: Task, files: Mapping[str, bytes]) -> tuple[str, tuple[str, ...]]:
     """Parse output files. Return the values as a JSON object, and the problems of missing or invalid outputs."""
-    from pistage.core.definition.readers.outputs import values_in  # noqa: PLC0415 - most agents never need the language
+    from pistage.core.definition.readers.outputs import values_in  # noqa: PLC0415 - most agents never need this parser
 
     made = values_in(task.outputs, files)
     return made.text, made.problems
 
 
 def _texts_in(value: object) -> list[str]:
-    """Return the texts in an output's parsed value: itself or its items, and for a mapping the keys and values."""
+    """Return the strings in an output's parsed value. For example, `["a", {"b": 1}]` gives `["a", "b", "1"]`."""
     items = value if isinstance(value, list) else [value]
     parts: list[object] = []
     for item in items:

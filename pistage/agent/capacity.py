@@ -21,6 +21,7 @@ _RESERVE_MIN = 256 * limits.MIB
 _RESERVE_MAX = 2 * limits.GIB
 _CPUS_MILLI_MIN = 100  # with less, no task could ever be scheduled
 _CGROUPS = Path("sys/fs/cgroup")
+_CGROUP_V2 = ""  # in place of a controller's name: v2 has one hierarchy for all controllers, and it has no name
 #: Maps kernel architecture names to the names that images and orchestrators use.
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}
 
@@ -82,20 +83,23 @@ def _cpus_to_offer(reserve: float, machine: MachineSize, root: Path) -> int:
 
 def _quotas(root: Path) -> Iterator[int]:
     """Yield each cgroup CPU quota that applies to this process, in thousandths of a core, rounded down."""
-    for group in _groups(root, ""):  # cgroup v2: `cpu.max` holds "50000 100000", or "max 100000" without a limit
+    # In cgroup v2, `cpu.max` holds "50000 100000" for half a core, or "max 100000" without a limit.
+    for group in _groups(root, _CGROUP_V2):
         match _words_in(group / "cpu.max"):
             case [quota, period] if quota.isdigit() and period.isdigit() and int(period):
                 yield int(quota) * 1000 // int(period)
-    for group in (*_groups(root, "cpu"), *_groups(root, "cpu,cpuacct")):  # cgroup v1
+    # In cgroup v1, the two numbers are in separate files. Without a limit the quota is "-1", which fails `isdigit`.
+    for group in (*_groups(root, "cpu"), *_groups(root, "cpu,cpuacct")):
         match _words_in(group / "cpu.cfs_quota_us"), _words_in(group / "cpu.cfs_period_us"):
-            case [quota], [period] if quota.isdigit() and period.isdigit() and int(period):  # -1: no limit
+            case [quota], [period] if quota.isdigit() and period.isdigit() and int(period):
                 yield int(quota) * 1000 // int(period)
 
 
 def _groups(root: Path, controller: str) -> Iterator[Path]:
     """Yield the root cgroup of `controller`, then this process's cgroup and its ancestors.
 
-    An empty `controller` selects cgroup v2. Inside a container, the root is the container's own cgroup.
+    `controller` is a name of cgroup v1, such as "memory", or `_CGROUP_V2`. Inside a container, the root is the
+    container's own cgroup.
     """
     top = root / _CGROUPS / controller
     yield top
@@ -121,7 +125,7 @@ def _memory_limits(settings: AgentConfig, root: Path) -> Iterator[int]:
     # Docker and rootful OCI containers run outside the agent's cgroup, so a memory limit on the agent's service does
     # not apply to them.
     steps_have_own_cgroups = settings.runtime == "docker" or (settings.runtime == "oci" and os.geteuid() == 0)
-    for controller, file in (("", "memory.max"), ("memory", "memory.limit_in_bytes")):
+    for controller, file in ((_CGROUP_V2, "memory.max"), ("memory", "memory.limit_in_bytes")):
         top, *own = _groups(root, controller)
         groups = [top] if steps_have_own_cgroups else [top, *own]
         for group in groups:

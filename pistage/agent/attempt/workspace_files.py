@@ -1,4 +1,7 @@
-"""Stores the artifacts and checkpoints of an attempt, and lets `received_files` restore those that it starts with."""
+"""Uploads the artifacts of an attempt, and has the module `received_files` restore the artifacts that it needs.
+
+A checkpoint is an artifact that is also uploaded periodically while the steps run, so that a later attempt can resume.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +95,7 @@ class WorkspaceFiles:
         await received.restore(is_on_host=is_on_host, mounted=mounted)
         if not self._assign.files:
             return
-        # Record the file sizes of restored checkpoints, which `in_checkpoint` compares the next ones with.
+        # Record the file sizes of restored checkpoints. `in_checkpoint` needs them to decide about the next upload.
         for artifact in self._assign.task.artifacts:
             if artifact.is_resumed and artifact.every_s is not None:
                 tree = await self._executor.workspace()
@@ -168,7 +171,10 @@ class WorkspaceFiles:
         return result
 
     def _unstored(self, step_id: str = "") -> list[Artifact]:
-        """Return the artifacts that are yet to be stored at the end of a step, or by default of the task."""
+        """Return the artifacts that are due at the end of the step `step_id`, and have not been stored yet.
+
+        Without `step_id`, return those that are due at the end of the task, which are the artifacts that name no step.
+        """
         artifacts = self._assign.task.artifacts
         if step_id:
             due = [one for one in artifacts if step_id in one.steps]
@@ -182,12 +188,8 @@ class WorkspaceFiles:
         Only artifacts that are configured to be stored on failure are uploaded. If the attempt was stopped on request,
         a final version of each checkpoint is uploaded too.
         """
-        stop = self._stops.stop
         is_lost = result.state is State.LOST
-        # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
-        was_stopped = False
-        if stop is not None and stop.state is result.state:  # the stop caused the result
-            was_stopped = stop.is_ordered or not is_lost
+        was_stopped = self._was_stopped_in_order(result)
         if not was_stopped:
             left_s = None  # no time limit
         elif is_lost:
@@ -202,6 +204,16 @@ class WorkspaceFiles:
             reason = await self._try_to_store(artifact, left_s, is_wanted=is_wanted)
             if reason is not None:
                 self._warnings.add(f"artifact {artifact.name} was not stored: {reason}")
+
+    def _was_stopped_in_order(self, result: Result) -> bool:
+        """Return whether a stop caused `result`, and left the files consistent enough for a final checkpoint."""
+        stop = self._stops.stop
+        if stop is None or stop.state is not result.state:
+            return False
+        if result.state is State.LOST:
+            # A lost task continues on another agent. Its files are consistent only if this agent stopped it on request.
+            return stop.is_ordered
+        return True
 
     async def _try_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
         """Try to upload an artifact within `within_s` seconds. Return why the upload failed, or None.
@@ -264,7 +276,7 @@ class WorkspaceFiles:
             top=top,
             keeps_times=artifact.keeps_times,
             announcement=UploadRequest(**about, size=size, files=files, artifact=artifact.name),
-            # A spare is kept in the agent's block cache. A checkpoint is not, because the next one replaces it.
+            # `is_spare` keeps a copy in the agent's block cache. A checkpoint gets no copy, as it is soon replaced.
             is_spare=artifact.every_s is None,
         )
         if self._is_given_up:
@@ -294,18 +306,15 @@ class WorkspaceFiles:
         kept = []
         outer = []  # links that leave the artifact's root, but can be stored
         lost = []  # links that leave the workspace, and cannot be stored
-        # Use only the plan to decide whether the checkout may have been made writable for other users. Whether that
-        # really happened depends on which images the agent had. `closed` removes those write permissions again.
-        may_be_open = self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1
-        may_be_open = may_be_open or has_opened_artifacts(self._entry)
-        entries = map(closed, found.entries) if may_be_open else found.entries
+        # `closed` removes an entry's write permissions for the group and others.
+        entries = map(closed, found.entries) if self._may_have_added_write_permissions() else found.entries
         for entry in entries:
             if entry.path == top:
                 continue
-            # `target` is "" for an entry that is no link, and None for a link that leaves the artifact's root.
-            target = inner_target(entry, top, tree.names) if entry.kind is FileKind.LINK else ""
-            if target is not None:
-                kept.append(replace(entry, target=target) if target != entry.target else entry)
+            if entry.kind is not FileKind.LINK:
+                kept.append(_with_target(entry, ""))  # only links have a target
+            elif (target := inner_target(entry, top, tree.names)) is not None:
+                kept.append(_with_target(entry, target))
             elif (target := outer_target(entry, tree.names)) is not None:
                 outer.append(replace(entry, target=target, is_outer=True))
             else:
@@ -321,6 +330,13 @@ class WorkspaceFiles:
             others = abbreviate_names([display_path(path) for path in found.others])
             self._warnings.add(f"artifact {artifact.name} omits special files, such as sockets and pipes: {others}")
         return kept, top
+
+    def _may_have_added_write_permissions(self) -> bool:
+        """Return whether the agent may have made files writable by all, so that steps can run as different users."""
+        # For the checkout, only the plan is consulted. What really happened depends on which images the agent had.
+        if self._assign.task.checkout is not None and len(kinds_of_steps(self._assign.task)) > 1:
+            return True
+        return has_opened_artifacts(self._entry)
 
     async def _without_mounts(
         self, artifact: Artifact, tree: LinkedTree, entries: Sequence[BundleEntry]
@@ -356,6 +372,7 @@ def in_checkpoint(last: Mapping[str, int], file: BundleEntry, sizes: Sequence[in
     is_growing = all(one < other for one, other in pairwise([*sizes, file.size]))
     if is_growing and sizes[0] >= last.get(file.path, 0):
         return replace(file, is_growing=True)
+    # An entry that is returned unchanged fails the upload if the file changes again.
     return file if file.path in last else None
 
 
@@ -372,6 +389,10 @@ def artifact_root(patterns: Sequence[str], entries: Sequence[BundleEntry]) -> st
         names_one_file = root == pattern and root not in directories
         tops.append(posixpath.dirname(root) if names_one_file else root)
     return posixpath.commonpath(tops)
+
+
+def _with_target(entry: BundleEntry, target: str) -> BundleEntry:
+    return replace(entry, target=target) if target != entry.target else entry
 
 
 def _clean(path: str) -> str:

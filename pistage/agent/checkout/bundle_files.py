@@ -25,10 +25,10 @@ class BundleFiles:
         self.entries = {entry.path: entry for entry in entries}
         self._transfers = transfers
         self._root = root
-        # Offsets in the stream: where each file starts, by path, and where each block ends.
+        # Both are offsets in the stream. Files of 3 and 5 bytes start at 0 and 3; two blocks of 4 bytes end at 4 and 8.
         file_starts = accumulate((one.size for one in entries), initial=0)
-        self._starts = dict(zip(self.entries, file_starts, strict=False))
-        self._ends = list(accumulate(block.length for block in root.contents))
+        self._file_starts = dict(zip(self.entries, file_starts, strict=False))  # by path
+        self._block_ends = list(accumulate(block.length for block in root.contents))
 
     @classmethod
     async def open(cls, transfers: FileTransfers, bundle: str) -> BundleFiles:
@@ -52,20 +52,24 @@ class BundleFiles:
         return parts
 
     def _plan(self, paths: Sequence[str], file: str) -> tuple[dict[str, FilePart], dict[int, list[slice]]]:
-        """Return the place of each path in `file`, and the wanted slices of each block by its position."""
+        """Work out which bytes to download, and where they will be in `file`.
+
+        Return two mappings. The first gives each path's place in `file`. The second maps the number of each needed
+        block to the slices of that block that are to be appended to `file`, in order.
+        """
         parts = {}
         slices: defaultdict[int, list[slice]] = defaultdict(list)
         offset = 0
-        for path in sorted(paths, key=self._starts.__getitem__):
+        for path in sorted(paths, key=self._file_starts.__getitem__):
             size = self.entries[path].size
             parts[path] = FilePart(file, offset, size)
             offset += size
-            start = self._starts[path]
+            start = self._file_starts[path]
             end = start + size
             while start < end:
-                number = bisect_right(self._ends, start)
-                block_start = self._ends[number] - self._root.contents[number].length
+                number = bisect_right(self._block_ends, start)  # the block that contains the offset `start`
+                block_start = self._block_ends[number] - self._root.contents[number].length
                 # If the file continues in the next block, slicing stops at the end of this one.
                 slices[number].append(slice(start - block_start, end - block_start))
-                start = self._ends[number]
+                start = self._block_ends[number]
         return parts, slices

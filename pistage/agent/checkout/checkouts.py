@@ -35,7 +35,7 @@ from pistage.core.reuse.files import digest_of_files
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen, field
 from pistage.wire import Assign, new_id
-from pistage.wire.bundles import FileKind
+from pistage.wire.bundles import BundleEntry, FileKind
 from pistage.wire.git import CHECKOUT_PATH, PROVIDER_OUTAGE, CheckoutAccess, CheckoutRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields
 
@@ -107,8 +107,11 @@ class Checkouts:
     ) -> WrittenCheckout:
         """Write an attempt's checkout into its workspace. Raises ExecutionError on failure.
 
-        `choose` updates an existing checkout: only the paths that it returns are written, and `.git` is left alone.
-        With `stored`, the files are collected through that stored checkout.
+        `tree` is the workspace. `users` says which users besides the workspace's owner run steps there.
+
+        Pass `choose` to update an existing checkout: only the paths that it returns are written, and `.git` is left
+        alone. `stored` gives access to a copy of the checkout that the masters keep for rollbacks. If that copy exists,
+        the files come from there instead of from Git.
         """
         files = CheckoutFiles(self._scratch / assign.attempt_id, bytes_max=self._bytes_max)
         collect = partial(self._source_of(git).collect, assign, git, checkout, files)
@@ -116,20 +119,10 @@ class Checkouts:
             files.scratch.mkdir(mode=0o700, parents=True)
             # `tree.home()` makes the runtime start its file helper while the files are being collected.
             await run_concurrently(stored.collect(files, collect) if stored else collect(), tree.home())
-            if (reuse := assign.task.reuse) is not None:
-                await run_in_thread(files.keep_only, reuse.paths)
-            elif users is not StepUsers.NOBODY:
-                files.add_text(ANY_OWNER_FILE, ANY_OWNER)
-                files.share_repositories()
-            # The user may have edited a local working tree since the reuse key was computed.
-            may_have_changed = reuse is not None and _is_on_this_machine(git)
-            inputs_digest = await run_in_thread(_digest_of, files) if may_have_changed else ""
-            is_open = users is StepUsers.OTHERS
+            await _adapt_to_task(files, assign.task, users)
+            inputs_digest = await _digest_for_reuse(files, assign.task, git)
             mounted = mounted_directories(assign.task)
-            entries = await run_in_thread(partial(files.entries, at_s=0, is_open=is_open, mounted=mounted))
-            # Files get the current time, as after a clone, because build tools compare it with the times of cached
-            # files.
-            entries = await run_in_thread(files.touched, entries, checkout_time_ns(time.time_ns()))
+            entries = await _entries_to_write(files, users, mounted)
             outside_git = [one for one in entries if ".git" not in one.path.split("/")]
             digests = await run_in_thread(files.digests, outside_git) if takes_edits(assign) else {}
             if choose is not None:
@@ -156,7 +149,7 @@ class Checkouts:
         )
 
     def _source_of(self, git: GitFacts) -> CheckoutSource:
-        if git.remote is not None:
+        if git.remote is not None:  # the user has uploaded a working tree to the masters
             assert self._transfers is not None, "an agent can download from its masters"
             return UploadedTreeSource(self._transfers, timeout_s=self._settings.pull_timeout)
         if git.event is not GitEvent.LOCAL:
@@ -180,6 +173,34 @@ def mounted_directories(task: Task) -> list[str]:
     targets = {posixpath.normpath(f"/{mount.target.lstrip('/')}") for one in task.contexts for mount in one.mounts}
     in_workspace = [target for target in targets if f"{target}/".startswith(f"{_WORKSPACE}/")]
     return sorted(target.removeprefix(_WORKSPACE).removeprefix("/") for target in in_workspace)
+
+
+async def _adapt_to_task(files: CheckoutFiles, task: Task, users: StepUsers) -> None:
+    """Reduce the checkout to the files that the task's `reuse` selects, or else let all of the task's users run Git."""
+    if task.reuse is not None:
+        await run_in_thread(files.keep_only, task.reuse.paths)  # this also removes `.git`
+    elif users is not StepUsers.NOBODY:
+        files.add_text(ANY_OWNER_FILE, ANY_OWNER)
+        files.share_repositories()
+
+
+async def _digest_for_reuse(files: CheckoutFiles, task: Task, git: GitFacts) -> str:
+    """Return a digest of all files if they may differ from the files in the task's reuse key. Otherwise return "".
+
+    A task with `reuse` stores its result under a key that is computed from its files before the task starts. The user
+    may have edited a local working tree since then.
+    """
+    if task.reuse is not None and _is_on_this_machine(git):
+        return await run_in_thread(_digest_of, files)
+    return ""
+
+
+async def _entries_to_write(files: CheckoutFiles, users: StepUsers, mounted: list[str]) -> list[BundleEntry]:
+    """Return the entries outside the `mounted` directories, with their final permissions and modification times."""
+    is_open = users is StepUsers.OTHERS  # other users need write permission
+    undated = await run_in_thread(partial(files.entries, at_s=0, is_open=is_open, mounted=mounted))
+    # Files get the current time, as after a clone, because build tools compare it with the times of cached files.
+    return await run_in_thread(files.touched, undated, checkout_time_ns(time.time_ns()))
 
 
 def _is_on_this_machine(git: GitFacts) -> bool:

@@ -10,7 +10,7 @@ import os
 import posixpath
 import shutil
 import sys
-from collections.abc import AsyncGenerator, Collection, Generator, Iterable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Generator, Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -196,25 +196,36 @@ class CheckoutFiles:
         files = {one.path for one in outside_git if one.kind is not FileKind.DIRECTORY and is_selected(one.path)}
         if not files:
             raise refusal(f"reuse.paths ({display_path(', '.join(patterns))}) select no file; {_NEVER_THERE}")
+        self._warn_of_unused_patterns(patterns, files)
+        kept = _with_parents(files)
+        self._refuse_links_to_unselected(files, kept, is_selected)
+        self._entries = {path: self._entries[path] for path in kept}
+        self.repositories = {}
+
+    def _warn_of_unused_patterns(self, patterns: Sequence[str], files: set[str]) -> None:
         for pattern in patterns:
             if pattern.startswith(NOT):
                 continue
             matches = expression_of_list([pattern]).fullmatch
             if not any(matches(path) for path in files):
                 self.remarks.append(f"{display_path(pattern)} in reuse.paths selects no file; {_NEVER_THERE}")
-        kept = _with_parents(files)
+
+    def _refuse_links_to_unselected(
+        self, files: set[str], kept: set[str], is_selected: Callable[[str], object]
+    ) -> None:
+        """Raise ExecutionError if a link among `files` points to a path in the checkout that is not selected.
+
+        `kept` holds `files` and their parent directories. The link is rejected even if its target does not exist. A
+        task's result is reused while the selected files stay the same, so no other file may affect the outcome.
+        """
         for link in sorted(path for path in files if self._entries[path].kind is FileKind.LINK):
             target = posixpath.normpath(posixpath.join(posixpath.dirname(link), self._entries[link].target))
-            # Reject a link to an unselected path even if the target does not exist. The reuse key does not cover
-            # whether it exists, so the outcome must not depend on that.
             is_below_root = target != "." and not leaves(target)
             if is_below_root and target not in kept and not is_selected(target):
                 raise refusal(
                     f"the link {display_path(link)} points to {display_path(target)}: "
                     "add that to reuse.paths, or exclude the link"
                 )
-        self._entries = {path: self._entries[path] for path in kept}
-        self.repositories = {}
 
     def entries(self, *, at_s: int, is_open: bool, mounted: Collection[str] = ()) -> list[BundleEntry]:
         """Return the checkout's files, directories and links to write into the workspace, sorted by path.

@@ -11,15 +11,21 @@ import zlib
 from bisect import bisect_right
 from collections.abc import Iterable
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from pistage.git.objects import Listing, id_in
 
 _HEADER: Final = struct.Struct(">4sII")  # signature, version, entries
 _TYPES: Final = {b"tree": 2, b"blob": 3}
-_LARGE: Final = 1 << 31  # offsets from here on are in a table of their own
-_INDEX_ENTRY: Final = struct.Struct(">24xI12x")  # only the mode; `refresh_indexes` adds the rest
+_LARGE: Final = 1 << 31  # a `.idx` file keeps offsets of this size or more in a separate table, with 8 bytes each
+# The stat data of an index entry: zeros, except for the file mode. `refresh_indexes` fills in the rest later.
+_INDEX_ENTRY: Final = struct.Struct(">24xI12x")
 _NAME_LENGTH_MAX: Final = 0xFFF
+
+
+class _PackedObject(NamedTuple):
+    offset: int  # where the object starts in the pack
+    checksum: int  # the CRC-32 of the object's bytes in the pack
 
 
 class GitPackWriter:
@@ -28,13 +34,16 @@ class GitPackWriter:
     def __init__(self, file: BinaryIO, algorithm: str) -> None:
         self._file = file
         self._algorithm = algorithm
-        self._places: dict[bytes, tuple[int, int]] = {}  # the offset and checksum of each object
-        self._end = file.write(bytes(_HEADER.size))
+        self._objects: dict[bytes, _PackedObject] = {}  # by binary object id
+        self._end = file.write(bytes(_HEADER.size))  # reserves room for the header, which `finish` writes
 
     def add(self, name: bytes, kind: bytes, size: int, pieces: Iterable[bytes]) -> None:
-        """Add the object with the hexadecimal id `name`. Skip it if the pack has it, or if `pieces` have another id."""
+        """Add the object that has the hexadecimal id `name` and the content `pieces`.
+
+        The object is skipped if the pack already has it, or if its content does not hash to `name`.
+        """
         raw = bytes.fromhex(name.decode())
-        if raw in self._places:
+        if raw in self._objects:
             return
         digest = hashlib.new(self._algorithm, b"%s %d\0" % (kind, size), usedforsecurity=False)
         stream = zlib.compressobj(0)
@@ -44,7 +53,7 @@ class GitPackWriter:
             checksum = self._write(stream.compress(piece), checksum)
         checksum = self._write(stream.flush(), checksum)
         if digest.digest() == raw:
-            self._places[raw] = (self._end, checksum)
+            self._objects[raw] = _PackedObject(offset=self._end, checksum=checksum)
             self._end = self._file.tell()
         else:
             self._file.seek(self._end)  # the next object overwrites this one, or `finish` cuts it off
@@ -53,7 +62,7 @@ class GitPackWriter:
         """Complete the pack, and return the content of its `.idx` file."""
         self._file.truncate(self._end)
         self._file.seek(0)
-        self._file.write(_HEADER.pack(b"PACK", 2, len(self._places)))
+        self._file.write(_HEADER.pack(b"PACK", 2, len(self._objects)))
         self._file.seek(0)
         digest = hashlib.new(self._algorithm, usedforsecurity=False)
         while piece := self._file.read(1 << 20):
@@ -68,17 +77,19 @@ class GitPackWriter:
         8-byte offsets. Item N of the fan-out table counts the ids whose first byte is at most N. A 4-byte offset with
         its highest bit set is a position in the table of 8-byte offsets.
         """
-        names = sorted(self._places)
+        names = sorted(self._objects)
         fanout = [bisect_right(names, first, key=lambda name: name[0]) for first in range(256)]
-        checksums = [self._places[name][1] for name in names]
+        checksums = [self._objects[name].checksum for name in names]
         offsets: list[int] = []
         large: list[int] = []
         for name in names:
-            offset = self._places[name][0]
-            offsets.append(offset if offset < _LARGE else _LARGE + len(large))
-            if offset >= _LARGE:
+            offset = self._objects[name].offset
+            if offset < _LARGE:
+                offsets.append(offset)
+            else:
+                offsets.append(_LARGE + len(large))
                 large.append(offset)
-        head = struct.pack(">4s257I", b"\xfftOc", 2, *fanout)
+        head = struct.pack(">4s257I", b"\xfftOc", 2, *fanout)  # signature, version, and the 256 fan-out counts
         checksum_table = struct.pack(f">{len(checksums)}I", *checksums)
         offset_table = struct.pack(f">{len(offsets)}I", *offsets)
         large_offset_table = struct.pack(f">{len(large)}Q", *large)

@@ -62,13 +62,29 @@ def add_history(
     for name in _DIRECTORIES:
         files.add_directory(top + name)
     branch = place.branch if _is_plain(place.branch) else ""
-    # A repository without commits has no `history.commit`. Its HEAD names a branch that does not exist yet.
-    is_detached = history.commit and not branch
-    head = history.commit if is_detached else f"ref: {BRANCHES}{branch or 'main'}"
-    files.add_text(f"{top}/HEAD", f"{head}\n")
-    tip = history.commit or history.staged
-    tracking = place.default_branch if place.prefix else branch  # a submodule's HEAD is detached after cloning
+    files.add_text(f"{top}/HEAD", f"{_head_of(history, branch)}\n")
+    tip = history.commit or history.staged  # a repository without commits has only a staged tree
+    is_submodule = bool(place.prefix)
+    tracking = place.default_branch if is_submodule else branch  # a submodule's HEAD is detached after cloning
     files.add_text(f"{top}/config", _configuration(tip, replace(place, branch=tracking), submodules))
+    _add_refs(files, top, history, place, branch)
+    if history.boundary:
+        files.add_text(f"{top}/shallow", "".join(f"{commit}\n" for commit in history.boundary))
+    files.add_file(f"{top}/index", directory / "index")
+    files.repositories[place.prefix] = object_format(tip)
+    _add_packs(files, top, directory, tip)
+
+
+def _head_of(history: History, branch: str) -> str:
+    """Return the content of `.git/HEAD`: a commit id if HEAD is detached, otherwise a reference to the branch."""
+    if history.commit and not branch:
+        return history.commit
+    # In a repository without commits, HEAD names a branch that does not exist yet.
+    return f"ref: {BRANCHES}{branch or 'main'}"
+
+
+def _add_refs(files: CheckoutFiles, top: str, history: History, place: CheckoutRepository, branch: str) -> None:
+    """Add `origin/HEAD`, the current branch and `packed-refs` to the `.git` directory `top`."""
     refs = _refs_of(history, place, branch) if history.commit else {}
     if place.url and REMOTE_BRANCHES + place.default_branch in refs:
         files.add_parents(f"{top}/{REMOTE_BRANCHES}HEAD")
@@ -78,10 +94,10 @@ def add_history(
         files.add_parents(f"{top}/{BRANCHES}{branch}")
         files.add_text(f"{top}/{BRANCHES}{branch}", f"{history.commit}\n")
     files.add_text(f"{top}/packed-refs", "".join(f"{one} {name}\n" for name, one in sorted(refs.items())))
-    if history.boundary:
-        files.add_text(f"{top}/shallow", "".join(f"{one}\n" for one in history.boundary))
-    files.add_file(f"{top}/index", directory / "index")
-    files.repositories[place.prefix] = object_format(tip)
+
+
+def _add_packs(files: CheckoutFiles, top: str, directory: Path, tip: str) -> None:
+    """Add the packs in `directory` to the `.git` directory `top`."""
     for number, pack in enumerate(sorted(directory.glob("pack-*.pack"))):
         # The name depends only on the tip, so that a repeated checkout overwrites the packs of an interrupted one.
         name = f"pack-{tip}-{number}" if number else f"pack-{tip}"

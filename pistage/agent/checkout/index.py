@@ -23,6 +23,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 # See gitformat-index(5).
 _HEADER: Final = struct.Struct(">4sII")  # signature, version, entries
 _STAT: Final = struct.Struct(">10I")  # ctime and mtime (s, ns), device, inode, mode, user, group, size
+_MODE_FIELD: Final = 6  # the position of the mode among the fields of `_STAT`
 _FLAGS_BYTES: Final = 2
 _VERSION: Final = 2
 _INDEX: Final = ".git/index"
@@ -85,17 +86,19 @@ def _with_stat_data(index: bytes, algorithm: str, prefix: str, found: Mapping[st
         return index
     hash_bytes = hashlib.new(algorithm, usedforsecurity=False).digest_size
     body = bytearray(index[:-hash_bytes])
-    at = _HEADER.size
+    entry_start = _HEADER.size
     for _ in range(count):
-        name_at = at + _STAT.size + hash_bytes + _FLAGS_BYTES
-        end = index.index(0, name_at)
-        file = found.get(prefix + os.fsdecode(index[name_at:end]))
+        path_start = entry_start + _STAT.size + hash_bytes + _FLAGS_BYTES
+        path_end = index.index(b"\0", path_start)
+        file = found.get(prefix + os.fsdecode(index[path_start:path_end]))
         if file is not None and file.inode is not None and file.kind is not FileKind.DIRECTORY:
             inode = file.inode
             times = (inode.ctime_s, inode.ctime_fraction_ns, *divmod(file.mtime_ns, 10**9))
-            mode = _STAT.unpack_from(index, at)[6]  # keep the mode that the index has
+            device = 0
+            mode = _STAT.unpack_from(index, entry_start)[_MODE_FIELD]  # keep the mode that the index has
             size = file.size or len(os.fsencode(file.target))  # a link's size is the length of its target
-            numbers = (*times, 0, inode.number, mode, inode.user, inode.group, size)
-            _STAT.pack_into(body, at, *(one & 0xFFFFFFFF for one in numbers))
-        at = end + 8 - (end - at) % 8  # entries are padded
+            numbers = (*times, device, inode.number, mode, inode.user, inode.group, size)
+            _STAT.pack_into(body, entry_start, *(one & 0xFFFFFFFF for one in numbers))  # Git keeps the low 32 bits
+        padding = 8 - (path_end - entry_start) % 8
+        entry_start = path_end + padding
     return bytes(body) + hashlib.new(algorithm, body, usedforsecurity=False).digest()

@@ -7,7 +7,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.agent.checkout import listing
 from pistage.agent.checkout.files import CheckoutFiles, refusal
@@ -28,6 +28,11 @@ _POINTER: Final = re.compile(
     rb"version https://git-lfs\.github\.com/spec/v1\s+oid sha256:([0-9a-f]{64})\s+size (\d+)\s*"
 )
 _STAMP: Final = "stamp"
+
+
+class _LfsObject(NamedTuple):
+    file: Path  # where the mirror keeps the object; the file's name is the object's SHA-256
+    size: int
 
 
 class LastCheckout:
@@ -77,24 +82,28 @@ class LastCheckout:
         variables = self._variables | {"GIT_LITERAL_PATHSPECS": "0"}
         listed = await self._mirror.git("ls-files", "-z", "--", ":(attr:filter=lfs)", variables=variables)
         pointers = await run_in_thread(self._pointers, os.fsdecode(listed).split("\0")[:-1])
-        files.refuse_unless_room(0, sum(size for _, size in pointers.values()))
+        files.refuse_unless_room(0, sum(lfs_object.size for lfs_object in pointers.values()))
         if missing := await run_in_thread(_missing, pointers):
-            file, size = pointers[missing[0]]
-            # This fetches all objects of the commit. The first missing one is only named in the error, if there is one.
-            await self._mirror.fetch_lfs(remote, commit, (file.name, size))
+            # This fetches all objects of the commit. `first_missing` is used only in the error if the fetch fails.
+            first_missing = pointers[missing[0]]
+            await self._mirror.fetch_lfs(remote, commit, needed=(first_missing.file.name, first_missing.size))
         if missing := await run_in_thread(_missing, pointers):
             raise refusal(f"the server has no LFS object for {display_path(missing[0])}")
-        return {path: file for path, (file, _) in pointers.items()}
+        return {path: lfs_object.file for path, lfs_object in pointers.items()}
 
-    def _pointers(self, paths: Sequence[str]) -> dict[str, tuple[Path, int]]:
+    def _pointers(self, paths: Sequence[str]) -> dict[str, _LfsObject]:
         """Return the object file and its size for each of `paths` that is a pointer to a non-empty LFS object."""
         pointers = {}
         for path in paths:
             file = self._files / path
             is_small = file.is_file() and file.stat().st_size <= _POINTER_BYTES_MAX
             found = _POINTER.fullmatch(file.read_bytes()) if is_small else None
-            if found and int(found[2]):
-                pointers[path] = self._mirror.lfs_object(found[1].decode()), int(found[2])
+            if found is None:
+                continue
+            sha256 = found[1].decode()
+            size = int(found[2])
+            if size > 0:
+                pointers[path] = _LfsObject(self._mirror.lfs_object(sha256), size)
         return pointers
 
     def add_to(self, files: CheckoutFiles, entries: Sequence[TreeEntry], prefix: str, lfs: Mapping[str, Path]) -> None:
@@ -107,7 +116,7 @@ class LastCheckout:
         for entry in entries:
             if entry.mode in {listing.DIRECTORY, listing.SUBMODULE}:
                 files.add_directory(prefix + entry.path)
-            elif entry.mode == listing.LINK:
+            elif entry.mode == listing.LINK:  # the cached copy has a plain file that contains the link's target
                 with (self._files / entry.path).open("rb") as file:
                     files.add_link(prefix + entry.path, file.read(8192))
             else:
@@ -135,5 +144,5 @@ def _begin_update(directory: Path, stamp: bytes) -> bool:
     return is_same
 
 
-def _missing(pointers: Mapping[str, tuple[Path, int]]) -> list[str]:
+def _missing(pointers: Mapping[str, _LfsObject]) -> list[str]:
     return [path for path, (file, size) in pointers.items() if not file.is_file() or file.stat().st_size != size]

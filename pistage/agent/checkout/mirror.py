@@ -28,6 +28,7 @@ from pistage.value import Frozen, replace
 from pistage.wire.git import GitRemote
 
 _OUTPUT_BYTES_MAX: Final = 256 * limits.MIB  # enough to list a million files
+_FULL_HISTORY: Final = 0  # the `depth` that requests the whole history of all branches and tags
 _MEASURE_EVERY_S: Final = 1.0
 _REFS_WAIT_S: Final = 20.0  # the mirror already has the commit, so the refs are optional
 #: Finds the Location header in Git's HTTP trace, and captures the repository's new URL.
@@ -178,20 +179,23 @@ class Mirror:
             await self.git("init", "--quiet", "--bare", "--template=", f"--object-format={object_format(commit)}")
         await run_in_thread(self._remove_leftovers)
         known = await self.known(commit, depth)
-        if known is not None and depth:  # a full history is always fetched, because its branches may have moved
+        wants_full_history = depth == _FULL_HISTORY
+        # A full history is always fetched again, because its branches may have moved.
+        if known is not None and not wants_full_history:
             return known
-        # A ref advertises the commit to the server in later fetches and protects it from garbage collection. Commits
-        # share 256 ref names, so old ones are eventually dropped.
+        # Fetch the commit into a ref, which protects it from garbage collection and tells the server in later fetches
+        # that the mirror has it. The ref is named after the commit's first two hex digits, as in `refs/kept/3f`. There
+        # are only 256 such names, so newer commits eventually replace older ones.
         kept = f"refs/kept/{commit[:2]}"
         refspecs = [] if known else [f"+{commit}:{kept}"]
-        if not depth:
+        if wants_full_history:
             refspecs += _ALL_BRANCHES_AND_TAGS
         try:
             await self._fetch(remote, depth, *refspecs)
         except GitError:
             await self._refuse_unless_reachable(remote)
             # Some servers only serve commits that a ref points to, so fetch all refs that may lead to the commit.
-            await self._fetch(remote, 0, *_ALL_BRANCHES_AND_TAGS, *_refs_of(pull_request))
+            await self._fetch(remote, _FULL_HISTORY, *_ALL_BRANCHES_AND_TAGS, *_refs_of(pull_request))
         if (known := await self.known(commit, depth)) is None:
             reason = "the server does not have this commit with its history: a force push may have removed it"
             raise GitError(Code.NOT_FOUND, reason)
@@ -210,9 +214,10 @@ class Mirror:
         return None if found.is_short else found
 
     async def _fetch(self, remote: GitRemote, depth: int, *refs: str) -> None:
+        wants_full_history = depth == _FULL_HISTORY
         if (self.repository / "shallow").exists():
-            depth_flags = [f"--depth={depth}" if depth else "--unshallow"]
-        elif depth and not any(self.repository.glob("objects/pack/*.idx")):  # the mirror is still empty
+            depth_flags = ["--unshallow" if wants_full_history else f"--depth={depth}"]
+        elif not wants_full_history and not any(self.repository.glob("objects/pack/*.idx")):  # the mirror is empty
             depth_flags = [f"--depth={depth}"]
         else:  # a mirror with the full history is never made shallow
             depth_flags = []
@@ -251,7 +256,8 @@ class Mirror:
 
         Asking for the default branch is optional because it makes the server send the list of all its refs.
         """
-        flag, patterns = ("--symref", ("HEAD", f"{TAGS}*")) if with_default_branch else ("--tags", ())
+        flag = "--symref" if with_default_branch else "--tags"
+        patterns = ["HEAD", f"{TAGS}*"] if with_default_branch else []
         try:
             async with asyncio.timeout(_REFS_WAIT_S):
                 listed = await self._list(flag, "--", remote.url, *patterns, remote=remote)
@@ -277,8 +283,10 @@ class Mirror:
         Any annotated tag objects that this cached repository lacks are fetched from `remote`.
         """
         reached = refs.within(history.commits)
+        # `refs.peeled` has the names of the annotated tags.
         annotated = "".join(f"{object_id}\n" for name, object_id in reached.items() if name in refs.peeled)
         if annotated:
+            # Git prints the line `ID missing` for each object that the mirror lacks.
             lines = (await self.git("cat-file", "--batch-check", stdin=annotated.encode())).splitlines()
             missing = b"".join(line.split()[0] + b"\n" for line in lines if line.endswith(b" missing"))
             if missing:
@@ -292,8 +300,8 @@ class Mirror:
         """
         url = remote.lfs_url
         settings = {"remote.origin.url": remote.url, "lfs.url": url, "lfs.transfer.maxretries": "2"}
-        # A download may have its own Authorization header, and proxies reject duplicates. A credential helper therefore
-        # supplies the credentials only on request.
+        # The LFS server may assign a download its own Authorization header, and proxies reject a request that has two.
+        # So the credentials are not added to every request. A credential helper supplies them when Git asks.
         if remote.password:
             server = "/".join(url.split("/")[:3])  # such as "https://example.com"
             settings[f"credential.{server}.helper"] = _LOGIN_HELPER
@@ -363,7 +371,7 @@ def _refs_of(pull_request: int | None) -> list[str]:
     """Return the refspecs that fetch a pull request's latest commit from any Git provider.
 
     Providers use either `refs/pull/` or `refs/merge-requests/`, so there is a refspec for each. The refspecs use
-    wildcards, because Git accepts a pattern that matches nothing but fails on a missing exact ref.
+    wildcards (`hea*` for `head`), because Git accepts a pattern that matches nothing but fails on a missing exact ref.
     """
     places = () if pull_request is None else (f"refs/pull/{pull_request}", f"refs/merge-requests/{pull_request}")
     return [f"+{place}/hea*:{place}/hea*" for place in places]

@@ -1,7 +1,7 @@
 """Fetches the files of a checkout from a Git server, using the agent's cached repositories (mirrors).
 
 The masters issue the Git credentials for each attempt. In the `CheckoutAccess` that they grant, `stranger` identifies
-the external contributor of an untrusted run, and is empty for a trusted run. A depth of 0 means the full history.
+the external contributor of an untrusted run, and is empty for a trusted run.
 """
 
 from __future__ import annotations
@@ -44,6 +44,7 @@ from pistage.wire.git import CheckoutAccess, GitRemote
 log = logging.getLogger(__name__)
 
 _REDIRECTS_MAX: Final = 5  # per submodule
+_FULL_HISTORY: Final = 0  # the depth of a checkout that is not shallow
 
 #: Requests access from the masters to the run's repository, or to the submodule at a URL. Raises ExecutionError on
 #: failure.
@@ -95,7 +96,7 @@ class _Collection(Mutable, kw_only=False):
         A shallow checkout needs it for the tags, which a full history already includes. A submodule always needs it,
         to learn its default branch.
         """
-        return self.with_history and (part.depth != 0 or part.is_submodule)
+        return self.with_history and (part.depth != _FULL_HISTORY or part.is_submodule)
 
 
 class ServerSource:
@@ -209,7 +210,8 @@ async def _check_out(
             raise
         refs = newer
         history = await mirror.with_refs(access.remote, history, refs)
-    if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):  # a submodule gets a local default branch
+    # A submodule gets a local copy of its default branch. For the main repository, `refs` names no default branch.
+    if tip := history.refs.get(REMOTE_BRANCHES + refs.default_branch):
         history = replace(history, refs={**history.refs, BRANCHES + refs.default_branch: tip})
     listed = await mirror.git("ls-tree", "-r", "-t", "-l", "-z", part.commit)
     entries = await run_in_thread(listing.tree_entries, listed)
@@ -226,15 +228,15 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, access:
     """
     fetch = partial(mirror.history, access.remote, part.commit, part.depth, part.pull_request)
     try:
-        if not part.depth:  # concurrent checkouts share one fetch of the full history
+        if part.depth == _FULL_HISTORY:  # concurrent checkouts share one fetch of the full history
             shared = await work.answers.fetch(GitQuestion.FULL_HISTORY, access, fetch, is_submodule=part.is_submodule)
             # The shared fetch may have been for another commit, and the mirror may have been emptied since.
-            known = await mirror.known(part.commit, 0)
+            known = await mirror.known(part.commit, _FULL_HISTORY)
             if known is not None and known.refs == shared.refs:
                 return known
         return await fetch()
     except UnreachableError as error:
-        may_use_cache = work.checkout.depth and not isinstance(error, RedirectError)
+        may_use_cache = work.checkout.depth != _FULL_HISTORY and not isinstance(error, RedirectError)
         if may_use_cache:
             known = await mirror.known(part.commit, part.depth)
             if known is not None:
@@ -277,7 +279,8 @@ async def _fetch_refs(work: _Collection, part: _Part, mirror: Mirror, access: Ch
 async def _fetch_changed_refs(part: _Part, mirror: Mirror, access: CheckoutAccess, refs: NamedRefs) -> NamedRefs | None:
     """List the tags again, and return None if they are still `refs` or the server does not answer.
 
-    `refs` may date from before the wait for the mirror, and a server need not serve a tag that was replaced since.
+    `refs` may have been listed while the checkout was still waiting for the mirror. If somebody has moved a tag since
+    then, the server may refuse to send the tag's old target.
     """
     try:
         newer = await mirror.fetch_refs(access.remote, with_default_branch=part.is_submodule)
@@ -293,9 +296,7 @@ async def _follow_submodules(
 
     Return a map from each submodule's name to its URL.
     """
-    # The commit id of each submodule, by path. Those that `work.patterns` does not reach are left out.
-    pinned = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}
-    commits = {path: one for path, one in pinned.items() if reached_submodules(work.patterns, [part.prefix + path])}
+    commits = _commits_of_needed_submodules(work, part, entries)
     if not commits:
         return {}
     parent = part.url or access.remote.url
@@ -309,15 +310,22 @@ async def _follow_submodules(
         if (commit := commits.pop(submodule.path, None)) is not None:
             url = _url_of(submodule, parent, forge, work.allowed if access.stranger else None)
             urls[submodule.name] = url
-            depth = work.checkout.depth if submodule.is_shallow else 0
+            depth = work.checkout.depth if submodule.is_shallow else _FULL_HISTORY
             work.parts.append(_Part(commit=commit, depth=depth, prefix=f"{part.prefix}{submodule.path}/", url=url))
-    if len(work.parts) > 1 + SUBMODULES_MAX:
+    submodule_count = len(work.parts) - 1  # the first part is the main repository
+    if submodule_count > SUBMODULES_MAX:
         raise refusal(f"it has more than {SUBMODULES_MAX} submodules")
     return urls
 
 
+def _commits_of_needed_submodules(work: _Collection, part: _Part, entries: Sequence[TreeEntry]) -> dict[str, str]:
+    """Map each submodule's path to its commit id. Leave out submodules in which `work.patterns` can match nothing."""
+    commits = {entry.path: entry.name for entry in entries if entry.mode == listing.SUBMODULE}  # `name` is an object id
+    return {path: commit for path, commit in commits.items() if reached_submodules(work.patterns, [part.prefix + path])}
+
+
 def _url_of(submodule: Submodule, parent: str, forge: str, allowed: Sequence[str] | None) -> str:
-    """Return a submodule's URL, which must be on a server of the URLs `allowed`. None allows every server."""
+    """Return a submodule's URL. Unless `allowed` is None, it must be on the same server as one of those URLs."""
     what = f"the submodule {display_path(submodule.path)}"
     if (url := submodule_url(submodule.url, parent, forge)) is None:
         raise refusal(f"{what} has no HTTP or HTTPS address: set such a URL, or a relative URL, in .gitmodules")

@@ -1,7 +1,9 @@
 """Shares the answers of Git servers between the checkouts that are under way together on an agent.
 
-A checkout takes only an answer that was requested after it began, and with the same access. Such an answer is as good
-as its own.
+For example, if ten tasks of a run start together, one checkout lists the server's tags, and the others use its list.
+
+A checkout uses another's answer only if the request was sent after the checkout began, and with the same URL and
+credentials. The shared answer is therefore as fresh as if the checkout had sent the request itself.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 from pistage.wire.git import CheckoutAccess
@@ -26,7 +28,12 @@ class GitQuestion(Enum):
     FULL_HISTORY = auto()
 
 
-_Key: TypeAlias = tuple[GitQuestion, CheckoutAccess, bool]  # the last is true for a submodule
+class _Key(NamedTuple):
+    """Identifies a request. Requests with equal keys can share an answer."""
+
+    question: GitQuestion
+    access: CheckoutAccess
+    is_submodule: bool
 
 
 class SharedAnswers:
@@ -58,11 +65,11 @@ class CheckoutAnswers:
     async def fetch(
         self, question: GitQuestion, access: CheckoutAccess, ask: Callable[[], Awaitable[T]], *, is_submodule: bool
     ) -> T:
-        """Return the first answer that this checkout received, and call `ask` if there is none.
+        """Return the answer to `question` if this checkout has already received one. Otherwise call `ask` to get it.
 
         If `ask` raises or is cancelled, nothing is shared, and the next checkout in the queue asks for itself.
         """
-        key = question, access, is_submodule
+        key = _Key(question, access, is_submodule)
         if key not in self.received:
             async with self._shared.turns.setdefault(key, asyncio.Lock()):
                 if key not in self.received:

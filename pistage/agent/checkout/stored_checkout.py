@@ -6,6 +6,7 @@ The files are taken before they reach a workspace, so they are the same on every
 from __future__ import annotations
 
 import asyncio
+import stat
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from os import fsencode
@@ -48,20 +49,29 @@ class StoredCheckout(Frozen, kw_only=False):
         """Upload the collected `files` as a hidden artifact, which expires once no rollback needs its run."""
         if not (name := self.assign.stores_checkout_as):
             return
-        about: dict[str, Any] = {"attempt_id": self.assign.attempt_id, "fence": self.assign.fence}
+        attempt: dict[str, Any] = {"attempt_id": self.assign.attempt_id, "fence": self.assign.fence}
         entries = await run_in_thread(partial(files.entries, at_s=0, is_open=False))
         try:
-            async with asyncio.timeout(min(_UPLOAD_S, self.assign.task.timeout_s / 4)):  # the steps need the rest
+            # Use at most a quarter of the task's timeout, so that the steps have enough time left.
+            async with asyncio.timeout(min(_UPLOAD_S, self.assign.task.timeout_s / 4)):
                 await self.transfers.announce(
-                    UploadRequest(**about, size=files.size, files=len(entries), artifact=name)
+                    UploadRequest(**attempt, size=files.size, files=len(entries), artifact=name)
                 )
                 sent = await self.transfers.send(_Reader(files), entries, is_cut_by_path=True)
         except (ExecutionError, TimeoutError) as error:
             reason = error.reason if isinstance(error, ExecutionError) else "the upload timed out"
             files.remarks.append(f"the checkout was not stored, so a rollback will need the Git server: {reason}")
             return
-        about |= {"name": name, "bundle": sent.name, "files": sent.files, "size": sent.size}
-        await self.report(ArtifactStored(**about, at=now_ms(), keep_ms=0))
+        stored = ArtifactStored(
+            **attempt,
+            name=name,
+            bundle=sent.name,
+            files=sent.files,
+            size=sent.size,
+            at=now_ms(),
+            keep_ms=0,  # no retention period of its own: it is kept only while a rollback needs the run
+        )
+        await self.report(stored)
 
     async def _restore(self, files: CheckoutFiles) -> bool:
         """Add the stored checkout to the empty `files`. Return False if they must be fetched with Git instead."""
@@ -80,6 +90,8 @@ class StoredCheckout(Frozen, kw_only=False):
 
 
 class _Reader(Frozen, kw_only=False):
+    """Lets `FileTransfers.send` read the contents of a checkout's files."""
+
     checkout: CheckoutFiles
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
@@ -96,7 +108,13 @@ def _add_all(files: CheckoutFiles, directory: Path, entries: Sequence[BundleEntr
         elif one.kind is FileKind.LINK:
             files.add_link(one.path, fsencode(one.target))
         else:
-            files.add_file(one.path, directory / one.path, is_executable=bool(one.mode & 0o100))
+            files.add_file(one.path, directory / one.path, is_executable=bool(one.mode & stat.S_IXUSR))
             if f"/{one.path}".endswith(f"/{_CONFIG}"):
-                is_sha256 = b"\n\tobjectformat = sha256\n" in files.read(one.path)
-                files.repositories[one.path.removesuffix(_CONFIG)] = "sha256" if is_sha256 else "sha1"
+                _record_hash_algorithm(files, one.path)
+
+
+def _record_hash_algorithm(files: CheckoutFiles, config_path: str) -> None:
+    """Record whether a repository uses SHA-1 or SHA-256. `config_path` is a path such as "vendor/lib/.git/config"."""
+    is_sha256 = b"\n\tobjectformat = sha256\n" in files.read(config_path)
+    prefix = config_path.removesuffix(_CONFIG)
+    files.repositories[prefix] = "sha256" if is_sha256 else "sha1"

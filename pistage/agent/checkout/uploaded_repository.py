@@ -1,6 +1,7 @@
 """Builds the `.git` directory of one repository of an uploaded tree.
 
-The upload is untrusted. Git sees only its packs, as in a fetch, under names and in a directory that the agent chose.
+The upload is untrusted. The only uploaded files that Git reads are the packs, just as in a fetch from a server. The
+agent chooses their file names and their directory.
 
 `pistage.wire.uploaded_tree` describes the uploaded files. Repository 0 is the main one, and the others are submodules.
 A listing maps each path to its mode and object id. The uploaded packs omit the blobs and trees that follow from the
@@ -34,20 +35,23 @@ from pistage.wire.uploaded_tree import (
     git_file,
 )
 
+_FULL_HISTORY = 0  # the depth of a history that is not shallow
+
 
 class RepositoryBuilder:
     """Builds `.git` for the repository `number` of a manifest, with the shortest history that `checkout` allows.
 
-    The upload offers histories of increasing depth, where 0 means the full history. Each one's pack only adds to those
-    before it, so the builder uses all of them up to the first that is deep enough. If none is, `is_short` is true.
+    The upload offers histories of increasing depth, for example of 1 commit, of 50 commits, and the full history. Each
+    history has a pack with only the objects that the shorter histories lack. A checkout of depth 20 therefore needs the
+    packs of depths 1 and 50. `is_short` is true if even the longest history is not deep enough.
 
-    The methods raise PistageError if the upload is malformed, ExecutionError and OSError.
+    The methods raise PistageError if the upload is malformed. They can also raise ExecutionError and OSError.
     """
 
     def __init__(self, manifest: TreeManifest, number: int, checkout: Checkout) -> None:
-        depth = checkout.depth
         self._manifest = manifest
         self._number = number
+        self._is_main = number == 0
         self._has_submodules = checkout.has_submodules
         self._described = manifest.repositories[number]
         self._prefix = os.fsdecode(self._described.prefix)
@@ -55,7 +59,7 @@ class RepositoryBuilder:
         self._histories = []
         for history in self._described.histories:
             self._histories.append(history)
-            self.is_short = bool(history.depth) and (not depth or history.depth < depth)
+            self.is_short = not _is_deep_enough(history.depth, wanted=checkout.depth)
             if not self.is_short:
                 break
 
@@ -91,15 +95,16 @@ class RepositoryBuilder:
             pack = GitPackWriter(file, self._algorithm)
             self._add_blobs(pack, files, parts, listing)
             staged = self._add_trees(pack, listing)
+            # The file "committed" lists the paths in which HEAD differs from the staged files.
             head_difference = parse_listing(self._read(parts, "committed"))
-            if head_difference:  # then HEAD has other trees than the index
+            if head_difference:
                 self._add_trees(pack, self._checked(with_difference(listing, head_difference)))
             (directory / "pack-rebuilt.idx").write_bytes(pack.finish())
         write_index(directory / "index", listing, self._algorithm)
         boundary = self._histories[-1].boundary
         history = History(commit=described.commit, refs=self._refs(parts), boundary=boundary, staged=staged)
         place = CheckoutRepository(prefix=self._prefix, url=os.fsdecode(described.url))
-        if self._number == 0:
+        if self._is_main:
             place = replace(place, branch=git.branch, default_branch=git.default_branch)
         submodules = described.submodules if self._has_submodules else ()
         urls = {os.fsdecode(name): os.fsdecode(url) for name, url in submodules}
@@ -108,9 +113,9 @@ class RepositoryBuilder:
         files.add_lfs_objects(self._prefix, lfs)
 
     def _listing(self, parts: Mapping[str, FilePart]) -> Listing:
-        """Return the staged files, with the real commit of each submodule that has changes."""
+        """Return the listing of the staged files, in which each uploaded submodule has its commit from the manifest."""
         listing = parse_listing(self._read(parts, LISTING))
-        submodules = self._manifest.repositories[1:] if self._number == 0 else ()
+        submodules = self._manifest.repositories[1:] if self._is_main else ()
         for other in submodules:
             path = other.prefix.removesuffix(b"/")
             if other.commit and path in listing:
@@ -127,7 +132,8 @@ class RepositoryBuilder:
     ) -> None:
         """Add a blob for each working file whose content is the same as in Git.
 
-        A file can differ from its blob, for example if Git converts its line endings. The uploaded packs have those.
+        A file can differ from its blob, for example if Git converts its line endings. The blobs of such files are in
+        the uploaded packs.
         """
         for name, row in listing.items():
             if (entry := files.entry_at(self._prefix + os.fsdecode(name))) is None:
@@ -143,7 +149,7 @@ class RepositoryBuilder:
         trees = tree_objects(listing, self._algorithm)
         for name, content in trees.items():
             pack.add(name, b"tree", len(content), [content])
-        return next(reversed(trees)).decode()
+        return next(reversed(trees)).decode()  # the root comes last
 
     def _refs(self, parts: Mapping[str, FilePart]) -> dict[str, str]:
         """Return the object id of each ref, from uploaded lines of the form "ID NAME"."""
@@ -162,6 +168,12 @@ def read_small_file(parts: Mapping[str, FilePart], path: str) -> bytes:
     if path not in parts or parts[path].size > LISTING_BYTES_MAX:
         raise damaged_tree(f"{path} is missing or too long")
     return b"".join(parts_of(parts[path]))
+
+
+def _is_deep_enough(depth: int, *, wanted: int) -> bool:
+    if depth == _FULL_HISTORY:
+        return True
+    return wanted != _FULL_HISTORY and depth >= wanted
 
 
 def _copy(part: FilePart, target: Path) -> None:

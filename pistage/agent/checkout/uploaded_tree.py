@@ -6,6 +6,7 @@ The files come from the masters' block store, and never from a Git server. See `
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final
@@ -54,24 +55,23 @@ class UploadedTreeSource:
     async def _collect(
         self, git: GitFacts, checkout: Checkout, patterns: Sequence[str] | None, files: CheckoutFiles
     ) -> None:
-        """Download the tree into `files`. With the `patterns` of `reuse`, take only matching files and no `.git`."""
+        """Download the tree into `files`.
+
+        `patterns` is the task's `reuse.paths`, or None if the task has no `reuse`. A task with `reuse` gets only the
+        matching files, and no `.git`.
+        """
         assert git.remote is not None
         with _downloading():
             bundle = await BundleFiles.open(self._transfers, git.remote.bundle)
         await run_in_thread(check_layout, list(bundle.entries.values()))
-        described = await _download(bundle, [MANIFEST], files, "manifest")
-        manifest = unpack_manifest(await run_in_thread(read_small_file, described, MANIFEST))
+        manifest = await _download_manifest(bundle, files)
         if checkout.has_submodules and not manifest.has_submodules:
             raise refusal("the task needs submodules, but they were not uploaded; set checkout.submodules in the file")
         if checkout.has_lfs and not manifest.has_lfs:
             raise refusal("the task needs LFS files, but they were not uploaded; set checkout.lfs in the file")
         chosen = await run_in_thread(_chosen_entries, bundle, checkout, patterns)
         builders = _builders(manifest, checkout) if patterns is None else []
-        paths = [one.path for one in chosen if one.kind is FileKind.FILE]
-        if checkout.has_lfs:
-            paths += [path for path in map(_lfs_content_of, paths) if path in bundle.entries]
-        for builder in builders:
-            paths += [path for path in builder.paths if path in bundle.entries]
+        paths = _paths_to_download(bundle, checkout, chosen, builders)
         parts = await _download(bundle, paths, files, "uploaded")
         await run_in_thread(_add_files, files, chosen, parts)
         for builder in builders:
@@ -80,7 +80,25 @@ class UploadedTreeSource:
             files.remarks.append("the checkout lacks older commits, which were not uploaded")
 
 
+async def _download_manifest(bundle: BundleFiles, files: CheckoutFiles) -> TreeManifest:
+    parts = await _download(bundle, [MANIFEST], files, "manifest")
+    return unpack_manifest(await run_in_thread(read_small_file, parts, MANIFEST))
+
+
+def _paths_to_download(
+    bundle: BundleFiles, checkout: Checkout, chosen: Sequence[BundleEntry], builders: Sequence[RepositoryBuilder]
+) -> list[str]:
+    """Return the bundle's paths for the `chosen` working files, their LFS contents, and each repository's `.git`."""
+    paths = [one.path for one in chosen if one.kind is FileKind.FILE]
+    if checkout.has_lfs:
+        paths += [path for path in map(_lfs_content_of, paths) if path in bundle.entries]
+    for builder in builders:
+        paths += [path for path in builder.paths if path in bundle.entries]
+    return paths
+
+
 async def _download(bundle: BundleFiles, paths: Sequence[str], files: CheckoutFiles, name: str) -> dict[str, FilePart]:
+    """Download `paths` of the bundle to `name` in the scratch directory. Return where each path's content is."""
     distinct = list(dict.fromkeys(paths))
     files.refuse_unless_room(len(distinct), sum(bundle.entries[path].size for path in distinct))
     with _downloading():
@@ -98,7 +116,7 @@ def _downloading() -> Iterator[None]:
 
 
 def _chosen_entries(bundle: BundleFiles, checkout: Checkout, patterns: Sequence[str] | None) -> list[BundleEntry]:
-    """Return the working files that a task gets. Only a submodule has a directory entry."""
+    """Return the working files that a task gets. The only directories that a bundle lists are submodules."""
     chosen = [one for one in bundle.entries.values() if one.path.startswith(FILES)]
     # Called only for its check: it raises if the paths have too many or too deeply nested directories.
     directories_of(os.fsencode(one.path.removeprefix(FILES)) for one in chosen)
@@ -138,7 +156,7 @@ def _add_files(files: CheckoutFiles, entries: Sequence[BundleEntry], parts: Mapp
             files.add_directory(path)
         else:
             part = parts.get(LFS_CONTENTS + path, parts[entry.path])
-            files.add_part(path, part, is_executable=bool(entry.mode & 0o100))
+            files.add_part(path, part, is_executable=bool(entry.mode & stat.S_IXUSR))
 
 
 def _lfs_content_of(path: str) -> str:

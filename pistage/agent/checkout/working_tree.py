@@ -24,8 +24,10 @@ from pistage.git.working_files import (
     list_tree,
     working_files,
 )
-from pistage.value import replace
+from pistage.value import Frozen, replace
 from pistage.wire import Assign
+
+_FULL_HISTORY = 0  # the depth of a checkout that is not shallow
 
 
 class WorkingTreeSource:
@@ -38,16 +40,26 @@ class WorkingTreeSource:
     async def collect(self, assign: Assign, git: GitFacts, checkout: Checkout, files: CheckoutFiles) -> None:
         if git.commit and not is_commit_name(git.commit):
             raise refusal("the commit id is not valid")
-        waiting = [
-            (CheckoutRepository(branch=git.branch, default_branch=git.default_branch), git.commit, checkout.depth)
-        ]
-        for place, commit, depth in waiting:  # submodules are appended during the loop
+        main = CheckoutRepository(branch=git.branch, default_branch=git.default_branch)
+        waiting = [_WaitingRepository(place=main, commit=git.commit, depth=checkout.depth)]
+        for repository in waiting:  # submodules are appended during the loop
+            place = repository.place
             tree = LocalRepository(self._top / place.prefix, self._timeout_s)
-            submodules = await _add_repository(files, tree, place, commit, replace(checkout, depth=depth))
+            own_checkout = replace(checkout, depth=repository.depth)
+            submodules = await _add_repository(files, tree, place, repository.commit, own_checkout)
             for path, is_shallow in submodules.items():
                 head = await LocalRepository(tree.top / path, self._timeout_s).head()
                 below = CheckoutRepository(prefix=f"{place.prefix}{path}/")
-                waiting.append((below, head, checkout.depth if is_shallow else 0))
+                depth = checkout.depth if is_shallow else _FULL_HISTORY
+                waiting.append(_WaitingRepository(place=below, commit=head, depth=depth))
+
+
+class _WaitingRepository(Frozen):
+    """The main repository or a submodule, which has yet to be added to the checkout."""
+
+    place: CheckoutRepository
+    commit: str
+    depth: int
 
 
 async def _add_repository(

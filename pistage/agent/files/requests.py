@@ -38,16 +38,20 @@ log = logging.getLogger(__name__)
 
 #: The response timeout allows for the slowest upload rate that the masters accept, so a slow link causes no retry.
 _ANSWER_S: Final = 60.0 + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
-_PLAIN_S: Final = 600.0  # how long blocks are sent plain after a master has rejected a compressed one
-#: One concurrent request per millisecond of round-trip time saturates the network. More would only wait in the master's
-#: memory. The number of concurrent downloads (GET) and uploads (PUT) stays between the following bounds.
+_PLAIN_S: Final = 600.0  # how long blocks are sent uncompressed after a master has rejected a compressed one
+_DOWNLOAD_TRIES: Final = 3  # for a block that arrives corrupt
+#: The number of concurrent requests is this rate times the round-trip time: 20 requests for a round trip of 20 ms.
+#: That saturates the network. More requests would only wait in the master's memory.
 _REQUESTS_PER_S: Final = 1_000
+#: The lower bounds for the number of concurrent downloads (GET) and uploads (PUT).
 _GETS_MIN: Final = 8
 _PUTS_MIN: Final = 12
-#: Each request needs a connection, and `MasterCalls` opens at most 100. The rest remain for secrets and checkouts.
+#: The upper bounds. Each request needs a connection, and `MasterCalls` opens at most 100. The other 20 remain for
+#: secrets and checkouts.
 _GETS_MAX: Final = 48
 _PUTS_MAX: Final = 32
-#: The masters drop a block that arrives too slowly, so further uploads share a link only if it is at least this fast.
+#: More than `_PUTS_MIN` uploads run at once only while each block is sent at least this fast. Concurrent uploads slow
+#: each other down, and the masters drop a block that arrives too slowly.
 _FAST_BYTES_S: Final = 4 * limits.BLOCK_RATE_MIN_BYTES_S
 
 
@@ -71,7 +75,8 @@ class FileRequests:
         self._calls = calls
         self._wait_s = wait_s
         self._plain_until = 0.0  # monotonic seconds
-        # Each master has its own window, so that requests to a frozen master block none to its successor.
+        # A window limits the number of concurrent requests. Each master has its own window for downloads, so that
+        # requests that hang on a frozen master do not delay the requests to the next master.
         self._gets = defaultdict[URL, TransferWindow](lambda: TransferWindow(_GETS_MIN))
         self._puts = TransferWindow(_PUTS_MIN)
 
@@ -97,7 +102,8 @@ class FileRequests:
         async with self._puts.holding(1):
             began_s = time.monotonic()
             await self._put(f"blocks/{block.name}", data)
-            is_fast = len(data) >= _FAST_BYTES_S * (time.monotonic() - began_s)
+            elapsed_s = time.monotonic() - began_s
+            is_fast = len(data) >= _FAST_BYTES_S * elapsed_s
             self._puts.resize(self._requests_to_fill_link(_PUTS_MIN, _PUTS_MAX) if is_fast else _PUTS_MIN)
 
     async def _put(self, path: str, data: bytes) -> None:
@@ -117,7 +123,7 @@ class FileRequests:
         """Download one block of artifact or cache data from the masters, and verify it against `name`, its digest in
         hex.
         """
-        for _ in range(3):
+        for _ in range(_DOWNLOAD_TRIES):
             data = await self._find("GET", f"blocks/{name}?{ACCEPTS_COMPRESSED}=1")
             if data is None:
                 raise ExecutionError(FailureClass.FAILURE, "no master has these files any more")
@@ -169,6 +175,7 @@ class FileRequests:
                 raise RefusedFilesError(refusal.message, refusal.code) from None
             # A failed download marks the attempt as lost, because a retry on another agent may succeed. A failed upload
             # fails the attempt, because it would fail on another agent too.
-            failure = FailureClass.LOST if method == "GET" or path == "images/find" else FailureClass.FAILURE
+            is_download = method == "GET" or path == "images/find"
+            failure = FailureClass.LOST if is_download else FailureClass.FAILURE
             reason = f"no master responded to a file transfer for {self._wait_s:g} s: {refusal.message}"
             raise ExecutionError(failure, reason) from None

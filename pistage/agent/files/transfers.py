@@ -126,14 +126,15 @@ class FileTransfers:
           cheaper to upload. Do not use it for artifacts. Their digests depend on the boundaries, and reuse keys and
           releases need the same digest from agents of every version.
         - `keeps_times` marks an artifact with `touch: false`, whose modification times `put` does not replace.
-        - `announcement` takes one round trip less than calling `announce` first.
+        - `announcement` asks the masters for permission during the upload. That saves one round trip compared with
+          calling `announce` first.
         - `is_spare` is a weaker `is_kept`, for files that may never be read. They are cached only if they are small
           enough, and are evicted first.
         """
         if top:
             prefix_length = len(f"{top}/")
             named = lambda path: path[prefix_length:]  # noqa: E731
-        lengths, packed_entries = await run_in_thread(_cut, entries, named, is_cut_by_path)
+        lengths, packed_entries = await run_in_thread(_cut_into_blocks, entries, named, is_cut_by_path)
         files = [entry for entry in entries if entry.kind is FileKind.FILE]
         links = pack_outer_links(_renamed([entry for entry in entries if entry.is_outer], named))
         is_spare = is_spare and self._block_cache.could_spare(sum(lengths))
@@ -236,7 +237,7 @@ class FileTransfers:
     async def read_placed(
         self, bundle: str, *, directory: str | None = None, placed: PathMapper | None = None, is_kept: bool = False
     ) -> tuple[BundleRoot, list[BundleEntry]]:
-        """Return `read_index` with the paths to which `put` would write the files."""
+        """Return the same pair as `read_index`, but give each entry the path to which `put` would write it."""
         root, entries = await self.read_index(bundle, is_kept)
         if sum(block.length for block in root.contents) != sum(entry.size for entry in entries):
             raise _damaged()
@@ -272,8 +273,8 @@ class FileTransfers:
         - `before_s` backdates the files that were modified in or after that second.
         - `is_open` makes the world-readable files and directories world-writable too.
         - `opens_parents` does the same for the parent directories that have to be created.
-        - `outer_links` collects, by path, the links that point outside the artifact, which are not created. If this
-          artifact has a file at the path of a link that an earlier one left there, that link is removed.
+        - Links that point outside the artifact are never created. They are added to the dict `outer_links`, by path.
+          If the dict has a link from an earlier artifact at a path that this artifact writes, that link is removed.
         """
         root, entries = await self.read_placed(bundle, directory=directory, placed=placed, is_kept=is_kept)
         if only is not None:
@@ -286,11 +287,7 @@ class FileTransfers:
         if is_open:
             entries = await run_in_thread(opened, entries)
         if opens_parents:
-            wanted = entries if only is None else [entry for entry in entries if entry.path in only]
-            parents = await open_parents(tree, wanted)
-            if only:
-                only = {*only, *(entry.path for entry in parents)}
-            entries = parents + entries
+            entries, only = await _with_open_parents(tree, entries, only)
         if root.outer_links or outer_links:
             collected = {} if outer_links is None else outer_links  # without `outer_links`, the links are dropped
             entries = await run_in_thread(_defer_outer_links, entries, collected)
@@ -411,6 +408,20 @@ async def _complete(
     return StoredBundle(name=block.name, files=files, size=size)
 
 
+async def _with_open_parents(
+    tree: FileTree, entries: list[BundleEntry], only: Collection[str] | None
+) -> tuple[list[BundleEntry], Collection[str] | None]:
+    """Return `entries` and the path filter `only`, both extended by the parent directories that `tree` lacks.
+
+    The added directories are world-writable. If `only` is None, all entries are wanted, and it stays None.
+    """
+    wanted = entries if only is None else [entry for entry in entries if entry.path in only]
+    parents = await open_parents(tree, wanted)
+    if only:
+        only = {*only, *(entry.path for entry in parents)}
+    return parents + entries, only
+
+
 def _window_bytes_of(block: FileBlock) -> int:
     """Return how many bytes of a download's window a block takes."""
     return max(block.length, _REQUEST_BYTES_MIN)
@@ -440,8 +451,10 @@ def _defer_outer_links(entries: Sequence[BundleEntry], links: dict[str, BundleEn
     return [entry for entry in entries if not entry.is_outer]
 
 
-def _cut(entries: Sequence[BundleEntry], rename: PathMapper | None, is_by_path: bool) -> tuple[list[int], list[bytes]]:
-    """Return the lengths of the blocks with the contents of `entries`, and the blocks that list them."""
+def _cut_into_blocks(
+    entries: Sequence[BundleEntry], rename: PathMapper | None, is_by_path: bool
+) -> tuple[list[int], list[bytes]]:
+    """Return a pair for a bundle of `entries`: the length of each content block, and the data of each index block."""
     entries = _renamed([entry for entry in entries if not entry.is_outer], rename)
     if is_by_path:
         return lengths_by_path(entries), list(index_by_path(entries))

@@ -1,6 +1,8 @@
 """Artifacts and caches that the agent has unpacked, which are the lower layer of copy-on-write workspaces.
 
-Only the agent writes them, and only the process that wrote a tree uses it. A crash therefore needs no recovery.
+A "bundle" is the stored files of an artifact or a cache, and a "tree" is a directory with one unpacked bundle. An
+attempt mounts the tree in an overlay instead of copying the files. Only the agent writes trees, and an agent process
+never mounts the trees of an earlier process. A tree that a crash left half written therefore needs no repair.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ log = logging.getLogger(__name__)
 _PATH_BYTES_MAX: Final = 240  # overlayfs cannot rename a lower path of 256 bytes, including the tree's name
 _FREE_BYTES_MIN: Final = 2 * limits.GIB
 BYTES_PER_FILE: Final = 4 * limits.KIB  # what a file occupies beyond its size
-#: In an attempt's directory, this prefix and a container's id name the directory of the overlay with its tools.
+#: The overlay that holds a container's tools keeps its changes in the directory "attempts/ATTEMPT/tools-CONTAINER".
 TOOLS_SCRATCH: Final = "tools-"
 
 
@@ -73,7 +75,7 @@ class UnpackedTree(DirectoryTree):
         self.used_ns = 0
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
-        """Write the files as the supervisor would. Raises UnmountableError before anything is written."""
+        """Write the files as a copy into a container would. Raises UnmountableError before anything is written."""
         entries = await run_in_thread(self._with_parents, entries)
         self.newest_ns = max((entry.mtime_ns for entry in entries), default=0)
         await super().write(entries, contents)
@@ -82,8 +84,9 @@ class UnpackedTree(DirectoryTree):
     def _with_parents(self, entries: Sequence[BundleEntry]) -> list[BundleEntry]:
         """Check that `entries` can be mounted. Return them with their missing parent directories added."""
         paths = {one.path.removeprefix(self.prefix) for one in entries if one.path.startswith(self.prefix)}
-        # The paths are joined so that one call checks the components of them all.
-        if len(paths) < len(entries) or not is_clean("/".join(paths)):
+        has_path_per_entry = len(paths) == len(entries)  # false if a path lacks the prefix, or occurs twice
+        # `is_clean` rejects components such as "..". The paths are joined so that one call checks them all.
+        if not has_path_per_entry or not is_clean("/".join(paths)):
             raise UnmountableError("not all of them are below the workspace's directory")
         if any(len(os.fsencode(path)) > _PATH_BYTES_MAX for path in paths):
             raise UnmountableError(f"a path is longer than {_PATH_BYTES_MAX} bytes")
@@ -140,7 +143,10 @@ class UnpackedTrees:
     async def hold(
         self, attempt_id: str, key: Hashable, unpack: UnpackTree, *, top: str, owner: tuple[int, int], size: int
     ) -> UnpackedTree:
-        """Return a tree that stays until `release`, and unpack it if it is new. May raise UnmountableError."""
+        """Return the tree for `key`, and keep it until the attempt calls `release`. May raise UnmountableError.
+
+        If there is no such tree yet, `unpack` fills a new one. Each `top` and `owner` (uid and gid) has its own tree.
+        """
         key = (key, top, owner)
         lock = self._unpack_locks.setdefault(key, asyncio.Lock())
         had_to_wait = lock.locked()
@@ -150,7 +156,8 @@ class UnpackedTrees:
                 return tree
             if reason := self._unmountable.get(key):
                 raise UnmountableError(reason)
-            # The attempt that held the lock left no tree. If each waiter tried in turn, their timeouts would add up.
+            # Another attempt has just failed to unpack this tree. Do not try again: if every waiting attempt tried in
+            # turn, their timeouts would add up.
             if had_to_wait:
                 raise UnmountableError("another attempt could not unpack them")
             if not await self._make_room(size):
@@ -165,16 +172,19 @@ class UnpackedTrees:
                 tree.holders.clear()
                 await self._evict(key)
                 if isinstance(error, UnmountableError):
-                    self._unmountable.keep(key, str(error), 0)
+                    self._unmountable.keep(key, str(error), size_bytes=0)
                 raise
             log.info("attempt=%s tree=%s was unpacked", attempt_id, tree.directory.name)
             return tree
 
     async def release_unused(self, attempt_id: str, tree: UnpackedTree) -> None:
-        """Release a tree that the attempt copies after all. Evict it if the copy needs the space."""
+        """Release a tree because the attempt will copy the files instead. Evict it if the copy needs the space."""
         tree.holders.discard(attempt_id)
         if not self._has_space(tree.size):
-            await self._evict(next((key for key, one in self._trees.items() if one is tree), None))
+            for key, one in self._trees.items():
+                if one is tree:
+                    await self._evict(key)
+                    return
 
     async def release(self, attempt_id: str) -> None:
         """Remove an attempt's changes, and allow the eviction of its trees. Its containers must be gone."""
@@ -190,15 +200,16 @@ class UnpackedTrees:
         """Record the trees of earlier agent processes, and the attempts that use them."""
         self._leftovers = list(self.lower.glob("*"))
         self._earlier_attempts = {one.name for one in self.attempts.glob("*")}
-        # Pairs of an attempt id and an overlay's scratch directory: first those of workspaces, then those of tools.
-        overlays = [(one, self.attempts / one) for one in self._earlier_attempts]
-        overlays += [(one.parent.name, one) for one in self.attempts.glob(f"*/{TOOLS_SCRATCH}*")]
+        # Each overlay is a pair: the id of its attempt, and its scratch directory, which contains "upper" and "merged".
+        workspace_overlays = [(attempt_id, self.attempts / attempt_id) for attempt_id in self._earlier_attempts]
+        tool_overlays = [(scratch.parent.name, scratch) for scratch in self.attempts.glob(f"*/{TOOLS_SCRATCH}*")]
+        overlays = workspace_overlays + tool_overlays
         for _, scratch in overlays:  # the agent may have been killed while it mounted
             mounts.release(scratch / "merged")
         for directory in self._leftovers:
             self._trees[directory] = UnpackedTree(directory)
-            # An attempt takes files from a tree by renaming them within its overlay. That creates the tree's directory
-            # in the overlay's upper layer, which therefore shows who holds the tree.
+            # An attempt takes files from the tree "lower/NAME" by renaming them within its overlay. Overlayfs then
+            # creates "upper/NAME", so that directory shows that the attempt holds the tree.
             self._trees[directory].holders = {
                 attempt_id for attempt_id, scratch in overlays if (scratch / "upper" / directory.name).exists()
             }

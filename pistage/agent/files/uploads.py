@@ -1,5 +1,11 @@
 """Uploads the blocks of one bundle as a pipeline: reading, hashing, asking what is missing and sending overlap.
 
+A bundle is the files of an artifact or a cache. The masters store it as blocks, each named by its digest, so only the
+blocks that they lack are sent. The last block is the "root", which lists all the others.
+
+Blocks are read and hashed in "spans" of consecutive blocks. Spans are collected into a "batch", and one request asks
+the masters which blocks of the batch are missing.
+
 `pistage run --remote` uses this module too, so it must import nothing that needs Linux.
 """
 
@@ -68,7 +74,10 @@ class BlockUpload:
 
     @asynccontextmanager
     async def under_way(self, announce: Callable[[], Awaitable[None]] | None = None) -> AsyncIterator[BlockUpload]:
-        """Run the upload. No block is sent before `announce` has returned. Raises the errors of the requests."""
+        """Run the upload. Raises the errors of the requests.
+
+        `announce` asks the masters for permission to upload. No block is sent before it has returned.
+        """
         try:
             async with raising_first(), self._group:
                 self._start(self._announce(announce))
@@ -81,12 +90,13 @@ class BlockUpload:
 
     async def add(self, read: ReadChunks, lengths: Sequence[int]) -> tuple[FileBlock, ...]:
         """Add data as blocks of these `lengths`. Return all blocks in order, also those that the masters have."""
-        groups = spans_of(lengths)
+        lengths_by_span = spans_of(lengths)
+        span_sizes = [sum(block_lengths) for block_lengths in lengths_by_span]
         spans = []
-        async with aclosing(read([sum(group) for group in groups])) as chunks:
-            for group in groups:
-                span = await self._reserve(sum(group))
-                self._start(_hash(span, await anext(chunks), group))
+        async with aclosing(read(span_sizes)) as chunks:
+            for block_lengths in lengths_by_span:
+                span = await self._reserve(sum(block_lengths))
+                self._start(_hash(span, await anext(chunks), block_lengths))
                 spans.append(span)
                 self._batch.append(span)
                 if sum(one.size for one in self._batch) >= _ASKED_BYTES:
@@ -152,6 +162,7 @@ class BlockUpload:
         self._release(span.size)
 
     async def _store(self, contents: Sequence[tuple[FileBlock, bytes]]) -> None:
+        """Upload the blocks that the masters lack. At the same time, pass all the blocks to `keep`, if there is one."""
         new = {block: data for block, data in contents if block.digest in self._missing}
         self._missing.difference_update(block.digest for block in new)
         jobs = [self._requests.put(block, data) for block, data in new.items()]

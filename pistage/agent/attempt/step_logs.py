@@ -23,6 +23,8 @@ from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen
 from pistage.wire import GapReason
 
+_NO_GAP = -1  # less than every offset, so that a command's first gap always counts as new
+
 
 class StepLogPosition(Frozen):
     """A position in a step's log, from which a restarted agent can continue writing the log.
@@ -71,7 +73,7 @@ class StepOutput:
         """
         for stream in self._streams.values():
             stream.taken = 0
-            stream.gap_at = -1
+            stream.gap_at = _NO_GAP
             stream.filter.begin_command(self.commands)
 
     async def end_part(self) -> None:
@@ -165,8 +167,9 @@ class StepOutput:
                 target.gap_at = offset
                 self.has_gaps = True
                 await self._flush_delay()
-                # The gap is placed before any bytes that the masker is withholding, so that the stream is identical for
-                # an agent process that sees no gap.
+                # The masker may be withholding bytes that could be the start of a secret. They are not flushed here,
+                # and the gap goes before them. A restarted agent that reads this output without a gap must produce
+                # exactly the same stream.
                 self._outbox.note_gap(target.sent.key, target.sent.length, GapReason.ENGINE)
 
     async def complete(self, *, commands: int) -> None:
@@ -177,18 +180,17 @@ class StepOutput:
         was captured, the marker is added too.
         """
         await self.kept()
-        # The master has more than this process has read, so an earlier agent process saw output that is now gone.
-        is_behind = any(
-            self._outbox.kept_of(stream.sent.key)[0] > stream.sent.length for stream in self._streams.values()
-        )
-        if self.is_cut_off or is_behind or self.commands < commands:
+        # If the master has more than this process has read, an earlier agent process saw output that is now gone.
+        is_behind = any(self._stored_length(stream.sent.key) > stream.sent.length for stream in self._streams.values())
+        has_missed_commands = self.commands < commands
+        if self.is_cut_off or is_behind or has_missed_commands:
             await self.note_cut_off()
             await self.kept()
 
     async def note_cut_off(self) -> None:
         """Add a marker to the end of the step's log to show that further output may be missing."""
         await self.kept()  # only the master knows the streams' full length
-        ends = {key: self._outbox.kept_of(key)[0] for key in self.keys}
+        ends = {key: self._stored_length(key) for key in self.keys}
         with_output = [key for key, end in ends.items() if end]
         marked = with_output or [self._streams[STDOUT].sent.key]  # an empty log gets one marker, in stdout
         for key in marked:
@@ -225,7 +227,7 @@ class StepOutput:
         stdout, stderr = (self._streams[number].sent.end() for number in (STDOUT, STDERR))
         return stdout, stderr
 
-    # Release 0.5.0 had the settings as attributes.
+    # The next three properties only forward to `settings`. They exist because release 0.5.0 had these attributes.
 
     @property
     def masks(self) -> Masks:
@@ -251,6 +253,11 @@ class StepOutput:
     def on_annotation(self, on_annotation: Callable[[CommandLine, Masks], None] | None) -> None:
         self.settings.on_annotation = on_annotation
 
+    def _stored_length(self, key: StreamKey) -> int:
+        """Return the length in bytes up to which the master has stored the stream `key`."""
+        length, _missing_bytes = self._outbox.kept_of(key)
+        return length
+
     async def _flush_delay(self) -> None:
         if self.settings.delay is not None:
             await self.settings.delay.flush()
@@ -261,5 +268,5 @@ class _Stream:
         self.sent = sent
         self.filter = StreamFilter(sent, settings, added)
         self.taken = 0  # bytes the current command has printed
-        self.gap_at = -1  # offset of the latest gap in the current command's output, or -1 if it has none
+        self.gap_at = _NO_GAP  # offset of the latest gap in the current command's output
         self.lock = asyncio.Lock()

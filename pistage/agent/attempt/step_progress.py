@@ -47,7 +47,9 @@ class StepProgress:
         assert stop is not None, "a stop must have been requested"
         if self.was_untouched:
             self.was_untouched = False
-            self._entry.write(_STOP, [codec.to_jsonable(Stop, stop), now_ms() / 1000 + self._stops.cleanup_left_s])
+            encoded_stop = codec.to_jsonable(Stop, stop)
+            cleanup_until_s = now_ms() / 1000 + self._stops.cleanup_left_s
+            self._entry.write(_STOP, [encoded_stop, cleanup_until_s])
         return stop
 
     def resume_stop(self) -> None:
@@ -57,8 +59,8 @@ class StepProgress:
         masters also resend their own requests, with the remaining time for cleanup steps.
         """
         if (note := self._entry.read(_STOP)) is not None:
-            stop, until = note
-            self._stops.request(codec.from_plain(Stop, stop), cleanup_s=until - now_ms() / 1000)
+            encoded_stop, cleanup_until_s = note
+            self._stops.request(codec.from_plain(Stop, encoded_stop), cleanup_s=cleanup_until_s - now_ms() / 1000)
 
     def interrupted(self, step: Step, interruption: StoppedError, cases: Cases = NO_CASES) -> Result:
         """Return the result of a step that a request to stop or its timeout has interrupted."""
@@ -83,15 +85,20 @@ class ActiveStep(Mutable):
         """Add to a failure the probable cause that the end of the step's log suggests."""
         if result.failure is not FailureClass.FAILURE or not result.exit_code:
             return result
-        log_tail = self.output.last_words()
-        if self.build is not None:
-            hint = hints.of_full_disk(log_tail) or self.build.hint(log_tail)
-        else:
-            hint = hints.of_full_disk(log_tail) or hints.of_missing_file(task, self.step, log_tail)
-            command_hint = hints.of_missing_command(self.step, log_tail) if has_containers else ""
-            if not hint:
-                reuse_hint = hints.of_reuse(task, self.step, log_tail)
-                hint = "; ".join(filter(None, (command_hint, reuse_hint)))
+        hint = self._probable_cause(task, has_containers=has_containers)
         if not hint or hint in result.reason:
             return result
         return replace(result, reason=f"{result.reason}; {hint}")
+
+    def _probable_cause(self, task: Task, *, has_containers: bool) -> str:
+        """Return a hint about why the step failed, or "" if its log suggests nothing."""
+        log_tail = self.output.last_words()
+        if disk_hint := hints.of_full_disk(log_tail):
+            return disk_hint
+        if self.build is not None:
+            return self.build.hint(log_tail)
+        if file_hint := hints.of_missing_file(task, self.step, log_tail):
+            return file_hint
+        command_hint = hints.of_missing_command(self.step, log_tail) if has_containers else ""
+        reuse_hint = hints.of_reuse(task, self.step, log_tail)
+        return "; ".join(filter(None, (command_hint, reuse_hint)))

@@ -3,6 +3,10 @@
 An `async` step runs in the background, so later steps start immediately. A later step is affected by the failure of an
 `async` step only if the failure has already happened. If only steps with `when: failure` remain, they wait for the
 `async` steps, so that no failure is missed.
+
+A "stop" is a request to end the attempt early, such as a cancellation or a timeout. Cleanup steps may still run after
+a stop. A step is recognized as a cleanup step by its `cases`: its own `when` condition and those of its enclosing
+blocks.
 """
 
 from __future__ import annotations
@@ -45,10 +49,9 @@ class AttemptWalk:
         async with asyncio.TaskGroup() as group:
             for index, child in enumerate(children):
                 if background and not has_failed and _only_handle_failure(children[index:]):
-                    await asyncio.wait(background)
-                has_failed |= await self._wait_for_holds(children, index)
-                if not has_failed:
-                    has_failed = any(task.done() and not task.result() for task in background)
+                    await asyncio.wait(background)  # the remaining steps run only if one of these fails
+                has_paused_step_failed = await self._wait_for_holds(children, index)
+                has_failed = has_failed or has_paused_step_failed or _has_any_failed(background)
                 # Only steps that follow other work count as cleanup: a first step with `when: always` is stopped like
                 # any other.
                 child_cases = cases | {child.when} if has_begun else cases
@@ -66,8 +69,8 @@ class AttemptWalk:
         `children[index]` is that next step, or group of steps. There is no delay if a previous agent process already
         started it or a later item of `children`.
 
-        Return True if, after a delay, an earlier step in the sequence was paused and not resumed. The earlier step then
-        counts as failed, even if it is a background (`async`) step that has not finished.
+        Return whether the wait revealed a failure: the pause of an earlier step in the sequence ended without a resume.
+        That step counts as failed, even if it is a background (`async`) step that has not finished yet.
         """
         if self._holds is None or not self._holds.is_pausing:
             return False
@@ -79,12 +82,9 @@ class AttemptWalk:
     async def _node(self, node: Node, cases: Cases, *, has_failed: bool) -> bool:
         """Run or skip a step or a block, and return whether later steps may treat it as a success."""
         reason = self._reason_to_skip(node.when, has_failed=has_failed)
-        if reason is not None and self._stops.stop is not None:
-            is_condition_met = results.unmet_condition_reason(node.when, has_failed=has_failed) is None
-            if is_condition_met and self._steps.is_due(node):
-                # Only the stop skips this node. Without a record of that, a timeout between two commands would count
-                # as success.
-                self._steps.note_stop()
+        if reason is not None and self._is_skipped_only_by_stop(node, has_failed=has_failed):
+            # Record that the stop affected a step. Otherwise a timeout between two commands would count as success.
+            self._steps.note_stop()
         match node:
             case Step():
                 return await self._steps.run(node, skip_reason=reason, cases=cases)
@@ -93,18 +93,35 @@ class AttemptWalk:
                     await self._steps.run(step, skip_reason=reason)
                 return True
             case Block():
-                return await self.through(node, cases) or (node.may_fail and self._steps.excuse(node))
+                if await self.through(node, cases):
+                    return True
+                return node.may_fail and self._steps.excuse(node)  # `excuse` discards the failures, if it may
+
+    def _is_skipped_only_by_stop(self, node: Node, *, has_failed: bool) -> bool:
+        """Return whether the skipped `node` would have run if the attempt had not been stopped."""
+        if self._stops.stop is None:
+            return False
+        is_condition_met = results.unmet_condition_reason(node.when, has_failed=has_failed) is None
+        return is_condition_met and self._steps.is_due(node)
 
     def _reason_to_skip(self, when: When, *, has_failed: bool) -> str | None:
+        """Return why a step or a block with the condition `when` is skipped, or None if it runs."""
         stop = self._stops.stop
+        # A probe is an attempt that checks a condition for which its task waits. "Not yet" is not a failure.
         if stop is None and when is When.FAILURE and self._steps.has_answered_not_yet:
             return 'the probe answered "not yet"'
         if stop is None:
             return results.unmet_condition_reason(when, has_failed=has_failed)
         # After a timeout or a container failure, the attempt has failed even if no step has.
-        has_failed = has_failed or stop.state is State.FAILED
-        reason = results.unmet_condition_reason(when, has_failed=has_failed)
-        return stop.reason if reason is not None and has_failed else reason
+        has_attempt_failed = has_failed or stop.state is State.FAILED
+        reason = results.unmet_condition_reason(when, has_failed=has_attempt_failed)
+        if reason is not None and has_attempt_failed:
+            return stop.reason  # in place of the general "an earlier step failed"
+        return reason
+
+
+def _has_any_failed(background: Sequence[asyncio.Task[bool]]) -> bool:
+    return any(task.done() and not task.result() for task in background)
 
 
 def _only_handle_failure(nodes: Sequence[Node]) -> bool:

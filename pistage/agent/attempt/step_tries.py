@@ -31,6 +31,10 @@ class StepTries:
     A "try" is one run of the step's own command. Tries are numbered from 0, and the `reentry` hooks run before each but
     the first. If the last try fails, the step may be paused for debugging (a "hold"), and each resume adds a try. The
     `failed` hooks run last, unless the step has succeeded.
+
+    A "stop" is a request to end the attempt early, such as a cancellation. `cases` are the step's `when` conditions,
+    such as `always`, which decide whether the step may continue after a stop. `bounds` are the `cases` together with
+    the step's deadline. A `key` identifies one command of a step, such as "<step id>-retry1".
     """
 
     def __init__(
@@ -63,34 +67,42 @@ class StepTries:
         The command runs again for each retry, and each time a user resumes the step from a debugging pause.
         """
         step = active.step
-        output = active.output
         if (hold := self._holds.last_of(step)) is not None:  # paused by an earlier agent process
-            output.skip_to(hold.output)
+            active.output.skip_to(hold.output)
             result = hold.event.result
         else:
             if line := ignored_tools_line(self._entry, step):
-                with suppress(StoppedError):  # the stop is handled when the command starts
-                    async with self._stops.scope(cases=cases):
-                        await output.say(line)
+                await self._say_before_command(active, line, cases)
             result, tries = await self._run_with_retries(active, cases)
             hold = await self._hold(active, result, tries)
         while hold is not None:
             end = await self._holds.wait(hold)
             if end.outcome is not HoldOutcome.RESUMED:
                 break
-            with suppress(StoppedError):  # the stop is handled when the command starts
-                async with self._stops.scope(cases=cases):
-                    await output.say(f"--- pistage: resumed by {actor_name(end.by)}, try {hold.tries + 1} ---")
-            edits_began_ms = now_ms()
-            failure = await self._bring_edits(active, hold, cases)
-            edits_took_ms = now_ms() - edits_began_ms  # this time does not count toward the step's timeout
-            bounds = StopConditions(self._deadline(step, since=end.at + edits_took_ms), cases)
-            result = failure or await self._result_of_try(active, hold.tries, bounds)
+            resume_line = f"--- pistage: resumed by {actor_name(end.by)}, try {hold.tries + 1} ---"
+            await self._say_before_command(active, resume_line, cases)
+            result = await self._try_after_resume(active, hold, cases, resumed_at_ms=end.at)
             hold = await self._hold(active, result, hold.tries + 1)
         if result.state is not State.SUCCEEDED:
-            after = StopConditions(self._deadline_from_now(step), cases | {When.FAILURE})
-            await self._hooks(active, "failed", step.failed, after)
+            hook_bounds = StopConditions(self._deadline_from_now(step), cases | {When.FAILURE})
+            await self._hooks(active, "failed", step.failed, hook_bounds)
         return result
+
+    async def _say_before_command(self, active: ActiveStep, line: str, cases: Cases) -> None:
+        """Add a line from Pistage itself to the step's log."""
+        with suppress(StoppedError):  # the stop is handled when the command starts
+            async with self._stops.scope(cases=cases):
+                await active.output.say(line)
+
+    async def _try_after_resume(
+        self, active: ActiveStep, hold: StepHold, cases: Cases, *, resumed_at_ms: int
+    ) -> Result:
+        """Apply the user's file edits and run one more try. The step's timeout starts again."""
+        edits_began_ms = now_ms()
+        failure = await self._bring_edits(active, hold, cases)
+        edits_took_ms = now_ms() - edits_began_ms  # this time does not count toward the step's timeout
+        bounds = StopConditions(self._deadline(active.step, since=resumed_at_ms + edits_took_ms), cases)
+        return failure or await self._result_of_try(active, hold.tries, bounds)
 
     async def _bring_edits(self, active: ActiveStep, hold: StepHold, cases: Cases) -> Result | None:
         """Copy the user's local file edits into the workspace before a paused step is resumed.
@@ -106,7 +118,8 @@ class StepTries:
                 self._commands.command_of(step, f"{step.id}-edits{hold.tries}", active.build, script=script),
                 workdir="/workspace",
             )
-            if (await self._runner.run(active, command, StopConditions(None, cases))).code:
+            ended = await self._runner.run(active, command, StopConditions(deadline=None, cases=cases))
+            if ended.code:
                 raise ExecutionError(FailureClass.FAILURE, "the step's user cannot remove a file")
 
         try:
@@ -127,17 +140,16 @@ class StepTries:
         number = 0
         for number in range(step.retries + 1):
             if number == 1:
-                note_failed_try(self._entry)
+                note_failed_try(self._entry)  # once a step is retried, later runs may not reuse the attempt's result
             # The tries share one deadline, unless timeouts are retried.
             if number > 0 and FailureClass.TIMEOUT in step.retried:
                 bounds = StopConditions(self._deadline_from_now(step), cases)
             result = await self._result_of_try(active, number, bounds)
-            # A build's failed push has the class `pull`, but is retried like a failure of the step's command.
-            is_failed_push = result.failure is FailureClass.PULL and step.build is not None
-            failure_class = FailureClass.FAILURE if is_failed_push else result.failure
-            if failure_class not in step.retried or self._stops.is_over(cases):
+            if not _is_retried(step, result) or self._stops.is_over(cases):
                 break
-        return self._engine.explained(result, None if active.build is None else active.build.options), number + 1
+        tries = number + 1
+        build_options = None if active.build is None else active.build.options
+        return self._engine.explained(result, build_options), tries  # `explained` points out a registry outage
 
     async def _hold(self, active: ActiveStep, result: Result, tries: int) -> StepHold | None:
         """Pause a failed step so that a user can debug it, and return the record of the pause.
@@ -150,7 +162,7 @@ class StepTries:
         output = active.output
         if result.state is not State.FAILED or output.is_cut_off:
             return None
-        if step.as_build or not self._holds.may_hold(step):
+        if step.as_build or not self._holds.may_hold(step):  # `as_build` is set for `build` and `publish` steps
             return None
         try:
             async with self._stops.scope():
@@ -199,22 +211,34 @@ class StepTries:
         ended = await self._run_command(active, key, bounds)
         if build is None or (builds := self._engine.builds) is None:
             return ended
-        if ended.code and builds.has_cache_failed(step, key):
+        if ended.code and builds.has_cache_failed(step, key):  # the build could not read its cached layers
             ended = await self._run_command(active, f"{key}-uncached", bounds)
-        if ended.code == 0:
+        if ended.code != 0:
+            return ended
+        async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+            kept_digest = await builds.receive_image(step, build.options, key)
+        if kept_digest:
+            ended = await self._rewrite_build_outputs(active, key, bounds, builds.images.owner, kept_digest)
+            if ended.code != 0:
+                return ended
+        async with self._stops.scope(bounds.deadline, cases=bounds.cases):
+            await builds.store_image(step, build.options)
+        with suppress(StoppedError):  # a slow upload of a cache must not fail the step
             async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-                kept_digest = await builds.receive_image(step, build.options, key)
-            if kept_digest:  # a cached build made an earlier image again, which keeps its earlier digest
-                command = self._commands.command_of(step, f"{key}-digest", build)
-                env = {**command.env, "IMAGE_OWNER": builds.images.owner, "KEPT_DIGEST": kept_digest}
-                ended = await self._runner.run(active, replace(command, env=env), bounds)
-        if ended.code == 0:
-            async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-                await builds.store_image(step, build.options)
-            with suppress(StoppedError):  # a slow upload of a cache must not fail the step
-                async with self._stops.scope(bounds.deadline, cases=bounds.cases):
-                    await builds.store_layers(step, build.options)
+                await builds.store_layers(step, build.options)
         return ended
+
+    async def _rewrite_build_outputs(
+        self, active: ActiveStep, key: str, bounds: StopConditions, image_owner: str, kept_digest: str
+    ) -> Exit:
+        """Make the outputs of a `build` step name `kept_digest`, in place of the digest that was just built.
+
+        A cached build can produce the same image as an earlier build. The image then keeps the earlier digest. With
+        $KEPT_DIGEST set, the build script builds nothing and only writes its outputs again.
+        """
+        command = self._commands.command_of(active.step, f"{key}-digest", active.build)
+        env = {**command.env, "IMAGE_OWNER": image_owner, "KEPT_DIGEST": kept_digest}
+        return await self._runner.run(active, replace(command, env=env), bounds)
 
     async def _run_command(self, active: ActiveStep, key: str, bounds: StopConditions) -> Exit:
         step = active.step
@@ -228,7 +252,8 @@ class StepTries:
                     async with self._stops.scope(bounds.deadline, cases=bounds.cases):
                         await self._engine.before_step(step, None if build is None else build.options)
                         if build is not None and builds is not None:
-                            command = replace(command, env={**command.env, **await builds.prepare(step, build.options)})
+                            build_env = await builds.prepare(step, build.options)
+                            command = replace(command, env={**command.env, **build_env})
             ended = await self._runner.run(active, command, bounds)
         finally:
             self._engine.after_step(step, has_failed=ended is None or ended.code != 0)
@@ -260,3 +285,11 @@ class StepTries:
 
     def _deadline_from_now(self, step: Step) -> float | None:
         return None if step.timeout_s is None else asyncio.get_running_loop().time() + step.timeout_s
+
+
+def _is_retried(step: Step, result: Result) -> bool:
+    """Return whether `result` is a kind of failure for which the step is retried."""
+    # A build's failed push has the class `pull`, but is retried like a failure of the step's command.
+    is_failed_push = result.failure is FailureClass.PULL and step.build is not None
+    failure_class = FailureClass.FAILURE if is_failed_push else result.failure
+    return failure_class in step.retried

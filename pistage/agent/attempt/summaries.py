@@ -47,7 +47,8 @@ async def collect_summary(entry: JournalEntry, executor: Executor, step: Step, m
         return
     written = WrittenSummary(markdown=_decoded(data), is_truncated=len(data) == _READ_BYTES)
     masked = await asyncio.to_thread(masked_markdown, written, masks)
-    kept = masked.within(limits.SUMMARY_BYTES_MAX - len(_collected_summary(entry).markdown.encode()))
+    bytes_of_other_steps = len(_collected_summary(entry).markdown.encode())
+    kept = masked.within(limits.SUMMARY_BYTES_MAX - bytes_of_other_steps)
     if await asyncio.to_thread(_shows_secret, kept.markdown, masks):
         warnings.add(f"the summary of step {step.id} was discarded, because it shows a secret when it is rendered")
     else:
@@ -76,14 +77,22 @@ def masked_markdown(summary: WrittenSummary, masks: Masks) -> WrittenSummary:
 
 
 def _shows_secret(markdown: str, masks: Masks) -> bool:
-    """Return whether rendering reveals a secret, by decoding entities or dropping markup such as `> ` within it."""
+    """Return whether the rendered text or the URL of a link would show a secret that masking missed in the source.
+
+    For example, the source `p&#97;ss` does not contain the secret `pass`, but is rendered as that secret. Likewise,
+    rendering drops markup, such as the `> ` before each line of a quoted secret.
+    """
     nodes = parse_markdown(markdown) if masks else []
     rendered = "".join([*map(_text_of, nodes), *map(_urls_in, nodes)])
-    return masks.across_lines(rendered) != rendered
+    return masks.across_lines(rendered) != rendered  # masking changes the text only if it contains a secret
 
 
 def _text_of(node: MarkdownNode) -> str:
-    """Return a node's text. A NUL follows each block, so that no match spans two."""
+    """Return a node's text.
+
+    A NUL character follows each block, such as a paragraph. The end of one block and the start of the next therefore
+    cannot be mistaken for one secret.
+    """
     if isinstance(node, str):
         return node
     text = "".join(map(_text_of, node["children"]))

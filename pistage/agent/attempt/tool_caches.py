@@ -1,8 +1,13 @@
 """Stores and restores the caches of installed `tools`.
 
-There are two kinds. One holds the files of an environment, a directory into which tools were installed. The other holds
-a tool's `ToolFacts`, which decide whether the tool gets an environment of its own. A "bundle" is the name under which
-the masters store a cache's files.
+An "environment" is a directory into which tools were installed. There are two kinds of caches:
+
+- The cache of an environment holds that directory's files.
+- The cache of a tool's `ToolFacts` holds one small JSON file. The facts, such as whether the tool is a library, decide
+  whether the tool gets an environment of its own.
+
+A cache is looked up by its `files_hash`. The lookup yields a "bundle", the name under which the masters store the
+cache's files. Transfers use `is_kept=True`, so that the data is also cached on the agent's disk.
 """
 
 from __future__ import annotations
@@ -32,6 +37,7 @@ from pistage.wire.bundles import BundleEntry
 from pistage.wire.stored_files import CacheRequest, UploadRequest
 
 _FACTS_BYTES_MAX: Final = 256 * limits.KIB
+_NO_BUNDLE: Final = ""
 
 
 class ToolCaches:
@@ -58,16 +64,21 @@ class ToolCaches:
         An outage raises an error. Treating it as a miss would install the tools again, possibly in other versions.
         """
         found = await self._transfers.cache(CacheRequest(**self._attempt_fields, key=TOOLS_KEY, files_hash=files_hash))
-        return found.bundle if found is not None and found.is_exact else ""
+        return found.bundle if found is not None and found.is_exact else _NO_BUNDLE
 
     async def restore(self, tools: ToolInstallation, environment: ToolEnvironment, bundle: str, witness: str) -> bool:
-        """Mount or copy an environment, and return whether that worked. See `MountedTools.provide` for `witness`."""
+        """Mount a cached environment into the container, or else copy it there. Return whether that worked.
+
+        `witness` is the path of a file that was written through the container. It is used to check that the container
+        would see the mounted files, and to find the user who must own them.
+        """
 
         async def put(tree: FileTree) -> StoredBundle:
             return await self._transfers.put(bundle, tree, placed=partial(_checked_path, environment), is_kept=True)
 
         try:
-            if not await self._mounted.provide(tools.step.context, environment, bundle, put, witness=witness):
+            is_mounted = await self._mounted.provide(tools.step.context, environment, bundle, put, witness=witness)
+            if not is_mounted:
                 await put(tools.tree)
         except ExecutionError as error:
             self._warn_unless_lost(error)
@@ -77,13 +88,13 @@ class ToolCaches:
     async def store(self, tools: ToolInstallation, environment: ToolEnvironment, files_hash: str) -> str:
         """Store a new environment, and return its bundle, or "" if it was not stored."""
         if not self._may_store:
-            return ""
+            return _NO_BUNDLE
         try:
             files = await tools.list_files(environment)
             return await self._send(files, files.entries, files_hash)
         except ExecutionError as error:
             self._warnings.add(f"the cache {TOOLS_KEY} was not stored: {error.reason}")
-            return ""
+            return _NO_BUNDLE
 
     async def fetch_facts(self, files_hash: str) -> ToolFacts | None:
         """Return a tool's cached facts, or None if they are missing, too large or unreadable."""
@@ -100,7 +111,7 @@ class ToolCaches:
                 await self._transfers.copy_blocks(root.contents, append, is_kept=True)
         except ExecutionError as error:
             self._warn_unless_lost(error)
-        with suppress(msgspec.DecodeError):
+        with suppress(msgspec.DecodeError):  # also raised if `content` is empty because nothing was downloaded
             return msgspec.json.decode(content, type=ToolFacts)
         return None
 

@@ -1,8 +1,12 @@
 """Provides the `tools` of an attempt's steps, and records in the journal where they are.
 
-A set is the list of tools that a step asks for. Steps that ask for the same packages in the same container
-(`step.context`) share one installation. The first of these steps in the task is the set's first step, and its id
-identifies the set. The set's note, such as "tools: cached, 0.4 s", is logged by the first of them that really runs.
+A "set" is the list of tools that a step asks for. Steps that ask for the same packages in the same container
+(`step.context`) share one set, which is installed once. A set is identified by the id of its "first step", the earliest
+step in the task that asks for it.
+
+Each set has a "note", such as "tools: cached, 0.4 s". The note appears once, in the log of the first step that really
+runs with the set. For example, if steps A and B share a set and A's `when` condition skips it, A's id still identifies
+the set, but B logs the note.
 """
 
 from __future__ import annotations
@@ -49,14 +53,17 @@ class _ReadyTools(NamedTuple):
 
 def tools_note(entry: JournalEntry, step: Step) -> str:
     """Describe how the tools were provided, if `step` is the first in its container to run with them."""
-    first = entry.read(_LOGS + step.id)
-    return _ReadyTools.of(entry.read(_READY + first)).note if first else ""
+    first_step_id = entry.read(_LOGS + step.id)
+    if not first_step_id:
+        return ""
+    return _ReadyTools.of(entry.read(_READY + first_step_id)).note
 
 
 def tools_paths(entry: JournalEntry, step: Step) -> list[str]:
     """Return where the step's tools are, for `with_tools`."""
     if not step.tools:
         return []
+    # The paths are recorded under the id of the set's first step, so search the task for that step.
     for other in entry.assign.task.steps():
         ready = entry.read(_READY + other.id) if other.context == step.context else None
         if ready and packages_in(other.tools) == packages_in(step.tools):
@@ -72,12 +79,13 @@ def used_tools(entry: JournalEntry) -> dict[str, str]:
     used: dict[str, str] = {}
     for _, ready in entry.notes(_READY):
         for files_hash, bundle in _ReadyTools.of(ready).bundles.items():
-            used[files_hash] = bundle if used.get(files_hash, bundle) == bundle else ""
+            is_conflicting = files_hash in used and used[files_hash] != bundle
+            used[files_hash] = "" if is_conflicting else bundle
     return used
 
 
 class AttemptTools:
-    """Puts tools into the containers of one attempt. `directory` keeps the installer."""
+    """Puts tools into the containers of one attempt. The program that installs tools is stored in `directory`."""
 
     def __init__(
         self,
@@ -96,36 +104,39 @@ class AttemptTools:
         self._has_secrets = has_secrets
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._failures: dict[str, ExecutionError] = {}  # by the id of a set's first step
-        self._first: defaultdict[str, dict[ToolSet, Step]] = defaultdict(dict)  # by container, then by set
+        self._first_steps: defaultdict[str, dict[ToolSet, Step]] = defaultdict(dict)  # by container, then by set
         self._steps: defaultdict[str, list[Step]] = defaultdict(list)  # by container
         for step in entry.assign.task.steps():
             if step.tools and step.skip_reason is None and has_containers:  # `ignore_images` also ignores tools
-                self._first[step.context].setdefault(packages_in(step.tools), step)
+                self._first_steps[step.context].setdefault(packages_in(step.tools), step)
                 self._steps[step.context].append(step)
 
     def are_needed(self, step: Step) -> bool:
         """Return whether any step in the container of `step` has tools."""
-        return step.context in self._first
+        return step.context in self._first_steps
 
     async def provide(self, step: Step) -> None:
-        """Provide all tools of the step's container, once. Nothing may have run there, or it could alter the cache."""
+        """Provide the tools of all steps in the container of `step`. Only the first call for a container does work.
+
+        Call this before any step runs in the container, because a step could alter the files that go into the cache.
+        """
         async with self._locks[step.context]:
             if self._entry.read(_BEGUN + step.context):
                 return
             self._entry.write(_BEGUN + step.context, True)
-            firsts = self._first[step.context]
+            first_steps = self._first_steps[step.context]
             # Record a failure in advance. It is reported only if `_provide` is cancelled before a set is ready.
-            self._fail(firsts.values(), ExecutionError(FailureClass.FAILURE, "their installation was interrupted"))
+            self._fail(first_steps.values(), ExecutionError(FailureClass.FAILURE, "their installation was interrupted"))
             try:
-                await self._provide(firsts, _owner_among(self._steps[step.context]))
+                await self._provide(first_steps, _owner_among(self._steps[step.context]))
             except ExecutionError as error:
-                self._fail(firsts.values(), error)
+                self._fail(first_steps.values(), error)
 
     def begin(self, step: Step) -> None:
         """Record that a step is about to run. Raise ExecutionError if it lacks its tools."""
         if not (step.tools and self.are_needed(step)):
             return
-        first = self._first[step.context][packages_in(step.tools)]
+        first = self._first_steps[step.context][packages_in(step.tools)]
         if not self._entry.read(_READY + first.id):
             error = self._failures.get(first.id) or ExecutionError(FailureClass.LOST, "the agent has restarted")
             line = shortened(tools_line(step.tools), 300)
@@ -134,7 +145,7 @@ class AttemptTools:
         if not is_note_logged:
             self._entry.write(_LOGS + step.id, first.id)
 
-    async def _provide(self, firsts: Mapping[ToolSet, Step], owner: Step) -> None:
+    async def _provide(self, first_steps: Mapping[ToolSet, Step], owner: Step) -> None:
         context = self._entry.assign.task.context_of(owner)
         installation = ToolInstallation(self._executor, context, owner, await self._executor.files_of(owner))
         container = ContainerTools(
@@ -143,18 +154,18 @@ class AttemptTools:
         await installation.probe()
         began = time.monotonic()
         try:
-            outcomes = await container.provide(firsts)
+            outcomes = await container.provide(first_steps)
         finally:
             await container.show("")  # clears the progress message
         for tools, outcome in outcomes.items():
             if isinstance(outcome, ProvidedTools):
                 note = f"tools: {'installed' if outcome.is_new else 'cached'}, {time.monotonic() - began:.1f} s"
-                self._entry.write(_READY + firsts[tools].id, [outcome.bundles, list(outcome.paths), note])
+                self._entry.write(_READY + first_steps[tools].id, [outcome.bundles, list(outcome.paths), note])
             else:
-                self._fail([firsts[tools]], outcome)
+                self._fail([first_steps[tools]], outcome)
 
-    def _fail(self, firsts: Collection[Step], error: ExecutionError) -> None:
-        self._failures.update(dict.fromkeys((one.id for one in firsts), error))
+    def _fail(self, first_steps: Collection[Step], error: ExecutionError) -> None:
+        self._failures.update(dict.fromkeys((one.id for one in first_steps), error))
 
 
 def _owner_among(steps: list[Step]) -> Step:

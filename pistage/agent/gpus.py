@@ -46,15 +46,17 @@ def detect_gpus(root: Path = Path("/")) -> tuple[Gpu, ...]:
 def _of_nvidia(root: Path) -> tuple[Gpu, ...]:
     # Sorted by bus address, which is also the order of the driver's own indexes.
     cards = sorted((root / "proc/driver/nvidia/gpus").glob("*/information"))
-    uuids = [_UUID.search(_text(card)) for card in cards]
     if cards:
-        return tuple(
-            Gpu(vendor="nvidia", id=uuid[1] if uuid else str(index), index=index) for index, uuid in enumerate(uuids)
-        )
+        return tuple(_nvidia_gpu(card, index) for index, card in enumerate(cards))
     # Inside a container, the device nodes may be visible while /proc/driver/nvidia is not.
-    suffixes = (node.name.removeprefix("nvidia") for node in (root / "dev").glob("nvidia*"))
-    indexes = sorted(int(suffix) for suffix in suffixes if suffix.isdigit())
+    indexes = _device_numbers(root / "dev", "nvidia")
     return tuple(Gpu(vendor="nvidia", id=str(index), index=index) for index in indexes)
+
+
+def _nvidia_gpu(information_file: Path, index: int) -> Gpu:
+    """Return the GPU that the driver's file describes. Its id is its UUID, or its index if the file has no UUID."""
+    uuid_line = _UUID.search(_text(information_file))
+    return Gpu(vendor="nvidia", id=uuid_line[1] if uuid_line else str(index), index=index)
 
 
 def _of_amd(root: Path) -> tuple[Gpu, ...]:
@@ -65,9 +67,14 @@ def _of_amd(root: Path) -> tuple[Gpu, ...]:
         matches = map(_RENDER_NODE.search, texts)
         minors = sorted(int(match[1]) for match in matches if match)
     else:  # without the driver's topology files, go by the device nodes
-        suffixes = (node.name.removeprefix("renderD") for node in (root / "dev/dri").glob("renderD*"))
-        minors = sorted(int(suffix) for suffix in suffixes if suffix.isdigit())
+        minors = _device_numbers(root / "dev/dri", "renderD")
     return tuple(Gpu(vendor="amd", id=f"/dev/dri/renderD{minor}", index=i) for i, minor in enumerate(minors))
+
+
+def _device_numbers(directory: Path, prefix: str) -> list[int]:
+    """Return the sorted numbers of the device nodes in `directory`, such as [0, 1] for nvidia0 and nvidia1."""
+    suffixes = (node.name.removeprefix(prefix) for node in directory.glob(f"{prefix}*"))
+    return sorted(int(suffix) for suffix in suffixes if suffix.isdigit())
 
 
 def _text(file: Path) -> str:
@@ -124,7 +131,8 @@ def environment_of(gpus: Sequence[Gpu], has_any: Vendor | None) -> Mapping[str, 
             ids = ",".join(gpu.id for gpu in gpus)
             return {"CUDA_VISIBLE_DEVICES": ids, "NVIDIA_VISIBLE_DEVICES": ids or "void"}  # NVIDIA's word for no GPU
         case "amd":
-            # AMD's API (HIP) numbers only the GPUs that its runtime (ROCR) leaves visible, so that list starts at 0.
+            # AMD's runtime (ROCR) selects the GPUs, and its API (HIP) then renumbers them from 0. For example, the GPUs
+            # 2 and 5 are "2,5" for ROCR and "0,1" for HIP.
             indexes = ",".join(str(gpu.index) for gpu in gpus)
             return {"ROCR_VISIBLE_DEVICES": indexes, "HIP_VISIBLE_DEVICES": ",".join(map(str, range(len(gpus))))}
         case None:
@@ -212,14 +220,13 @@ class GpuPool:
         """
         while self._waiting:
             request = self._waiting[0]
+            if request.assigned.done():  # it was just cancelled, and `take` has not removed it from the queue yet
+                self._waiting.popleft()
+                continue
             free = self.free
-            # A request that was cancelled in this event loop iteration is still in the queue.
-            is_given_up = request.assigned.done()
-            if not is_given_up and len(free) < request.count:
+            if len(free) < request.count:
                 return
             self._waiting.popleft()
-            if is_given_up:
-                continue
             self._holders[request.holder] = tuple(gpu.id for gpu in free[: request.count])
             request.assigned.set_result(None)
 

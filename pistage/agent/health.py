@@ -62,7 +62,8 @@ class HealthPort:
             except (OSError, ValueError) as error:
                 hint = "choose a free port, and an address of this machine"
                 raise PistageError(Code.USAGE, f"health_listen: cannot use {address}: {error}", hint=hint) from None
-            log.info("health port listening host=%s port=%d", *runner.addresses[0][:2])
+            bound_host, bound_port, *_ = runner.addresses[0]
+            log.info("health port listening host=%s port=%d", bound_host, bound_port)
             yield
         finally:
             await runner.cleanup()
@@ -72,8 +73,8 @@ class HealthPort:
         if self.agent is None:
             return "the agent has not joined the cluster yet"
         if refusal := self.agent.refusal:
-            # The text after a colon is the output of another program, such as a credential plugin, and may be
-            # sensitive.
+            # `refusal` says why the agent accepts no tasks. Anybody can read this endpoint, so two parts are removed:
+            # logins in URLs, and the text after ": ", which is the output of a program such as a credential plugin.
             return _LOGIN_IN_URL.sub("", refusal).partition(": ")[0]
         return "" if self.agent.session.is_connected else "the agent is not connected to a master"
 
@@ -81,13 +82,15 @@ class HealthPort:
         return web.Response(text="ok\n")
 
     async def _readyz(self, request: web.Request) -> web.Response:
-        reason = self._reason()
-        return web.Response(text=f"{reason or 'ok'}\n", status=503 if reason else 200)
+        if reason := self._reason():
+            return web.Response(text=f"{reason}\n", status=503)
+        return web.Response(text="ok\n")
 
     async def _metrics(self, request: web.Request) -> web.Response:
+        is_ready = not self._reason()
         values = {
             "pistage_agent_connected": int(self.agent is not None and self.agent.session.is_connected),
-            "pistage_agent_accepting": int(not self._reason()),
+            "pistage_agent_accepting": int(is_ready),
             "pistage_agent_attempts": self.agent.attempt_count if self.agent else 0,
         }
         with suppress(OSError):  # the directory may not exist yet

@@ -31,7 +31,7 @@ class Idleness:
     def __init__(self, limit_s: float | None, has_work: Callable[[], bool]) -> None:
         self._limit_s = limit_s
         self._has_work = has_work
-        self._since_s: float | None = None
+        self._since_s: float | None = None  # when the idle timer started; None if it has not started yet
 
     def restart(self) -> None:
         """Restart the idle timer after an attempt has finished."""

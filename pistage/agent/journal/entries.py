@@ -1,12 +1,15 @@
 """The journal: a write-ahead log of attempts, from which the next agent process resumes them.
 
-All attempts share one file, so concurrent attempts share an fsync. An assignment is flushed before anything is created
-for it. Later records are written before they take effect, which is enough if only the agent process is killed. They are
-flushed (`JournalEntry.flush`) only before effects that survive a reboot and cannot be rediscovered: starting a command
-in a container that runs other commands, and removing the container of a finished step.
+All attempts share one file (a `Segment`), so concurrent attempts share an fsync. Every record is written before it
+takes effect, which is enough if only the agent process is killed. To survive a power failure, a record must also be
+flushed to disk. The agent flushes at only three points:
 
-Everything else is recovered after a power failure. A container is found by its name, a host process is known to have
-died with the machine, and the masters ignore an event that is reported twice.
+- before it creates anything for a new assignment;
+- before it starts a command in a container that also runs other commands;
+- before it removes the container of a finished step.
+
+A power failure may lose the other records, but the agent can recover without them. It finds a container by its name,
+it knows that a host process has died with the machine, and the masters ignore an event that is reported twice.
 
 An attempt's records become obsolete once the master has acknowledged its result and its resources are removed. When all
 records are obsolete, the file is truncated. If the file grows too large or a write fails, the live records are copied
@@ -73,8 +76,8 @@ class JournalEntry:
         self.is_inherited = False  # an earlier agent process began the attempt
         self._has_finished = False
         self._notes: dict[str, Any] = {}
-        self._journal: Journal | None = journal
-        self._boot = boot
+        self._journal: Journal | None = journal  # None after `drop`
+        self._boot = boot  # the machine's boot id when the attempt began, or "" if it is unknown
 
     @property
     def attempt_id(self) -> str:
@@ -268,7 +271,8 @@ class Journal:
         If it was the last one, the file is truncated.
         """
         self._entries.pop(entry.attempt_id, None)
-        with suppress(OSError):  # if this is lost, the masters instruct the next process to abandon the attempt
+        # If this write fails, a restarted agent finds the attempt again, and the masters tell it to abandon it.
+        with suppress(OSError):
             if not self._entries and not self._old:
                 self._segment.clear()
             else:

@@ -20,7 +20,8 @@ from pistage import platforms
 from pistage.agent.directory import fsync_directory
 from pistage.wire import pack_value, unpack_value
 
-_HEADER = struct.Struct(">II")
+_HEADER = struct.Struct(">II")  # the length and the CRC-32 of a record's payload
+_CLOSED = -1  # the file descriptor of a segment that has been closed
 
 
 class Segment:
@@ -33,7 +34,7 @@ class Segment:
         self.file = file
         self.size = 0
         self.records: list[Any] = []
-        #: Whether the file's directory entry is durable.
+        #: Whether the file's name is safely on disk. For a new file, that takes an fsync of its directory.
         self._is_entry_durable = file.exists()
         self._is_durable = self._is_entry_durable  # whether at least part of the file is durable
         self._descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
@@ -41,10 +42,10 @@ class Segment:
             self.size = end_offset
             self.records.append(record)
         os.ftruncate(self._descriptor, self.size)
-        # The bytes appended since the file was opened, and how many of them are durable. `clear` does not reset them.
-        self._appended = 0
-        self._flushed = 0
-        self._flushing: asyncio.Future[None] | None = None
+        # These two counters only grow, even when `clear` empties the file.
+        self._appended = 0  # how many bytes have been appended since the file was opened
+        self._flushed = 0  # how many of those bytes are durable
+        self._flushing: asyncio.Future[None] | None = None  # the fsync in progress
         self._failure: OSError | None = None
 
     @property
@@ -67,8 +68,8 @@ class Segment:
         """Append a record. On OSError, for example if the disk is full, nothing has been appended."""
         if self._failure is not None:
             raise self._failure
-        if self._descriptor < 0:
-            return  # closed: the agent is stopping
+        if self._descriptor == _CLOSED:
+            return  # the agent is stopping
         packed = pack_value(record)
         framed = _HEADER.pack(len(packed), zlib.crc32(packed)) + packed
         written = 0
@@ -97,7 +98,7 @@ class Segment:
         while self._flushed < wanted:
             if self._failure is not None:
                 raise self._failure
-            if self._descriptor < 0:
+            if self._descriptor == _CLOSED:
                 return
             if self._flushing is None:
                 directory = None if self._is_entry_durable else self.file.parent
@@ -107,6 +108,7 @@ class Segment:
             await asyncio.wait([self._flushing])
 
     def _on_flushed(self, covered: int, done: asyncio.Future[None]) -> None:
+        """Record the result of an fsync. `covered` is the value that `_appended` had when the fsync started."""
         self._flushing = None
         if done.cancelled():
             return
@@ -146,8 +148,8 @@ class Segment:
 
     def close(self) -> None:
         """Close the file, after any flush in progress has completed."""
-        descriptor, self._descriptor = self._descriptor, -1
-        if descriptor < 0:
+        descriptor, self._descriptor = self._descriptor, _CLOSED
+        if descriptor == _CLOSED:
             return
         if self._flushing is None:
             _close(descriptor)

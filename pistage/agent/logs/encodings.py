@@ -15,7 +15,7 @@ from urllib.parse import quote, quote_plus
 from pistage.agent.logs.secret_parts import parts_of
 from pistage.core import limits
 
-#: Characters that the usual URL encoders leave unchanged, besides letters, digits and `_.-~`.
+#: One entry for each common URL encoder: the characters that it leaves unchanged, besides letters, digits and `_.-~`.
 _URL_SAFE = ("", "/", "!'()*", ";,/?:@&=+$!'()*#")
 _HEX_ESCAPE = re.compile(r"%[0-9A-F]{2}")
 _SHELL_SPECIAL = re.compile(r"""([ \t'"\\|&;()<>!{}*\[\]?^$`])""")
@@ -57,9 +57,12 @@ def _encodings(value: str) -> Iterator[str]:
 def _in_base64(raw: bytes) -> Iterator[str]:
     """Yield the strings that can represent the secret `raw` inside base64 data, for masking in logs.
 
-    Base64 encodes three bytes at a time, so the secret has a different form for each of three alignments. The
-    characters at the edges also depend on the neighboring bytes, and are left out. Additional forms cover data that
-    ends with the secret, and include the final characters and the padding.
+    Base64 encodes three bytes at a time, so the encoded secret differs depending on whether 0, 1 or 2 other bytes
+    precede it in its first group. Each of these alignments has three forms, shown here for "test" at the start:
+
+    - `padded` ("dGVzdA==") appears if the data ends with the secret.
+    - `unpadded` ("dGVzdA") appears in the same case, if the encoder omits the padding.
+    - `inner` ("dGVzd") appears whatever follows the secret.
     """
     for preceding_bytes, skipped_chars in enumerate(_SKIPPED_CHARS):
         filler = bytes(preceding_bytes)
@@ -79,7 +82,8 @@ def _in_lines(text: str, skipped_chars: int) -> Iterator[str]:
     base64 data.
 
     Every usual line width and every possible starting column is covered, so that the secret is masked in all of them.
-    Base64 comes in groups of 4 characters, and `text` starts `skipped_chars` characters into a group.
+    Base64 comes in groups of 4 characters, and `text` starts `skipped_chars` characters into a group. If that is 2, for
+    example, `text` can start in the columns 2, 6, 10 and so on.
     """
     for width in _BASE64_WIDTHS:
         for column in range(skipped_chars, width, 4):
@@ -99,10 +103,10 @@ def _in_urls(value: str) -> Iterator[str]:
 
 def _in_json(value: str) -> Iterator[str]:
     for is_ascii in (False, True):
-        text = json.dumps(value, ensure_ascii=is_ascii)[1:-1]
+        text = json.dumps(value, ensure_ascii=is_ascii)[1:-1]  # without the quotes
         yield text
-        yield text.replace("/", "\\/")
-        yield text.translate(_HTML_IN_JSON)
+        yield text.replace("/", "\\/")  # as PHP writes it
+        yield text.translate(_HTML_IN_JSON)  # as Go writes it
 
 
 def _in_markup(value: str) -> Iterator[str]:
@@ -127,10 +131,14 @@ def _in_shells(value: str) -> Iterator[str]:
 
     Such forms appear in the output of `set -x` or `printf %q`, for example.
     """
+    # In single quotes, where it's is written as it'\''s or as it'"'"'s.
     yield value.replace("'", "'\\''")
     yield value.replace("'", "'\"'\"'")
+    # In double quotes, where a$b is written as a\$b.
     yield _DOUBLE_QUOTED_SPECIAL.sub(r"\\\1", value)
+    # Without quotes, where a&b is written as a\&b. Some shells escape commas too.
     backslashed = _SHELL_SPECIAL.sub(r"\\\1", value)
     yield backslashed
     yield backslashed.replace(",", "\\,")
+    # In $'...', where a line break is written as \n.
     yield value.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n")

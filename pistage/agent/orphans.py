@@ -77,7 +77,8 @@ class OrphanSweeper:
         except (ExecutionError, PistageError) as error:  # masters of earlier versions have no such route
             log.debug("checking for orphans failed; will retry: %s", error)
             return
-        # Containers first: they use their run's volumes.
+        # An owner without an `attempt_id` stands for a whole run. It comes last, because the containers of the run's
+        # attempts must be removed before the volumes that they use.
         for owner in sorted(orphaned, key=lambda one: not one.attempt_id):
             about = (owner.agent_id, owner.run_id, owner.attempt_id or "-")
             try:

@@ -64,7 +64,11 @@ class LocalRuns:
         self.add((run_id,))
 
     def note_begun(self, assign: Assign) -> None:
-        """Record that an attempt has begun. If it has volumes or is in a gang, its run is bound (see `is_bound`)."""
+        """Record that an attempt has begun.
+
+        Its run becomes bound to this machine (see `is_bound`) if the task mounts a volume or belongs to a gang, which
+        is a group of tasks that must share an agent.
+        """
         has_volumes = any(mount.kind == "volume" for one in assign.task.containers for mount in one.mounts)
         if has_volumes or assign.task.gang is not None:
             self._without_volumes.discard(assign.run_id)
@@ -113,18 +117,24 @@ class LocalRuns:
 
     async def _tidy(self, attempts: Collection[str]) -> None:
         """Wait until the cluster has no unconfirmed restore, then remove the resources of finished runs."""
-        while True:
-            live = self._live
-            if await self._may_have_unconfirmed_restore():
-                await asyncio.sleep(_ASK_AGAIN_S)
-            elif live is self._live:  # otherwise a new welcome has replaced the set, and the answer may be outdated
-                break
+        await self._wait_until_removal_is_safe()
         self._is_tidying = False
         self.end_others(self._live)
         if not self._is_swept:
             self._is_swept = True
             self._runs |= self._live
             await self.sweep(self._cluster_id, attempts)
+
+    async def _wait_until_removal_is_safe(self) -> None:
+        while True:
+            live_before = self._live
+            if await self._may_have_unconfirmed_restore():
+                await asyncio.sleep(_ASK_AGAIN_S)
+                continue
+            # `tidy` replaces the set on every new connection. An answer from before a reconnection may be outdated.
+            has_reconnected = self._live is not live_before
+            if not has_reconnected:
+                return
 
     async def _may_have_unconfirmed_restore(self) -> bool:
         """Ask the masters whether a restore from a backup awaits confirmation. A failed request counts as yes."""

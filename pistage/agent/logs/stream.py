@@ -28,6 +28,10 @@ from pistage.wire import GapReason, OutputAck, OutputFrame, OutputGap
 _TAIL_CHUNK_BYTES_MIN = 4 * limits.KIB
 #: The limit of unacknowledged frames per stream (up to 4 MiB). More would only occupy the master's memory.
 _UNDER_WAY_MAX = 16
+#: The length of a gap for which the amount of missing output is not known.
+_UNKNOWN_LENGTH = 0
+#: A monotonic time that has always passed, so that a message that is due then is sent immediately.
+_AT_ONCE = 0.0
 
 
 class StreamSendState(StrEnum):
@@ -93,7 +97,7 @@ class QueuedChunk(Mutable, kw_only=False):
 
 
 class QueuedGap(Mutable, kw_only=False):
-    """A queued marker for missing log output. `length` is 0 if the amount is unknown."""
+    """A queued marker for missing log output. `length` may be `_UNKNOWN_LENGTH`."""
 
     offset: int
     at: int
@@ -138,9 +142,10 @@ class OutputStream:
         self._state = StreamSendState.KNOWN if is_new else StreamSendState.UNASKED
         self._waiting: deque[QueuedChunk | QueuedGap] = deque()
         self._under_way: deque[QueuedChunk | QueuedGap] = deque()
-        self._sent = self._answered = 0  # messages in this session
-        self._stale = 0  # responses up to this number are for messages that were resent since
-        self._retry_at = 0.0  # nothing is sent before this monotonic time; unless it was rejected, that is "at once"
+        self._sent = self._answered = 0  # how many messages were sent and answered on the current connection
+        # The messages up to this number have been queued again, so their original responses are out of date.
+        self._last_superseded = 0
+        self._retry_at = _AT_ONCE  # the earliest monotonic time for sending; a rejection moves it into the future
         self._sent_at = 0.0  # when the latest message was sent, in monotonic seconds
 
     @property
@@ -229,7 +234,7 @@ class OutputStream:
         """
         if self.acked <= offset and not self.is_over:
             queue = self._waiting if self.tail is None else self.tail
-            queue.append(QueuedGap(offset, at, length=0, reason=reason))
+            queue.append(QueuedGap(offset, at, length=_UNKNOWN_LENGTH, reason=reason))
 
     # --- the tail -----------------------------------------------------------------------------------------------
 
@@ -271,7 +276,7 @@ class OutputStream:
         self._rewind()
         at = self._waiting[0].at if self._waiting else 0
         self.tail = self._waiting
-        self._waiting = deque([QueuedGap(self.acked, at, length=0, reason=GapReason.LIMIT)])
+        self._waiting = deque([QueuedGap(self.acked, at, length=_UNKNOWN_LENGTH, reason=GapReason.LIMIT)])
         self.held_back = self.held
         self.held = 0
 
@@ -284,8 +289,8 @@ class OutputStream:
         """
         match self._state:
             case StreamSendState.UNASKED:
-                has_question = bool(self._waiting) or (self.is_ended and not self.is_settled)
-                return self._retry_at if has_question else None
+                needs_masters_length = bool(self._waiting) or (self.is_ended and not self.is_settled)
+                return self._retry_at if needs_masters_length else None
             case StreamSendState.KNOWN:
                 return self._next_due()
             case StreamSendState.ASKED | StreamSendState.REFUSED | StreamSendState.CLOSED:
@@ -318,7 +323,7 @@ class OutputStream:
         self._sent_at = now
         if self._state is StreamSendState.UNASKED:
             self._state = StreamSendState.ASKED
-            return self._frame(0, at, b"")  # an empty frame is the question
+            return self._frame(0, at, b"")  # an empty frame asks for the length of the master's copy
         item = self._waiting.popleft()
         self._under_way.append(item)
         match item:
@@ -345,7 +350,7 @@ class OutputStream:
         """
         self._waiting.extendleft(reversed(self._under_way))
         self._under_way.clear()
-        self._stale = self._sent
+        self._last_superseded = self._sent
 
     # --- responses from the master ------------------------------------------------------------------------------
 
@@ -355,10 +360,10 @@ class OutputStream:
         The first message asks how many bytes the master already has.
         """
         self._rewind()
-        self._sent = self._answered = self._stale = 0
+        self._sent = self._answered = self._last_superseded = 0
         if self._state not in {StreamSendState.REFUSED, StreamSendState.CLOSED}:  # these states apply to all masters
             self._state = StreamSendState.UNASKED
-        self._retry_at = 0.0
+        self._retry_at = _AT_ONCE
 
     def on_ack(self, ack: OutputAck, *, at: int) -> None:
         """Handle the master's acknowledgement that it has stored the first `ack.length` bytes of this log, and drop
@@ -370,7 +375,7 @@ class OutputStream:
         self._answered += 1
         if ack.length > self.acked:
             self.refusal = ""
-        if self._answered <= self._stale:  # the message was resent, and the later response counts
+        if self._answered <= self._last_superseded:  # the message was resent, and the later response counts
             if ack.length > self.acked:
                 self._drop_acknowledged(ack)
             return
@@ -396,10 +401,11 @@ class OutputStream:
         master accepts nothing more in that case.
         """
         self.refusal = ""
-        if gap.length and ack.is_full:
+        has_known_length = gap.length != _UNKNOWN_LENGTH
+        if has_known_length and ack.is_full:
             self._give_up(ack)
             return
-        if not gap.length:  # it covers no bytes, so `_drop_acknowledged` would leave it in the queue
+        if not has_known_length:  # the gap covers no bytes, so `_drop_acknowledged` would leave it in the queue
             self._under_way.popleft()
         self._drop_acknowledged(ack)
 

@@ -25,6 +25,7 @@ re2.purge()  # the cache of compiled expressions stays empty throughout the prog
 _ANY: Final = re.compile(b"::")
 _INDENT: Final = re.compile(rb"[ \t]*")
 _MASK_STARTS: Final = (b"::add-mask:", b"::add-mask ")
+_MASK_START_BYTES: Final = len(_MASK_STARTS[0])
 # Percent escapes: CR, LF and "%" in a message, and also ":" and "," in the value of a property.
 _IN_MESSAGE: Final = re.compile("%(0D|0A|25)")
 _IN_PROPERTY: Final = re.compile("%(0D|0A|25|3A|2C)")
@@ -61,8 +62,10 @@ def parse_command(line: str) -> WorkflowCommand | None:
 class CommandScanner:
     """Splits one stream into output and commands.
 
-    The output is the stream without its `add-mask` lines. `stop-commands` suspends only annotations, so that text which
-    a step merely prints cannot turn masking off. After `::stop-commands::TOKEN`, the line `::TOKEN::` resumes them.
+    The output is the stream without its `add-mask` lines, because those lines contain secrets.
+
+    The line `::stop-commands::TOKEN` suspends annotations (`error`, `warning` and `notice`) until the line `::TOKEN::`.
+    It does not suspend `add-mask`, so that text which a step merely prints cannot turn masking off.
     """
 
     def __init__(self) -> None:
@@ -71,31 +74,31 @@ class CommandScanner:
 
     def feed(self, data: bytes) -> Iterator[bytes | CommandLine]:
         """Yield the output and commands in the next chunk. A line is withheld while it may be an `add-mask` line."""
-        text = data.replace(b"\r", b"\n")
+        text = data.replace(b"\r", b"\n")  # for finding line ends; positions are the same in `text` and `data`
         at = 0  # the scanning position
         output_start = 0  # the start of the output that has not been yielded yet
         while at < len(data):
-            if self._line is None:
-                at = self._next_candidate(text, at)
-                if at < 0:
+            if self._line is None:  # skip ordinary output, up to the next line that may be a command
+                candidate = self._next_candidate(text, at)
+                if candidate is None:
                     break
+                at = candidate
                 self._line = bytearray()
             line = self._line
             if not line and (indent := _INDENT.match(text, at)):
                 at = indent.end()
             newline = text.find(b"\n", at)
-            end = newline if newline >= 0 else len(data)
-            # An earlier chunk may have ended with a prefix such as "::add", which was withheld. It is output after all
-            # if the line now turns out to be something else.
-            withheld = bytes(line) if _may_add_mask(line) and len(line) < len(_MASK_STARTS[0]) else b""
+            is_line_complete = newline >= 0
+            end = newline if is_line_complete else len(data)
+            withheld = _withheld_prefix(line)
             room = limits.COMMAND_LINE_BYTES_MAX + 1 - len(line)  # the extra byte reveals an overlong line
             line += data[at : min(end, at + room)]
             if _may_add_mask(line):
                 yield data[output_start:at]
                 output_start = end + 1  # leave the line out of the output
-            elif withheld:
+            elif withheld:  # for example, "::add" has continued as "::added", so it was ordinary output after all
                 yield withheld
-            if newline >= 0:
+            if is_line_complete:
                 yield from self._end_line(data[end : end + 1])
             elif not b"::".startswith(line[:2]):  # the unfinished line can no longer become a command
                 self._line = None
@@ -106,10 +109,13 @@ class CommandScanner:
         """Yield what remains of a last line that has no line ending."""
         yield from self._end_line(b"")
 
-    def _next_candidate(self, text: bytes, at: int) -> int:
-        """Return the start of the first line after the current one that is unfinished or may be a command, or -1."""
+    def _next_candidate(self, text: bytes, at: int) -> int | None:
+        """Return the start of the next line that may be a command, or else the start of the unfinished last line.
+
+        Return None if the current line, which contains the position `at`, does not end within `text`.
+        """
         if (end := text.find(b"\n", at)) < 0:
-            return -1
+            return None
         # While commands are stopped, any "::" may start the line that resumes them.
         found = (_KNOWN if self._resume_token is None else _ANY).search(text, end)
         position = found.start() if found else len(text)
@@ -126,7 +132,10 @@ class CommandScanner:
         command = parse_command(text)
         if _may_add_mask(line):
             is_mask = is_cut or (command is not None and command.name == ADD_MASK)
-            yield CommandLine(name=ADD_MASK, text=text, end=end, is_cut=is_cut) if is_mask else bytes(line) + end
+            if is_mask:
+                yield CommandLine(name=ADD_MASK, text=text, end=end, is_cut=is_cut)
+            else:  # the line was withheld, but is ordinary output
+                yield bytes(line) + end
         elif command is None:
             return
         elif self._resume_token is not None:
@@ -140,8 +149,17 @@ class CommandScanner:
 
 def _may_add_mask(line: bytearray) -> bool:
     """Return whether `line` starts like an `add-mask` command, or is a prefix of such a start, like "::add"."""
-    start = line[: len(_MASK_STARTS[0])].lower()
+    start = line[:_MASK_START_BYTES].lower()
     return bool(line) and any(one.startswith(start) for one in _MASK_STARTS)
+
+
+def _withheld_prefix(line: bytearray) -> bytes:
+    """Return the part of `line` that earlier chunks withheld without knowing yet whether it starts `::add-mask`.
+
+    For example, a chunk that ends with "::add" leaves that question open. Return no bytes if it is already answered.
+    """
+    is_undecided = _may_add_mask(line) and len(line) < _MASK_START_BYTES
+    return bytes(line) if is_undecided else b""
 
 
 def _unescaped(text: str, escapes: re.Pattern[str]) -> str:

@@ -2,7 +2,7 @@
 
 All attempts share one file (a `Segment`), so concurrent attempts share an fsync. Every record is written before it
 takes effect, which is enough if only the agent process is killed. To survive a power failure, a record must also be
-flushed to disk. The agent flushes at only three points:
+flushed to disk. The agent flushes only where it could not recover from a lost record, for example:
 
 - before it creates anything for a new assignment;
 - before it starts a command in a container that also runs other commands;

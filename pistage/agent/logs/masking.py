@@ -48,10 +48,13 @@ class Masks:
     `added` are values from `::add-mask::`. They may be shorter than secrets, and may contain surrogate escapes.
 
     An "encoding" is a byte string that must be masked: a secret or a part of it, as it is or, for example, in base64.
-    Its "key" is its first `_key_bytes` bytes, and its "prefix" a longer part of up to `_PREFIX_BYTES_MAX`. A search has
-    two stages. `_prefix_pattern` finds where an encoding may start, and the encodings that have the key at that
-    position are then compared in full, longest first. `_key_pattern` is used only at the end of a chunk, where an
-    encoding may be cut off within its prefix.
+    The search uses two beginnings of each encoding:
+
+    - The "prefix" has up to `_PREFIX_BYTES_MAX` bytes. `_prefix_pattern` finds the prefixes in a text.
+    - The "key" is the first `_key_bytes` bytes, so all keys have the same length. Where a prefix was found, `_by_key`
+      gives the encodings that may start there. These are compared with the text in full, longest first.
+
+    At the end of a chunk, even a prefix may be cut off. There, `_key_pattern` searches for the keys instead.
 
     `is_last` means that no more text follows, so nothing needs to be withheld as the possible start of a secret.
     """
@@ -146,7 +149,8 @@ class Masks:
         begun = None if is_last else _BEGUN_COLOUR.search(text, last_escape)
         whole = text[: begun.start()] if begun else text
         pieces = _COLOURS.split(whole)  # alternating text and color sequences
-        if max(map(len, pieces[1::2]), default=0) > _COLOURS_BYTES_MAX:
+        colour_runs = pieces[1::2]
+        if max(map(len, colour_runs), default=0) > _COLOURS_BYTES_MAX:
             pieces = _with_long_colour_runs_as_text(pieces)
         spans, end = self._find_across(pieces, is_last=is_last)
         return _replaced(text[:end], spans, keeps_colours=True), text[end:]
@@ -169,7 +173,8 @@ class Masks:
             return plain_offset + ignored_bytes[ignored_pieces_before]
 
         spans, end = self._find(b"".join(plain_pieces), is_last=is_last)
-        # A span ends right after its last byte, which leaves out an ignored piece that follows it.
+        # `stop - 1` is the last byte of a match, and the span ends right after that byte. Converting `stop` itself
+        # would extend the span over an ignored piece that follows the match.
         return [(full_offset(start), full_offset(stop - 1) + 1) for start, stop in spans], full_offset(end)
 
     def _find(self, text: bytes, *, is_last: bool) -> tuple[list[_Span], int]:
@@ -188,7 +193,7 @@ class Masks:
                 break
             known = self._by_key[text[start : start + self._key_bytes]]
             encoding = next((one for one in known if text.startswith(one, start)), None)
-            if encoding is None:
+            if encoding is None:  # only the prefix matches
                 at = start + 1
                 continue
             at = start + len(encoding)
@@ -211,9 +216,7 @@ class Masks:
         A partial secret is the start of a secret just before the `…`, or the end of a secret just after the `…`. The
         caller masks these ranges.
         """
-        # Each pair of borders encloses one piece of text between the markers.
-        borders = [0, *(border for cut in _CUT.finditer(text) for border in cut.span()), len(text)]
-        for start, stop in zip(borders[::2], borders[1::2], strict=True):
+        for start, stop in _spans_between_cuts(text):
             piece = text[start:stop]
             if stop < len(text):  # a marker follows, so the piece may end with the start of a secret
                 at = self._unfinished_start(piece, 0)
@@ -227,7 +230,8 @@ class Masks:
     def _leading_fragment_bytes(self, piece: bytes) -> int:
         """Return the length of the longest start of `piece` that is the end of a secret, or 0 if there is none."""
         for length in range(min(len(piece), self._longest_bytes), _FRAGMENT_BYTES_MIN - 1, -1):
-            known = self._by_end.get(piece[length - _FRAGMENT_BYTES_MIN : length], ())
+            last_bytes = piece[length - _FRAGMENT_BYTES_MIN : length]  # of the candidate, `piece[:length]`
+            known = self._by_end.get(last_bytes, ())
             if any(one.endswith(piece[:length]) for one in known):
                 return length
         return 0
@@ -246,14 +250,15 @@ class Masks:
         Return the offset of the longest such suffix at or after `start`, or `len(text)` if there is none. All encodings
         of the secrets are considered.
         """
-        at = max(start, len(text) - self._longest_bytes + 1)
+        unfinished_bytes_max = self._longest_bytes - 1  # an unfinished encoding lacks at least one byte
+        at = max(start, len(text) - unfinished_bytes_max)
         while (found := self._key_pattern.search(text, at)) is not None:
             at = found.start()
             rest = text[at:]
             if any(len(one) > len(rest) and one.startswith(rest) for one in self._by_key[rest[: self._key_bytes]]):
                 return int(at)
             at += 1
-        # The search above cannot find a suffix that is shorter than a key.
+        # The search above cannot find a suffix that is shorter than a key. Try those suffixes, longest first.
         for length in range(min(self._key_bytes - 1, len(text) - start), 0, -1):
             if text[-length:] in self._beginnings[length]:
                 return len(text) - length
@@ -302,6 +307,15 @@ def _replaced(text: bytes, spans: list[_Span], *, keeps_colours: bool = False) -
                 pieces += _COLOURS.findall(text, start, stop)
         done = max(done, stop)
     return b"".join([*pieces, text[done:]]) if pieces else text
+
+
+def _spans_between_cuts(text: bytes) -> Iterator[_Span]:
+    """Yield the span of each piece of `text` before, between and after the `…` markers."""
+    start = 0
+    for cut in _CUT.finditer(text):
+        yield start, cut.start()
+        start = cut.end()
+    yield start, len(text)
 
 
 def _with_long_colour_runs_as_text(pieces: list[bytes]) -> list[bytes]:

@@ -6,8 +6,12 @@ itself blocks (backpressure).
 Data is dropped only if the master would not store it. Once a stream exceeds the master's size limit, only its last
 bytes (the tail) are buffered until the step finishes. The tails of all streams share a separate size limit.
 
-A stream is the stdout or stderr of one step. It is identified by attempt, step and stream number. A stream `takes_all`
-once it discards output instead of buffering it, as it does beyond the master's limit. Its writer then never waits.
+A stream is the stdout or stderr of one step. It is identified by attempt, step and stream number. These attributes of
+a stream matter here:
+
+- `held` is the number of bytes that it has in the outbox, without its tail.
+- `is_full` means that it has exceeded the master's size limit, and is collecting its tail.
+- `takes_all` means that it needs no more space in the outbox, so its writer never waits. A full stream is an example.
 """
 
 from __future__ import annotations
@@ -72,7 +76,8 @@ class Outbox:
         self._waiters: defaultdict[StreamKey, list[asyncio.Future[None]]] = defaultdict(list)
         # Streams that are ready to send, served round-robin.
         self._ready: OrderedDict[StreamKey, OutputStream] = OrderedDict()
-        self._alarms: list[tuple[float, int, OutputStream]] = []  # heap of the times at which streams become ready
+        # An alarm is the time at which a stream becomes ready. This heap holds (time, tie breaker, stream).
+        self._alarms: list[tuple[float, int, OutputStream]] = []
         self._alarm_of: dict[StreamKey, float] = {}  # the time of each stream's earliest alarm
         self._tie_breakers = count()  # orders alarms with equal times, since streams cannot be compared
         self._has_work = asyncio.Event()  # wakes the pump
@@ -126,6 +131,7 @@ class Outbox:
             reserved = await self._reserve(stream, len(data))
         counted = stream.held + reserved  # what `_held` already includes for this stream
         may_be_due_earlier = stream.add(offset, data, at=at or now_ms(), now=time.monotonic())
+        # `_changed` is needed to reschedule the stream, to trim its tail, or to release reserved space it did not use.
         if may_be_due_earlier or stream.is_full or reserved:
             self._changed(stream, counted)
         else:  # the common case: data is added to a frame that is not due yet
@@ -238,7 +244,7 @@ class Outbox:
         """Update the state of the log send buffer after data was added to or removed from `stream`.
 
         This adjusts the buffer's total size, schedules the stream's next message, and wakes writers that were waiting
-        for space. `held` is the number of bytes that the stream had buffered before the change.
+        for space. `held` is the number of bytes that the total included for this stream before the change.
         """
         if stream.is_full:
             self._bound_tail(stream)
@@ -319,7 +325,7 @@ class Outbox:
             return
         if due <= now:
             self._ready[stream.key] = stream
-        elif due < self._alarm_of.get(stream.key, math.inf):
+        elif due < self._alarm_of.get(stream.key, math.inf):  # the stream has no alarm, or only a later alarm
             self._alarm_of[stream.key] = due
             heapq.heappush(self._alarms, (due, next(self._tie_breakers), stream))
         else:  # an alarm is already set that is early enough

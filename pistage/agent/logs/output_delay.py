@@ -1,7 +1,8 @@
 """Delays a command's output, so that a value in one stream does not overtake its `::add-mask::` line in the other.
 
-No runtime preserves the order between stdout and stderr. A chunk therefore waits until whatever was printed before it
-has had time to arrive.
+A step can print `::add-mask::VALUE` to have VALUE hidden in its log. Suppose that it prints this line to stdout, and
+then VALUE to stderr. No runtime preserves the order between the two streams, so VALUE may arrive first. Each chunk of
+output therefore waits until whatever was printed before it has had time to arrive.
 
 That wait is measured in ticks. While the agent keeps up with the output, one tick passes every `_TICK_S` seconds. Under
 back-pressure or during a flood, elapsed time proves nothing, because the line may sit in a backlog of unread output.
@@ -35,8 +36,10 @@ _HELD_CHUNKS_MAX: Final = 20_000
 class OutputDelay:
     """Withholds chunks for at least `delay_s`, and then sends them in their order of arrival.
 
-    Only a stream that exceeds its limit overtakes the other. `add` and `flush` need a running `send_when_due`, which
-    sends all chunks, so a cancelled writer loses nothing. After a failed send, both raise its error.
+    There is one exception to that order. If too much of one stream is withheld, its oldest chunks are sent early.
+
+    The caller must run `send_when_due` in a background task. That task sends all chunks, so a chunk is not lost if the
+    call of `add` is cancelled. Once a send has failed, `add` and `flush` raise the error of that send.
     """
 
     def __init__(self, delay_s: float) -> None:
@@ -73,7 +76,7 @@ class OutputDelay:
         """Send each chunk once its delay is over, until cancelled or until a send fails."""
         try:
             await run_concurrently(self._count_ticks(), self._send_chunks())
-        except Exception as error:  # the writer raises it, and handles it like that of a direct send
+        except Exception as error:  # `add` and `flush` raise it to their caller
             self._error = error
             self._notify()
 
@@ -82,7 +85,10 @@ class OutputDelay:
             await self._until(self._heads)  # ticks pass only while a chunk is withheld
             await asyncio.sleep(_TICK_S)  # a blocked event loop makes the tick longer
             is_behind = self._received >= _FLOOD_BYTES or any(map(self._is_full, self._held))
-            self._tick += self._received / _TICK_BYTES if is_behind else 1
+            if is_behind:
+                self._tick += self._received / _TICK_BYTES
+            else:
+                self._tick += 1
             self._received = 0
             self._notify()
 
@@ -96,9 +102,13 @@ class OutputDelay:
             self._notify()
 
     def _next_due(self) -> _Chunk | None:
+        """Return the oldest chunk if it is due or was flushed. Otherwise return the first chunk of a full stream."""
         heads = self._heads()
-        if heads and (heads[0].due_tick <= self._tick or heads[0].number < self._flushed):
-            return heads[0]
+        if not heads:
+            return None
+        oldest = heads[0]
+        if oldest.due_tick <= self._tick or oldest.number < self._flushed:
+            return oldest
         return next((chunk for chunk in heads if self._is_full(chunk.stream)), None)
 
     def _heads(self) -> list[_Chunk]:

@@ -120,11 +120,17 @@ def _of_secret(text: str, depth: int) -> set[str]:
         parts |= _of_document(text, _Key.NOTHING, depth - 1) or set()
         for line in text.split("\n"):
             parts |= _of_line(line.strip(), depth - 1)
-        with suppress(ValueError):  # the text is not base64 of UTF-8
-            decoded = base64.b64decode("".join(text.split()), validate=True).decode()
-            if "".join(decoded.split()).isprintable():
-                parts |= _of_secret(decoded, depth - 1)
+        parts |= _of_base64(text, depth - 1)
     return parts
+
+
+def _of_base64(text: str, depth: int) -> set[str]:
+    """If `text` is the base64 encoding of printable text, return the parts of the decoded text. Ignore whitespace."""
+    with suppress(ValueError):  # the text is not base64 of UTF-8
+        decoded = base64.b64decode("".join(text.split()), validate=True).decode()
+        if "".join(decoded.split()).isprintable():
+            return _of_secret(decoded, depth)
+    return set()
 
 
 def _of_document(text: str, key: _Key, depth: int) -> set[str] | None:
@@ -187,20 +193,37 @@ def _of_line(line: str, depth: int) -> set[str]:
         value = _unquoted(field["value"])
         parts |= _of_field(_Key.SETTING, field["key"], depth=0)  # the name itself may be a token
         parts |= _of_field(key, value, depth)
-        if "\\" in value:  # dotenv and TOML use JSON's escapes
-            with suppress(ValueError):  # also raised for a lone surrogate
-                unescaped = json.loads(f'"{value}"').encode().decode()
-                parts |= _of_field(key, unescaped, depth)
-        # A password such as `ada=swordfish` cannot be distinguished from a setting such as `tier=frontend`. The whole
-        # line is therefore masked. Its value is not masked on its own, because the word may occur in unrelated output.
-        may_be_password = key is _Key.NOTHING and len(value) >= limits.MASK_CHARS_MIN and bool(_WORDS.fullmatch(value))
-        is_ordinary = not may_be_password
-    elif item := _ITEM.fullmatch(line):
-        yaml_item, json_item = item.groups()
-        is_ordinary = _WORDS.fullmatch(_unquoted(yaml_item or json_item or "")) is not None
+        parts |= _of_unescaped_field(key, value, depth)
+        is_ordinary = not _may_be_user_and_password(key, value)
     else:
-        is_ordinary = False
+        is_ordinary = _is_ordinary_list_item(line)
     return set() if is_ordinary and not parts else {line, *parts}
+
+
+def _of_unescaped_field(key: _Key, value: str, depth: int) -> set[str]:
+    """If `value` has backslash escapes, return the parts of the decoded value. Dotenv and TOML use JSON's escapes."""
+    if "\\" in value:
+        with suppress(ValueError):  # an escape is invalid, or `encode` has met a lone surrogate
+            unescaped = json.loads(f'"{value}"').encode().decode()
+            return _of_field(key, unescaped, depth)
+    return set()
+
+
+def _may_be_user_and_password(key: _Key, value: str) -> bool:
+    """Return whether a field may be a login such as `ada=swordfish`, which looks just like `tier=frontend`.
+
+    The whole line is then masked. The value is not masked on its own, because the word may occur in unrelated output.
+    """
+    return key is _Key.NOTHING and len(value) >= limits.MASK_CHARS_MIN and bool(_WORDS.fullmatch(value))
+
+
+def _is_ordinary_list_item(line: str) -> bool:
+    """Return whether the line is a list item with only a few plain words, such as `- staging`."""
+    item = _ITEM.fullmatch(line)
+    if item is None:
+        return False
+    yaml_item, json_item = item.groups()
+    return _WORDS.fullmatch(_unquoted(yaml_item or json_item or "")) is not None
 
 
 def _field_in(line: str) -> re.Match[str] | None:
@@ -224,19 +247,27 @@ def _of_field(key: _Key, value: str, depth: int) -> set[str]:
         if parts is not None:  # the value is a nested document
             is_sensitive = bool(parts) or key is _Key.SECRET
             return {value, *parts} if is_sensitive else set()
+    return set() if _is_ordinary_value(key, value, depth) else _of_secret(value, depth)
+
+
+def _is_ordinary_value(key: _Key, value: str, depth: int) -> bool:
     if key is _Key.SECRET:
-        is_ordinary = False
-    elif url := _URL.fullmatch(value):
-        url_secrets = _of_url(url)
-        if not url_secrets and url["query"]:
-            # One level finds a pair such as `password=…`. `_of_secret` below unpacks the URL if there is any.
-            url_secrets = _embedded_secrets(url["query"], min(depth, 1))
-        is_ordinary = not url_secrets
-    elif key is _Key.SETTING or _PATH_OR_ADDRESS.fullmatch(value):
-        is_ordinary = _is_name(value)
-    else:
-        is_ordinary = bool(_SHORT_VALUE.fullmatch(value) or _WORDS.fullmatch(value))
-    return set() if is_ordinary else _of_secret(value, depth)
+        return False
+    if url := _URL.fullmatch(value):
+        return not _has_secret(url, depth)
+    if key is _Key.SETTING or _PATH_OR_ADDRESS.fullmatch(value):
+        return _is_name(value)
+    return bool(_SHORT_VALUE.fullmatch(value) or _WORDS.fullmatch(value))
+
+
+def _has_secret(url: re.Match[str], depth: int) -> bool:
+    """Return whether a URL contains a password or a token, or a pair such as `password=…` in its query."""
+    if _of_url(url):
+        return True
+    if not url["query"]:
+        return False
+    # One level of depth is enough to tell whether the query has a secret.
+    return bool(_embedded_secrets(url["query"], min(depth, 1)))
 
 
 def _embedded_secrets(line: str, depth: int) -> set[str]:

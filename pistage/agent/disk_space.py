@@ -38,10 +38,13 @@ _HEADROOM_BYTES = limits.GIB
 #: cache items are not evicted from such a disk.
 _AMPLE_BYTES: Final = limits.GIB
 _RECENT_NS: Final = 600 * 10**9
+_LONG_AGO_NS: Final = 0  # a time of last use that never counts as recent
 _POLL_BUSY_S = 0.1
 _POLL_IDLE_S = 1.0
 _LIST_AGAIN_S: Final = 1.0  # delay before another eviction pass if the last one freed too little
-_CLOSED_MIN_S: Final = 5.0  # limits flapping: reopening admission requires a new session
+#: After a shortage, the agent refuses tasks for at least this long. That limits flapping, which is costly because the
+#: agent must start a new session with the leader each time that it accepts tasks again.
+_CLOSED_MIN_S: Final = 5.0
 _WAIT_MAX_S: Final = 30.0  # the masters revoke an assignment after a minute
 _EVICTIONS_KEPT: Final = 10_000
 
@@ -147,12 +150,16 @@ class Housekeeper:
         """
         self._note_if_low()
         was_agent_disk = not is_said_by_step or self._last_low_ns >= began_ns
-        # A cache without a directory is on a disk that cannot be measured and may be full, so evict in that case too.
-        if not was_agent_disk and all(one.directory for one in self._caches):
+        # A disk that cannot be measured may have been the full one, so evict in that case too.
+        if not was_agent_disk and self._can_measure_all_caches():
             return False
         self._was_full = True
         await self._wait_for_pass()
         return was_agent_disk and any(used_ns < began_ns < evicted_ns for used_ns, evicted_ns in self._evictions)
+
+    def _can_measure_all_caches(self) -> bool:
+        """Return whether every cache has a directory, which is needed to measure its disk."""
+        return all(cache.directory for cache in self._caches)
 
     def _note_if_low(self) -> None:
         if any(disk.free < _AMPLE_BYTES for disk in self._disks()):
@@ -168,31 +175,41 @@ class Housekeeper:
         The disk is measured again before each eviction. Item sizes cannot be summed, because layers and hard links are
         shared.
         """
-
-        def must_shrink(cache: DiskCache, used_ns: int = 0) -> bool:
-            """Return whether to evict an item last used at `used_ns`. The default stands for a very old item."""
-            disk = DiskSpace.measure(cache.directory)
-            if disk is None:
-                return was_full
-            if was_full:
-                return disk.free < 2 * self._goal_of(disk)
-            # Spare recently used items if possible. Otherwise each task would download again what the previous task
-            # used.
-            is_recent = time.time_ns() - used_ns < _RECENT_NS
-            safely_above_minimum = self._minimum_of(disk) + _AMPLE_BYTES // 4
-            is_spared = is_recent and disk.free >= max(_AMPLE_BYTES, safely_above_minimum)
-            return disk.free < self._goal_of(disk) and not is_spared
-
         unused: list[tuple[CachedItem, DiskCache]] = []
-        for cache in filter(must_shrink, self._caches):
+        for cache in self._caches:
+            if not self._must_evict(cache, _LONG_AGO_NS, was_full=was_full):
+                continue  # even the oldest item would stay, so there is no need to list the cache
             with _logged(f"the cache in {cache.directory or 'the engine'}"):
                 unused += [(item, cache) for item in await cache.list_unused()]
         for item, cache in sorted(unused, key=lambda one: one[0].used_ns):
             await asyncio.sleep(0)  # there may be thousands of items
             with _logged(item.name):
-                if must_shrink(cache, item.used_ns) and await item.evict():
+                if self._must_evict(cache, item.used_ns, was_full=was_full) and await item.evict():
                     self._evictions.append((item.used_ns, time.time_ns()))
                     log.info("%s was evicted to free disk space", item.name)
+
+    def _must_evict(self, cache: DiskCache, used_ns: int, *, was_full: bool) -> bool:
+        """Return whether to evict an item of `cache` that was last used at `used_ns`.
+
+        `was_full` means that an attempt has just failed on a full disk. Eviction then aims for twice the goal, and
+        also empties the caches whose disks cannot be measured.
+        """
+        disk = DiskSpace.measure(cache.directory)
+        if disk is None:
+            return was_full
+        if was_full:
+            return disk.free < 2 * self._goal_of(disk)
+        return not self._may_spare(disk, used_ns) and disk.free < self._goal_of(disk)
+
+    def _may_spare(self, disk: DiskSpace, used_ns: int) -> bool:
+        """Return whether an item may stay even if `disk` is below its goal.
+
+        A recently used item stays while the disk has ample space and is safely above its minimum. Otherwise each task
+        would download again what the previous task used.
+        """
+        is_recent = time.time_ns() - used_ns < _RECENT_NS
+        safely_above_minimum = self._minimum_of(disk) + _AMPLE_BYTES // 4
+        return is_recent and disk.free >= max(_AMPLE_BYTES, safely_above_minimum)
 
     def _update_admission(self) -> str:
         """Stop or resume accepting tasks. Return why a disk is below its minimum, or "" if none is."""

@@ -36,9 +36,10 @@ class ArtifactLookalikes:
 
     def __init__(self, transfers: FileTransfers) -> None:
         self._transfers = transfers
+        # Maps an artifact's (bundle, directory) to its root, which lists its blocks, and to its files.
         self._listings: dict[tuple[str, str | None], tuple[BundleRoot, list[BundleEntry]]] = {}
-        self._restored: dict[str, BundleEntry] = {}  # a later artifact replaces the files of an earlier one
-        self._digests: dict[str, Hashable] = {}
+        self._restored: dict[str, BundleEntry] = {}  # by path; a later artifact replaces the files of an earlier one
+        self._digests: dict[str, Hashable] = {}  # by path: a value that identifies the file's contents
 
     async def add(self, bundle: str, directory: str | None) -> None:
         """Read the list of an artifact's files, unless they keep their times."""
@@ -49,10 +50,11 @@ class ArtifactLookalikes:
         self._restored.update((entry.path, entry) for entry in entries)
 
     async def compare(self, bundle: str, directory: str | None) -> None:
-        """Identify the contents of those of an artifact's files that have a lookalike."""
+        """Compute a digest for each file of an artifact that has a lookalike."""
         listing = self._listings.get((bundle, directory))
-        if listing is not None and self._paths:
-            self._digests |= await _fetch_digests(self._transfers, *listing, self._paths)
+        if listing is not None and self._lookalike_paths:
+            root, entries = listing
+            self._digests |= await _fetch_digests(self._transfers, root, entries, self._lookalike_paths)
 
     async def time_offsets(self) -> dict[str, int]:
         """Return the nanoseconds to add to the common time of the artifacts, by workspace path."""
@@ -63,14 +65,19 @@ class ArtifactLookalikes:
         return lookalikes(self._restored.values())
 
     @cached_property
-    def _paths(self) -> set[str]:
+    def _lookalike_paths(self) -> set[str]:
         return {entry.path for group in self._groups for entry in group}
 
 
 async def _fetch_digests(
     transfers: FileTransfers, root: BundleRoot, entries: Sequence[BundleEntry], paths: Container[str]
 ) -> dict[str, Hashable]:
-    """Identify the contents of a bundle's files at `paths`. A block that belongs to one file is not downloaded."""
+    """Return a value that identifies the contents of each file at `paths`: the digests of the file's pieces.
+
+    A piece that fills a whole block has the block's digest, which is already known. Only the blocks that several files
+    share are downloaded, to hash the pieces in them.
+    """
+    # `_pieces_of` is a generator, so its work happens in the thread, when `dict` consumes it.
     files: dict[str, list[_Piece]] = await run_in_thread(dict, _pieces_of(root, entries, paths))
     digests: dict[_Piece, bytes] = {}
     shared: defaultdict[FileBlock, list[_Piece]] = defaultdict(list)

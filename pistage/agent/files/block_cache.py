@@ -3,7 +3,8 @@
 The masters store the originals, so any block may be evicted at any time. The least recently used are evicted first.
 A spare block, which was saved in case a task needs it, counts as older than all others until it is read.
 
-Having a block here grants nothing: an attempt reads only the blocks of the bundles that the masters have named to it.
+All attempts share this cache, but cannot see each other's data through it. An attempt only asks for the blocks of the
+artifacts and caches that the masters have assigned to it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from functools import partial
 from hashlib import sha256
 from itertools import count
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.disk_caches import CachedItem, DiskCache
 from pistage.background import run_in_thread
@@ -33,6 +34,14 @@ _FREE_BYTES_MIN: Final = 1 * limits.GIB
 _TRIM_FRACTION: Final = 0.9  # trim to this fraction of the limit, so that not every new block causes a trim
 _DRAFT: Final = ".new"  # the suffix of a file that is still being written
 _SPARE_AGE_S: Final = 10 * 365 * 86_400.0  # a spare block is backdated by this much, so that it is evicted first
+
+
+class _CachedFile(NamedTuple):
+    """A file in the cache's directory. Sorting puts the least recently used first."""
+
+    used_s: float
+    size: int
+    path: Path
 
 
 class LocalBlockCache:
@@ -56,7 +65,7 @@ class LocalBlockCache:
         return size <= _TRIM_FRACTION * self._bytes_max
 
     def could_spare(self, size: int) -> bool:
-        """Return whether `size` bytes fit into the space that a trim frees."""
+        """Return whether `size` bytes of spare blocks fit into the part of the limit that a trim leaves free."""
         return size <= (1 - _TRIM_FRACTION) * self._bytes_max
 
     def find(self, name: str) -> Path | None:
@@ -71,7 +80,7 @@ class LocalBlockCache:
                     path.unlink()
                     return None
                 self._verified.add(name)
-            os.utime(path)
+            os.utime(path)  # the modification time records the last use
         except OSError:
             return None
         return path
@@ -103,7 +112,7 @@ class LocalBlockCache:
         path = self._directory / block.name
         if block.length > self._bytes_max:
             return
-        if is_spare and path.exists():
+        if is_spare and path.exists():  # rewriting the block as a spare would backdate it
             return
         if block.name in self._verified and self.find(block.name) is not None:
             return
@@ -149,9 +158,13 @@ class LocalBlockCache:
         if not self._directory.exists():
             return []
         return [
-            CachedItem(name=f"block={path.name}", used_ns=int(used_s * 1e9), evict=partial(self._evict, path.name))
-            for used_s, _, path in self._list_files()
-            if path.suffix != _DRAFT
+            CachedItem(
+                name=f"block={file.path.name}",
+                used_ns=int(file.used_s * 1e9),
+                evict=partial(self._evict, file.path.name),
+            )
+            for file in self._list_files()
+            if file.path.suffix != _DRAFT
         ]
 
     async def _evict(self, name: str) -> bool:
@@ -162,27 +175,26 @@ class LocalBlockCache:
         return True
 
     def _measure(self) -> int:
-        return sum(size for _, size, _ in self._list_files())
+        return sum(file.size for file in self._list_files())
 
-    def _list_files(self) -> list[tuple[float, int, Path]]:
-        """Return the time of last use in seconds, the size and the path of each file in the cache."""
+    def _list_files(self) -> list[_CachedFile]:
         files = []
         for path in self._directory.iterdir():
             try:
                 status = path.stat()
             except FileNotFoundError:
                 continue
-            files.append((status.st_mtime, status.st_size, path))
+            files.append(_CachedFile(used_s=status.st_mtime, size=status.st_size, path=path))
         return files
 
     def _trim(self) -> int:
         """Shrink the disk cache by deleting its least recently used data. Return the remaining size in bytes."""
         files = sorted(self._list_files())
-        size = sum(length for _, length, _ in files)
-        for _, length, path in files:
+        size = sum(file.size for file in files)
+        for file in files:
             if size <= _TRIM_FRACTION * self._bytes_max:
                 break
-            path.unlink(missing_ok=True)
-            self._verified.discard(path.name)
-            size -= length
+            file.path.unlink(missing_ok=True)
+            self._verified.discard(file.path.name)
+            size -= file.size
         return size

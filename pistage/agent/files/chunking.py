@@ -13,8 +13,8 @@ from typing import Final
 from pistage.core import limits
 from pistage.wire.bundles import BLOCK_BYTES_MAX, BundleEntry, pack_entries
 
-# Small blocks make a change cheap to upload, but each block costs a request, a sync and a row in the root. A large
-# cache therefore gets larger blocks.
+# The possible average block lengths. Small blocks make a change cheap to upload, but each block costs a request, a disk
+# sync and an entry in the bundle's list of blocks. A large cache therefore gets larger blocks.
 _AVERAGES: Final = (256 * limits.KIB, limits.MIB, BLOCK_BYTES_MAX)
 _BLOCKS_MAX: Final = 2_048  # with more blocks than this, the next average applies
 _INDEX_ENTRIES: Final = 512  # the average number of entries in a block of a cache's index
@@ -49,9 +49,11 @@ def block_lengths(sizes: Iterable[int], *, most: int = BLOCK_BYTES_MAX) -> Itera
 def lengths_by_path(entries: Sequence[BundleEntry], averages: Sequence[int] = _AVERAGES) -> list[int]:
     """Return block lengths like `block_lengths`, but let the paths of the files decide where a block ends.
 
-    Once a block has reached half the average length, it ends after each further file with the probability
-    `file size / half the average`. A hash of the file's path takes the place of a random number, so the same files end
-    blocks every time. Adding or removing files therefore changes only the blocks around them.
+    The same files then end blocks every time. Adding or removing a file therefore changes only the blocks around it,
+    and the other blocks need not be uploaded again.
+
+    A block first grows to half the average length. From then on, it ends after a file for which `_may_end_block`
+    holds, which takes about another half.
 
     The average length is the first of `averages` that needs at most `_BLOCKS_MAX` blocks, or else the last.
     """
@@ -61,16 +63,17 @@ def lengths_by_path(entries: Sequence[BundleEntry], averages: Sequence[int] = _A
     groups: list[list[int]] = [[]]  # the file sizes between two block boundaries; the last group is still growing
     length = 0
     for entry in entries:
-        if entry.size >= half:  # a large file often changes alone
-            groups += [[entry.size], []]
+        if entry.size >= half:  # a large file often changes alone, so it gets a group of its own
+            groups.append([entry.size])
+            groups.append([])
             length = 0
         elif entry.size:
             groups[-1].append(entry.size)
             length += entry.size
-            if length >= half and _hash_below(entry.path, half) < entry.size:
+            if length >= half and _may_end_block(entry, half):
                 groups.append([])
                 length = 0
-    return [length for sizes in groups for length in block_lengths(sizes)]
+    return [block_length for sizes in groups for block_length in block_lengths(sizes)]
 
 
 def index_by_path(entries: Sequence[BundleEntry]) -> Iterator[bytes]:
@@ -106,6 +109,15 @@ async def regrouped(pieces: AsyncGenerator[bytes | bytearray], lengths: Sequence
                 rest += await anext(pieces)
             yield rest[:length]
             del rest[:length]
+
+
+def _may_end_block(entry: BundleEntry, interval_bytes: int) -> bool:
+    """Choose about one file in every `interval_bytes` bytes of contents, and the same files every time.
+
+    For example, with an interval of 128 KiB, a file of 32 KiB has a chance of one in four. A hash of the file's path
+    takes the place of a random number.
+    """
+    return _hash_below(entry.path, interval_bytes) < entry.size
 
 
 def _hash_below(path: str, count: int) -> int:

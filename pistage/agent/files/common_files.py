@@ -1,6 +1,8 @@
 """Finds and writes the files that the artifacts of all jobs of a matrix have in common.
 
-A job gets only these files if no job that stored the artifact has its matrix values.
+A matrix runs one task as several jobs, such as one for each `os`. A job normally gets the artifact of the job with the
+same values. If there is no such job, for example because nothing was built for `os: windows`, the job gets only the
+files that all of the artifacts contain.
 """
 
 from __future__ import annotations
@@ -12,7 +14,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 
 def common_paths(listings: Sequence[Sequence[BundleEntry]]) -> set[str]:
-    """Return the paths that are in each of `listings`, or none if they share only directories."""
+    """Return the paths that are in each of `listings`, or an empty set if they share only directories."""
     paths = set.intersection(*({entry.path for entry in entries} for entries in listings))
     has_file = any(entry.path in paths and entry.kind is not FileKind.DIRECTORY for entry in listings[0])
     return paths if has_file else set()

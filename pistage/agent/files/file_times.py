@@ -23,13 +23,16 @@ _OFFSET_MAX_NS: Final = 1_000_000
 def checkout_time_ns(now_ns: int) -> int:
     """Return the time for the files of a checkout, which is near the start of the current second.
 
-    The clock of a file system can lag behind the agent's, and what a step writes must not seem older than its sources.
-    The current fraction of a second is divided by 1,000 and not dropped, so that two checkouts in the same second get
-    different times. Adding `_OFFSET_MAX_NS` keeps the files with negative `time_offsets` in that second too.
-    For example, 12.5 s becomes 12.0015 s.
+    The time is moved back because the clock of a file system can lag behind the agent's, and a file that a step writes
+    must not seem older than its sources. For example, 12.5 s becomes 12 s + 0.001 s + 0.0005 s.
     """
     fraction_ns = now_ns % SECOND_NS
-    return now_ns - fraction_ns + _OFFSET_MAX_NS + fraction_ns // 1_000
+    second_start_ns = now_ns - fraction_ns
+    # The margin keeps a file inside this second even if `time_offsets` makes the file older.
+    margin_ns = _OFFSET_MAX_NS
+    # A thousandth of the fraction is kept, so that two checkouts in the same second get different times.
+    shrunk_fraction_ns = fraction_ns // 1_000
+    return second_start_ns + margin_ns + shrunk_fraction_ns
 
 
 def lookalikes(entries: Iterable[BundleEntry]) -> list[list[BundleEntry]]:
@@ -43,12 +46,16 @@ def lookalikes(entries: Iterable[BundleEntry]) -> list[list[BundleEntry]]:
 
 
 def time_offsets(groups: Iterable[Sequence[BundleEntry]], digests: Mapping[str, Hashable]) -> dict[str, int]:
-    """Return the nanoseconds to add to the times of some `lookalikes`, by path, so that different files get different
-    times. `digests` identifies the contents of each.
+    """Return the nanoseconds to add to file times, by path, so that files with different contents get different times.
 
-    The first file of a group and its copies keep their time. The directories of the other files are numbered from 1,
-    and each such file becomes newer by its directory's number of nanoseconds.
-    The sources of Autotools become older instead, or `make` would regenerate the committed files that depend on them.
+    `groups` is the result of `lookalikes`, and `digests` identifies the contents of each file, by path.
+
+    The first file of a group keeps its time, and so does every file with the same contents. The other files move. Their
+    directories are numbered from 1, and a file moves by the number of its directory. For example, if `a/VERSION`,
+    `b/VERSION` and `c/VERSION` all differ, the result is `{"b/VERSION": 1, "c/VERSION": 2}`.
+
+    Autotools sources, such as `Makefile.am`, get a negative offset. If they became newer, `make` would regenerate the
+    committed files that depend on them.
     """
     moved: list[str] = []
     for group in groups:

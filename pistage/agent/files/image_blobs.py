@@ -1,7 +1,8 @@
 """Moves the blobs of built images and layer caches between the agent's disk and the masters.
 
-Their bundles have a file for each blob, which is named by its digest and has blocks of its own. A blob is therefore
-downloaded only when it is needed, and a new bundle can include a stored blob without a transfer.
+A blob is one part of an image: a layer, a configuration or a manifest. The masters store blobs in a "bundle", which is
+a list of files whose contents are split into blocks. Each blob is one file, named by its digest, and shares no block
+with another. A blob can therefore be downloaded alone, and a new bundle can include a stored blob without a transfer.
 
 A bundle's labels are stored as symbolic links: the link's path is the label's name, and its target is the value.
 """
@@ -26,8 +27,8 @@ _BLOBS_MAX: Final = 10_000  # that one attempt may receive or store
 class ImageBlobs:
     """The blobs that one attempt may read: those that it has received, and those of the bundles that it has opened.
 
-    `local` is shared with other attempts, so having a file there grants nothing. Methods raise ExecutionError,
-    RegistryError or OSError.
+    `local` is the store of blobs on the agent's disk. Other attempts share it, so this attempt may read a blob only if
+    the blob is listed in `sizes`. Methods raise ExecutionError, RegistryError or OSError.
     """
 
     def __init__(self, transfers: FileTransfers, local: ScopedBlobs) -> None:
@@ -60,7 +61,7 @@ class ImageBlobs:
         await self.receive(lambda write: write(content))
 
     async def has(self, digest: str) -> bool:
-        """Return whether `store` can do without receiving the blob again."""
+        """Return whether the attempt knows the blob, and the blob is still on the agent's disk or on the masters."""
         return digest in self.sizes and (self.local.size_of(digest) is not None or await self._is_stored(digest))
 
     async def download(self, digest: str) -> None:
@@ -81,11 +82,12 @@ class ImageBlobs:
     async def parts_of(self, digest: str) -> dict[str, int]:
         """Return the sizes of a manifest and of all that it refers to, for every platform, keyed by digest."""
         parts = {digest}
-        manifests = [digest]
-        while manifests:
-            manifest = read_document(ImageManifest, "its manifest", await self.read(manifests.pop()))
-            manifests += {one.digest for one in manifest.manifests or ()} - parts
-            parts.update(manifests)
+        unread_manifests = [digest]
+        while unread_manifests:
+            manifest = read_document(ImageManifest, "its manifest", await self.read(unread_manifests.pop()))
+            platform_manifests = {child.digest for child in manifest.manifests or ()}
+            unread_manifests.extend(platform_manifests - parts)
+            parts.update(platform_manifests)
             blobs = (manifest.config, *(manifest.layers or ()))
             parts.update(blob.digest for blob in blobs if blob)
             if missing := parts - self.sizes.keys():

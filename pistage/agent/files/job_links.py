@@ -15,7 +15,10 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 
 async def add_job_links(links: dict[str, BundleEntry], received: Iterable[StoredFiles], tree: FileTree) -> None:
-    """Add a link for each alias to the `links` to create, unless its path is taken there or in the workspace `tree`."""
+    """Add the links for the aliases of `received` to `links`, which has the links to create, by path.
+
+    A link is left out if its path is already in `links`, or exists in the workspace `tree`.
+    """
     aliased = (files for files in received if files.alias)
     wanted = {link.path: link for files in aliased for link in _links_to(files)}
     if not wanted:
@@ -27,7 +30,11 @@ async def add_job_links(links: dict[str, BundleEntry], received: Iterable[Stored
 
 
 def _links_to(files: StoredFiles) -> Iterator[BundleEntry]:
-    """Yield a link for each level at which the alias differs from the directory. Nested matrices have several."""
+    """Yield a link for each path component in which the alias differs from the directory.
+
+    The directory `out/%2ENET8` with the alias `out/.NET8` gives the link `out/.NET8 -> %2ENET8`. With nested matrices,
+    several components may differ.
+    """
     names = posixpath.normpath(files.directory).split("/")
     for depth, alias in enumerate(posixpath.normpath(files.alias).split("/")):
         if alias != names[depth]:

@@ -22,10 +22,13 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 
 def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | None:
-    """Return a symbolic link's target as a relative path, or None if it is outside the workspace directory `top`.
+    """Return a symbolic link's target as a relative path, or None if the target is outside `top`.
 
-    A relative link still works when `top` is extracted elsewhere. `names` lists the absolute paths at which the
-    workspace is visible, for resolving an absolute target.
+    `top` is the directory in the workspace that contains the link, or "" for the whole workspace. `names` lists the
+    absolute paths at which the workspace is visible.
+
+    For example, with the `top` "app" and the name "/work", the link `app/bin/x -> /work/app/lib/x` gets the target
+    `../lib/x`. That target still works when `top` is extracted elsewhere.
     """
     path = link.path[len(top) :].strip("/")
     if not link.target.startswith("/"):
@@ -34,7 +37,8 @@ def inner_target(link: BundleEntry, top: str, names: Sequence[str]) -> str | Non
         absolute_top = posixpath.join(workspace, top).rstrip("/")
         if f"{link.target}/".startswith(f"{absolute_top}/") and ".." not in link.target.split("/"):
             target_in_top = link.target[len(absolute_top) :].strip("/")
-            return posixpath.relpath(f"/{target_in_top}", f"/{posixpath.dirname(path)}")
+            # The leading slashes keep `relpath` from consulting the current directory.
+            return posixpath.relpath(f"/{target_in_top}", start=f"/{posixpath.dirname(path)}")
     return None
 
 
@@ -50,31 +54,37 @@ def outer_target(link: BundleEntry, names: Sequence[str]) -> str | None:
     if not link.target.startswith("/"):
         reached = posixpath.normpath(posixpath.join(posixpath.dirname(link.path), link.target))
         return None if leaves(reached) else link.target
-    name = max((name for name in names if f"{link.target}/".startswith(f"{name}/")), key=len, default=None)
-    return link.target if name is None else WORKSPACE + link.target.removeprefix(name)
+    containing = [name for name in names if f"{link.target}/".startswith(f"{name}/")]
+    if not containing:
+        return link.target
+    return WORKSPACE + link.target.removeprefix(max(containing, key=len))
 
 
 async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on_host: bool) -> dict[str, list[str]]:
-    """Create links in the workspace `tree`. Return the paths of the omitted ones, by a clause that gives the reason."""
-    paths = {link.path for link in links if link.path.isprintable()}  # Docker's API cannot query non-UTF-8 paths
-    with_parents = {part for path in paths for part in way_to(path)}
-    found = {one.path: one for one in await tree.look_at(sorted(with_parents))}
-    directories = {path: one.mode for path, one in found.items() if one.kind is FileKind.DIRECTORY}
-    non_directories = (paths | found.keys()) - directories.keys()  # including the links that are about to be created
+    """Create links in the workspace `tree`, and return the paths of the links that were omitted, grouped by reason.
+
+    A reason completes the phrase "links that …", as in `{"would replace a directory": ["lib"]}`.
+    """
+    printable = {link.path for link in links if link.path.isprintable()}  # Docker's API cannot query non-UTF-8 paths
+    with_parents = {part for path in printable for part in way_to(path)}  # `a/b` gives `a` and `a/b`
+    existing = {one.path: one for one in await tree.look_at(sorted(with_parents))}
+    directory_modes = {path: one.mode for path, one in existing.items() if one.kind is FileKind.DIRECTORY}
+    # These are the existing files and links, and the links that are about to be created.
+    non_directories = (printable | existing.keys()) - directory_modes.keys()
     kept = []
     omitted = dict[str, list[str]]()
     for link in links:
         parent = posixpath.dirname(link.path)
-        target = inner_target(link, "", (WORKSPACE,)) if is_on_host else outer_target(link, ())
+        target = inner_target(link, top="", names=(WORKSPACE,)) if is_on_host else outer_target(link, names=())
         is_below_non_directory = any(prefix in non_directories for prefix in way_to(parent))
-        is_parent_read_only = parent in directories and not directories[parent] & S_IWUSR
+        is_parent_read_only = parent in directory_modes and not directory_modes[parent] & S_IWUSR
         if target is None and _has_inner_dots(link):
             reason = "have .. after a name"
         elif target is None:
             reason = "point outside the workspace"
-        elif link.path not in paths:
+        elif link.path not in printable:
             reason = "have unprintable names"
-        elif link.path in directories:
+        elif link.path in directory_modes:
             reason = "would replace a directory"
         elif is_below_non_directory or is_parent_read_only:
             reason = "are below a link, a file or a read-only directory"
@@ -89,7 +99,7 @@ async def restore_links(tree: FileTree, links: Collection[BundleEntry], *, is_on
 
 def _has_inner_dots(link: BundleEntry) -> bool:
     """Return whether a rejected link is relative and seems to stay in the workspace, as `a/../b` does."""
-    return not link.target.startswith("/") and outer_target(link, ()) is not None
+    return not link.target.startswith("/") and outer_target(link, names=()) is not None
 
 
 async def no_contents() -> AsyncIterator[bytes]:

@@ -1,7 +1,11 @@
 """A copy-on-write workspace: a subdirectory of an overlayfs whose lower layer has all unpacked trees.
 
-Containers see only that subdirectory. The agent provides a tree by renaming its directories into it, which copies no
-file. Steps may be running by then, so no path in the workspace is opened through a symbolic link. All calls block.
+A "tree" is an artifact, cache or other set of files that the agent keeps unpacked on its disk. The root of the overlay
+has one directory for each tree, and the directory `workspace`. Containers see only `workspace`. To give a task a tree,
+the agent renames the tree's files and directories into `workspace`. This copies no data, and leaves the lower layer
+unchanged for other tasks.
+
+Steps may already be running, so no path in the workspace is opened through a symbolic link. All calls block.
 """
 
 from __future__ import annotations
@@ -31,13 +35,16 @@ _MOVES_MAX: Final = 2_000  # a rename costs more than writing a small file
 class TreeMoves(Frozen):
     """How a tree enters a workspace. Paths are relative to the workspace."""
 
-    renamed: list[str] = field(default_factory=list)
-    merged: list[str] = field(default_factory=list)  # directories that both have, parents first
-    existing: dict[str, Inode] = field(default_factory=dict)  # what is merged or replaced
+    renamed: list[str] = field(default_factory=list)  # files and whole directories that move into the workspace
+    merged: list[str] = field(default_factory=list)  # directories that the workspace has too, parents first
+    existing: dict[str, Inode] = field(default_factory=dict)  # the workspace's paths that are merged or replaced
 
 
 def may_mount() -> bool:
-    """Return whether this process may try a mount that survives its restart, and needs no SELinux label."""
+    """Return whether the agent should try to mount overlays.
+
+    It must run as root on Linux without SELinux, and its mounts must survive a restart of the agent.
+    """
     if not platforms.IS_LINUX or os.geteuid() != 0 or Path("/sys/fs/selinux/enforce").exists():
         return False
     try:
@@ -69,7 +76,7 @@ class WorkspaceOverlay:
         os.chown(scratch / "upper" / _WORKSPACE, status.st_uid, status.st_gid)
         (scratch / "upper" / _WORKSPACE).chmod(stat.S_IMODE(status.st_mode))
         self._descriptor = _mount(lower, scratch, target)
-        self._root = Path(f"/proc/self/fd/{self._descriptor}")
+        self._root = Path(f"/proc/self/fd/{self._descriptor}")  # the overlay's root has no other path: see `_mount`
         self._places = [MappedDirectory(directory=self._root / _WORKSPACE)]
 
     def close(self) -> None:
@@ -92,7 +99,10 @@ class WorkspaceOverlay:
         return status.st_uid, status.st_gid
 
     def move_directory(self, tree: UnpackedTree, path: str) -> None:
-        """Rename a tree's directory with the base name of `path` to that path in the workspace, at most once."""
+        """Move one top-level directory of `tree` to `path` in the workspace. Each directory can be moved only once.
+
+        The base name of `path` selects the directory: the path `app/.git` moves the tree's `.git`.
+        """
         with OpenDirectories(self._places) as directories:
             parent_fd, name = directories.above(path)
             os.rename(self._root / tree.directory.name / name, name, dst_dir_fd=parent_fd)
@@ -111,7 +121,7 @@ class WorkspaceOverlay:
                 except FileNotFoundError:
                     moves.renamed.append(path)
                     continue
-                moves.existing[path] = Inode(old.st_ino, old.st_uid, old.st_gid, *divmod(old.st_ctime_ns, 10**9))
+                moves.existing[path] = _inode_of(old)
                 mode = (tree.directory / path).lstat().st_mode
                 if stat.S_ISREG(mode) and stat.S_ISREG(old.st_mode):
                     moves.renamed.append(path)
@@ -135,8 +145,9 @@ class WorkspaceOverlay:
             for parent, inner, files in os.walk(source):
                 for name in (*inner, *files):
                     _touch(source, posixpath.join(parent, name), mtime_ns, offsets_ns or {})
-        for path in tree.implied:
+        for path in tree.implied:  # parent directories for which the tree has no stored time or mode
             os.utime(source / path, ns=(now_ns, now_ns))
+        # A merged directory gets the tree's mode and time. Read them now, because the renames change the time.
         merged_statuses = {path: (source / path).lstat() for path in moves.merged if path not in tree.implied}
         with OpenDirectories(self._places) as directories:
             for path in moves.renamed:
@@ -153,8 +164,16 @@ def _touch(source: Path, file: str, mtime_ns: int, offsets_ns: Mapping[str, int]
     os.utime(file, ns=(mtime_ns, mtime_ns), follow_symlinks=False)
 
 
+def _inode_of(status: os.stat_result) -> Inode:
+    ctime_s, ctime_fraction_ns = divmod(status.st_ctime_ns, 10**9)
+    return Inode(status.st_ino, status.st_uid, status.st_gid, ctime_s, ctime_fraction_ns)
+
+
 def _mount_ids(process: str) -> set[bytes]:
-    """Return ids that no other mount namespace has. Unlike the link `ns/mnt`, they need no right to trace a process."""
+    """Return the ids of the mounts that a process sees. Only processes in the same mount namespace share an id.
+
+    The link `/proc/PID/ns/mnt` would name the namespace directly, but reading it needs the right to trace the process.
+    """
     return {line.partition(b" ")[0] for line in Path(f"/proc/{process}/mountinfo").read_bytes().splitlines()}
 
 
@@ -165,7 +184,10 @@ def _is_plain_directory(status: os.stat_result, owner: tuple[int, int]) -> bool:
 
 
 def _mount(lower: Path, scratch: Path, target: Path) -> int:
-    """Return the overlay's open root directory, to which no path leads."""
+    """Mount the overlay, bind its workspace directory to `target`, and return a descriptor of the overlay's root.
+
+    The root is unmounted again before this returns. From then on, the trees in it are reachable only by the descriptor.
+    """
     merged = scratch / "merged"
     mounts.overlay(merged, f"lowerdir={lower},upperdir={scratch}/upper,workdir={scratch}/work,{_OPTIONS}")
     try:

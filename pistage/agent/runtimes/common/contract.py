@@ -1,4 +1,9 @@
-"""The interfaces of every runtime (`Runtime`, `Executor`, `RunningCommand`), and their errors and values."""
+"""The interfaces of every runtime (`Runtime`, `Executor`, `RunningCommand`), and their errors and values.
+
+A runtime, such as Docker, creates one `Executor` for each attempt, which is one execution of a task. The executor
+starts the commands of the task's steps, and returns a `RunningCommand` for each. A `Context` describes one container
+in which steps run. The journal is the agent's record on disk, from which it resumes attempts after a restart.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,8 @@ from pistage.wire.secrets import RegistryLogin
 SETS_BIND_PATHS = "`pistage dev --bind-paths DIR`, or PISTAGE_BIND_PATHS without a server"
 #: The path at which steps, services and package installers find the agent's CA bundle.
 CA_BUNDLE = "/pistage/ca-bundle.pem"
-#: Marks a step or service that gets a password from the agent's defaults. The masters are never asked for it.
+#: A placeholder secret. It marks a step or service that gets a password from the agent's own settings, so the agent
+#: never requests this secret from the masters.
 AGENT_PASSWORD = StepSecret(name="step_defaults", variable="")
 STDOUT = 1
 STDERR = 2
@@ -143,8 +149,10 @@ class StepCommand(Frozen, not_compared="launch"):
     variables_of: str = ""  # id of the step whose directory is PISTAGE_ENV, or ""
     variables: Path | None = None  # sandbox only: the directory mounted as PISTAGE_ENV
     summary_of: str = ""  # id of the step whose file is PISTAGE_SUMMARY, or ""
-    wrapper: tuple[str, ...] = ()  # supervised containers only: the words that precede the command line
-    # The shell reads the script from a file in memory, as descriptor 9. If set, it stays open for the script.
+    # Arguments to put before the command line. They apply only in containers that run Pistage's step supervisor.
+    wrapper: tuple[str, ...] = ()
+    # The shell may read `script` from a file in memory, through descriptor 9, which it normally closes before the
+    # script runs. If this flag is set, the descriptor stays open, so that the script can use that file itself.
     reuses_script_file: bool = False
     launch: LaunchGate = field(default_factory=LaunchGate)
 
@@ -428,7 +436,10 @@ class EngineContainer(Protocol):
 
 @runtime_checkable
 class EngineHost(Protocol):
-    """An `Executor` that can run a private engine; see `private_engine`. Its `kill` and `close` include the engine."""
+    """An `Executor` that can run a private engine: a Docker daemon for one attempt's `build` and `docker: true` steps.
+
+    The executor's `kill` and `close` methods also apply to that engine.
+    """
 
     def private_engine(self) -> EngineContainer:
         """Return the container of the task's private engine, without starting it."""
@@ -436,7 +447,10 @@ class EngineHost(Protocol):
 
 @runtime_checkable
 class WorkspaceHost(Protocol):
-    """An `Executor` whose workspace may be a local directory. Its runtime unmounts whatever is mounted there."""
+    """An `Executor` whose workspace may be a directory on the agent's machine.
+
+    The agent may mount files on that directory. The runtime is responsible for unmounting them.
+    """
 
     async def workspace_directory(self) -> Path | None:
         """Return the directory, or None if it is not on this machine. Call this after `prepare`."""
@@ -444,12 +458,15 @@ class WorkspaceHost(Protocol):
 
 @runtime_checkable
 class ToolsHost(Protocol):
-    """An `Executor` whose containers may have a local directory as /pistage. Its runtime unmounts what is there."""
+    """An `Executor` that can give a container a directory of the agent's machine as /pistage, where its tools are.
+
+    The agent may mount files on that directory. The runtime is responsible for unmounting them.
+    """
 
     async def tools_directory(self, context: Context) -> Path | None:
         """Create the directory, and return it if it is on this machine. Call this after `prepare`.
 
-        The container gets the directory if the journal has `TOOLS_MOUNT` for it.
+        The container gets the directory only if the caller then writes the journal key `TOOLS_MOUNT + context.id`.
         """
 
     async def image_id(self, context: Context) -> str:

@@ -59,7 +59,7 @@ class FileTree(ReadableFiles, Protocol):
         """List the files, directories and links that match the path patterns in `selection`."""
 
     async def fingerprint(self, selection: Selection) -> str:
-        """Return `fingerprint_of` the entries that `find` would list, which may be much faster than listing them."""
+        """Return the hash that `fingerprint_of` would compute from the result of `find`, but possibly much faster."""
 
     async def look_at(self, paths: Sequence[str]) -> Sequence[BundleEntry]:
         """Return the metadata of the file, directory or link at each of `paths`.
@@ -77,13 +77,15 @@ class FileTree(ReadableFiles, Protocol):
 def fingerprint_of(entries: Iterable[BundleEntry]) -> str:
     """Hash the paths, modes, sizes and times of files, and the targets of links. Directories are ignored.
 
-    A listed file also has its change time, which reveals an edit that keeps the size and the modification time.
+    If an entry has an `inode`, the file's change time (ctime) is hashed too. That reveals an edit that keeps both the
+    size and the modification time.
     """
     lines = []
     for entry in entries:
         if entry.kind is FileKind.LINK:
             lines.append(f"{entry.path}\0\0{entry.target}")
         elif entry.kind is not FileKind.DIRECTORY:
+            # A file's line has its path, a NUL byte, and then its mode, size and modification time in hexadecimal.
             seconds, nanoseconds = divmod(entry.mtime_ns, 1_000_000_000)
             line = "%s\0%03x %x %x %x" % (entry.path, entry.mode, entry.size, seconds, nanoseconds)  # noqa: UP031 - faster
             if entry.inode:

@@ -76,7 +76,8 @@ class ImageQueryResponder:
 async def _add_tag(found: dict[str, ResolvedTag], resolver: TagResolver, asked: AskImages, name: str) -> None:
     """Resolve the image `name`, and store the result in `found`.
 
-    `asked.tags` lists the names that are known to be in a registry. Only those are looked up if the agent lacks them.
+    If the agent does not have the image, the registry is asked only if `name` is in `asked.tags`. That field lists the
+    images that are known to exist in a registry.
     """
 
     async def find_auth() -> RegistryAuth | None:

@@ -1,4 +1,8 @@
-"""The agent's layer caches: data roots of private engines that outlive their attempts."""
+"""The agent's layer caches, which let a task's image builds reuse the layers of earlier builds.
+
+An attempt that builds images runs a Docker engine of its own. A layer cache is that engine's data directory (its data
+root), which is kept after the attempt ends, so that the engine of a later attempt can start with it.
+"""
 
 from __future__ import annotations
 
@@ -39,14 +43,16 @@ class _CacheUse(Frozen):
 class LayerCaches:
     """Assigns layer caches to attempts, and evicts those that are not in use.
 
-    Each cache owner has separate caches. An engine cannot share its data root, so concurrent attempts of one owner get
-    different ones. The `remove` callback deletes the cache with a given name, and returns False if it is still in use.
+    Each cache belongs to an owner: the group of tasks that may share caches, such as those of one pipeline. Two engines
+    cannot use one data root at once, so concurrent attempts of one owner get different caches. The `remove` callback
+    deletes the cache with a given name, and returns False if it is still in use.
 
     `assign.layer_cache` is a digest of the owner, or "" if the attempt gets no cache. A cache's name is that digest and
     a random suffix, such as `9f2c...-1a2b3c4d`.
 
-    Each cache has a marker file in `root` that names the task that used it last. The marker is empty during an attempt,
-    and stays empty after a debug shell or a reboot. A released cache with an empty marker is never used again.
+    Each cache has a marker file in `root`. `acquire` empties the marker, and `release` writes the task's name into it.
+    If a user had a debug shell or the machine rebooted in between, `release` leaves the marker empty. The cache is then
+    never used again.
     """
 
     def __init__(self, root: Path, remove: Callable[[str], Awaitable[bool]]) -> None:
@@ -69,14 +75,12 @@ class LayerCaches:
         has_owner = assign.layer_cache.isalnum()  # also keeps path separators out of the marker's name
         if not has_owner or assign.attempt_id in self._uses:
             return str(notebook.read(_NOTE) or "")
-        for attempt_id, use in list(self._uses.items()):
-            if use.name.startswith(assign.layer_cache) and attempt_id in self._releases:
-                await wait_at_most(self._releases[attempt_id], _RELEASE_S)
+        await self._wait_for_expected_releases(assign.layer_cache)
         try:
             await self._prune()
             name = self._choose(assign)
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with (self._root / name).open("w") as marker:
+            with (self._root / name).open("w") as marker:  # create the marker, or empty it
                 platforms.sync_file(marker.fileno())
         except OSError:  # a cache without a marker would never be evicted
             return ""
@@ -84,21 +88,29 @@ class LayerCaches:
         self.resume(assign, notebook)
         return name
 
+    async def _wait_for_expected_releases(self, owner_digest: str) -> None:
+        """Wait a while for the owner's attempts that are being removed, so that their caches can be used again."""
+        for attempt_id, use in list(self._uses.items()):
+            if use.name.startswith(owner_digest) and attempt_id in self._releases:
+                await wait_at_most(self._releases[attempt_id], _RELEASE_S)
+
     async def _prune(self) -> None:
         """Evict the caches that must not be used again, and the least recently used ones above the limit."""
         stats = {marker: marker.stat() for marker in self._unused()}
         newest_first = sorted(stats, key=lambda marker: -stats[marker].st_mtime_ns)
         for rank, marker in enumerate(newest_first):
-            if rank >= limits.LAYER_CACHES_MAX or stats[marker].st_size == 0:
+            has_empty_marker = stats[marker].st_size == 0
+            if rank >= limits.LAYER_CACHES_MAX or has_empty_marker:
                 await self._evict(marker.name)
 
     def _choose(self, assign: Assign) -> str:
         """Return the free cache that the same task used last, or else any of the owner's, or else a new one."""
-        tasks = {one.name: one.read_text() for one in self._unused() if one.name.startswith(f"{assign.layer_cache}-")}
-        usable = [name for name, task in tasks.items() if task]
+        markers = [marker for marker in self._unused() if marker.name.startswith(f"{assign.layer_cache}-")]
+        last_task_of = {marker.name: marker.read_text() for marker in markers}
+        usable = [name for name, task in last_task_of.items() if task]  # an empty marker forbids further use
         if not usable:
             return f"{assign.layer_cache}-{os.urandom(4).hex()}"
-        of_same_task = [name for name in usable if tasks[name] == assign.task.name]
+        of_same_task = [name for name in usable if last_task_of[name] == assign.task.name]
         return min(of_same_task) if of_same_task else min(usable)
 
     def expect_release(self, attempt_id: str) -> None:

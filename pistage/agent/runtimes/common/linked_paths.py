@@ -62,19 +62,7 @@ class LinkedTree:
         for _ in range(_LINKS_IN_A_ROW_MAX):
             if not waiting:
                 return
-            seen = await self._tree.look_at(sorted({part for path in waiting.values() for part in way_to(path)}))
-            links = {entry.path: entry for entry in seen if entry.kind is FileKind.LINK}
-            further = {}
-            for path, reached in waiting.items():
-                link = next((links[part] for part in way_to(reached) if part in links), None)
-                if link is None:
-                    if reached != path:
-                        self._targets[path] = reached
-                    continue
-                target = self._target_of(link)
-                if target is not None:  # a path that leads out of the tree stays as it is
-                    further[path] = (target + reached.removeprefix(link.path)).strip("/")
-            waiting = further
+            waiting = await self._follow_next_links(waiting)
         if waiting:
             raise ExecutionError(FailureClass.FAILURE, f"{display_path(min(waiting))} is a symbolic link loop")
 
@@ -82,6 +70,27 @@ class LinkedTree:
         """Return where `path` leads, given the symbolic links that were last followed."""
         root = self._followed(path)
         return path if root is None else _moved(path, root, self._targets[root])
+
+    async def _follow_next_links(self, waiting: dict[str, str]) -> dict[str, str]:
+        """Follow the first link in each `waiting` path, and return the paths that need another round.
+
+        For example, if `dist` links to `build/out`, {"dist/app": "dist/app"} becomes {"dist/app": "build/out/app"}.
+        If the next round finds no link in `build/out/app`, it records that path in `_targets`.
+        """
+        prefixes = {prefix for reached in waiting.values() for prefix in way_to(reached)}
+        seen = await self._tree.look_at(sorted(prefixes))
+        links = {entry.path: entry for entry in seen if entry.kind is FileKind.LINK}
+        still_waiting = {}
+        for path, reached in waiting.items():
+            first_link = next((links[prefix] for prefix in way_to(reached) if prefix in links), None)
+            if first_link is None:
+                if reached != path:
+                    self._targets[path] = reached
+                continue
+            target = self._target_of(first_link)
+            if target is not None:  # a path that leads out of the tree stays as it is
+                still_waiting[path] = (target + reached.removeprefix(first_link.path)).strip("/")
+        return still_waiting
 
     def _target_of(self, link: BundleEntry) -> str | None:
         """Return the path that a link points to: "" for the tree's root, or None if it is outside the tree."""
@@ -105,11 +114,18 @@ class LinkedTree:
             return found
         entries = [entry for entry in found.entries if self._followed(entry.path) is None]
         for root, target in self._targets.items():
-            there = await self._tree.find(Selection([glob.escape(target)]))
-            named = (replace(one, path=_moved(one.path, target, root)) for one in there.entries)
-            entries += [entry for entry in named if selection.takes(entry.path) and self._followed(entry.path) == root]
+            entries += await self._find_behind_link(selection, root, target)
         refuse_too_many(len(entries))
         return FoundFiles(entries=sorted(entries, key=lambda entry: path_sort_key(entry.path)), others=found.others)
+
+    async def _find_behind_link(self, selection: Selection, root: str, target: str) -> list[BundleEntry]:
+        """List the matching entries in `target`, under the path `root` that leads there.
+
+        Entries below a deeper followed link are left out, because the call for that link lists them.
+        """
+        in_target = await self._tree.find(Selection([glob.escape(target)]))
+        renamed = (replace(entry, path=_moved(entry.path, target, root)) for entry in in_target.entries)
+        return [entry for entry in renamed if selection.takes(entry.path) and self._followed(entry.path) == root]
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
         return self._tree.read(self._with_real_paths(files), lengths)
@@ -141,12 +157,12 @@ def named_by(selection: Selection) -> set[str]:
 
 
 def _possible_links(selection: Selection, found: Sequence[BundleEntry]) -> list[str]:
-    """Return the paths that `selection` names, except those that `found` shows to be no links."""
-    return [root for root in named_by(selection) if not _is_no_link(root, found)]
+    """Return the paths that `selection` names explicitly and that may be links, judging by the entries `found`."""
+    return [root for root in named_by(selection) if not _is_ordinary_path(root, found)]
 
 
-def _is_no_link(root: str, found: Sequence[BundleEntry]) -> bool:
-    """Return whether `found` has something other than a link at or below `root`."""
+def _is_ordinary_path(root: str, found: Sequence[BundleEntry]) -> bool:
+    """Return whether `found` has a file or directory at or below `root`, which proves that `root` is not a link."""
     return any(one.kind is not FileKind.LINK and f"{one.path}/".startswith(f"{root}/") for one in found)
 
 

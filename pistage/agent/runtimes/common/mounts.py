@@ -11,7 +11,7 @@ import struct
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from pistage import platforms
 
@@ -70,30 +70,33 @@ def release(target: Path) -> None:
 
 def below(directory: Path) -> Iterator[Path]:
     """Return the mount points below a directory."""
-    return (point for _, point in _mount_points() if directory in point.parents)
+    return (mount.point for mount in _mount_points() if directory in mount.point.parents)
 
 
 def is_mounted_at_host_path(directory: Path) -> bool:
     """Return whether `directory` is mounted into the agent's container at the same path that it has on the host.
 
-    The check compares the mount point with the mount's root within its file system, as the kernel reports it. A root of
-    `/`, as for a separate disk, is accepted too.
+    This is true after `docker run -v /srv/ci:/srv/ci`, where the mount's source equals its mount point. If a whole disk
+    is mounted, the kernel reports the source as `/`, and that is accepted too.
     """
-    enclosing = [(source, point) for source, point in _mount_points() if directory.is_relative_to(point)]
-    source, point = max(enclosing, key=lambda mount: len(mount[1].parts))  # the deepest mount point
-    if point == Path("/"):  # the directory is in the container's own file system
+    enclosing = [mount for mount in _mount_points() if directory.is_relative_to(mount.point)]
+    deepest = max(enclosing, key=lambda mount: len(mount.point.parts))
+    if deepest.point == Path("/"):  # the directory is in the container's own file system
         return False
-    return source in {Path("/"), point}
+    return deepest.source in {Path("/"), deepest.point}
 
 
-def _mount_points() -> Iterator[tuple[Path, Path]]:
-    """Yield a pair for each mount in /proc's mountinfo: the source directory within its file system, and the mount
-    point.
-    """
+class _MountInfoLine(NamedTuple):
+    source: Path  # the mounted directory, as a path within its own file system
+    point: Path
+
+
+def _mount_points() -> Iterator[_MountInfoLine]:
+    """Yield each mount in /proc's mountinfo."""
     text = Path("/proc/thread-self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
     for line in text.splitlines():
         source, point = line.split()[3:5]  # as in `36 35 98:0 /source /point rw ...`
-        yield Path(_unescaped(source)), Path(_unescaped(point))
+        yield _MountInfoLine(source=Path(_unescaped(source)), point=Path(_unescaped(point)))
 
 
 def _unescaped(field: str) -> str:
@@ -111,7 +114,7 @@ def call_in_engine_namespace(socket_path: str | None, call: Callable[[], T]) -> 
     namespace = None if socket_path is None or not may_enter else _other_namespace(socket_path)
     if namespace is None:
         return call()
-    outcome: list[T | BaseException] = []
+    outcome: list[T | BaseException] = []  # the thread appends the result of `call`, or the error
 
     def enter() -> None:
         try:
@@ -146,7 +149,7 @@ def _other_namespace(socket_path: str) -> int | None:
         except OSError:
             return None
         credentials = client.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
-    pid, _, _ = struct.unpack("3i", credentials)
+    pid, _uid, _gid = struct.unpack("3i", credentials)
     theirs = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
     if os.path.samestat(os.fstat(theirs), Path("/proc/self/ns/mnt").stat()):
         os.close(theirs)

@@ -24,7 +24,8 @@ VARIABLE: Final = "PISTAGE_OUTPUTS"
 #: The path of PISTAGE_OUTPUTS in containers and sandboxes.
 DIRECTORY: Final = "/pistage/outputs"
 SUMMARY: Final = "PISTAGE_SUMMARY"
-#: The supervisor's directory holds the summaries in containers. It exists anyway, and every user can write there.
+#: The directory for summary files in containers. Every container already has it for Pistage's step supervisor, and
+#: every user can write there.
 SUMMARIES: Final = "/.pistage"
 FILE_BYTES_MAX: Final = limits.INPUT_VALUE_BYTES_MAX + 2  # the limit, a newline, and one byte to detect overflow
 FILES_MAX: Final = 1_000
@@ -45,8 +46,11 @@ def summary_name(step_id: str) -> str:
 
 def with_summary(command: StepCommand, directory: str) -> StepCommand:
     """Return `command` with $PISTAGE_SUMMARY set to its step's file in `directory`, if it belongs to a step."""
-    path = str(PurePosixPath(directory, summary_name(command.summary_of)))
-    return replace(command, env={**command.env, SUMMARY: path}) if command.summary_of else command
+    step_id = command.summary_of
+    if not step_id:
+        return command
+    path = str(PurePosixPath(directory, summary_name(step_id)))
+    return replace(command, env={**command.env, SUMMARY: path})
 
 
 def with_directories(task: Task, command: StepCommand) -> StepCommand:

@@ -46,7 +46,7 @@ class Packages:
             await make()
             self._root.mkdir(mode=0o700, parents=True, exist_ok=True)
             mark.touch()
-        await self._forget_old()
+        await self._evict_over_limit()
 
     def let_go(self, holder: str) -> None:
         """Record that the attempt `holder` no longer uses any cached packages, so that they can be evicted."""
@@ -69,7 +69,8 @@ class Packages:
             for one in self._root.glob(f"*{_READY}")
         ]
 
-    async def _forget_old(self) -> None:
+    async def _evict_over_limit(self) -> None:
+        """Evict all entries except the `PACKAGES_KEPT_MAX` most recently used."""
         marks = sorted(self._root.glob(f"*{_READY}"), key=lambda mark: mark.stat().st_mtime, reverse=True)
         for mark in marks[limits.PACKAGES_KEPT_MAX :]:
             await self._evict(mark.stem)
@@ -77,17 +78,20 @@ class Packages:
     async def _evict(self, key: str) -> bool:
         lock = self._locks.setdefault(key, asyncio.Lock())
         is_removed = False
-        if key not in self._holders and not lock.locked():
-            async with lock:  # concurrent requests wait, and then reinstall the set
+        if self._is_unused(key, lock):
+            async with lock:  # concurrent requests wait, and then reinstall the entry
                 is_removed = await self._forget(key)
-        # Check again before the lock is discarded, because an attempt may have requested the set during the removal.
-        if key not in self._holders and not lock.locked():
+        # Check again before the lock is discarded, because an attempt may have requested the entry during the removal.
+        if self._is_unused(key, lock):
             self._locks.pop(key, None)
         return is_removed
 
+    def _is_unused(self, key: str, lock: asyncio.Lock) -> bool:
+        return key not in self._holders and not lock.locked()
+
     async def _forget(self, key: str) -> bool:
         mark = self._mark(key)
-        mark.unlink(missing_ok=True)  # a partially removed set must not count as complete
+        mark.unlink(missing_ok=True)  # a partially removed entry must not count as complete
         is_removed = False
         try:
             is_removed = await self._remove(key)

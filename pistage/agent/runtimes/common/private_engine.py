@@ -7,14 +7,15 @@
 - the layer cache or, without one, a scratch volume at `DATA`; this must not be on an overlay file system
 
 Containers for which `reaches_engine` is true mount `SHARED` read-only, and join the engine's network namespace.
-If a task has builds but no engine, they mount `SHARED` of a warm builder instead, and have no network. A warm builder
-is an engine that keeps running between attempts.
+
+A task with builds may instead use a warm builder, which is an engine that keeps running between attempts. The task then
+has no engine of its own. Its build containers mount `SHARED` of the warm builder, and have no network.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from pistage.agent.runtimes.common.containers import WORKSPACE
@@ -23,7 +24,7 @@ from pistage.agent.shell_programs import load_shell_program, with_shell_variable
 from pistage.config.services import AgentConfig
 from pistage.core import limits
 from pistage.core.plans.builds import ENGINE_HOST
-from pistage.core.plans.plan import Attachment, Context, HealthCheck, Resources, Service, Task
+from pistage.core.plans.plan import Attachment, Context, HealthCheck, Mount, Resources, Service, Task
 from pistage.value import replace
 from pistage.wire import Assign
 
@@ -78,23 +79,24 @@ CLEAR: Final = (
 
 def missing_permission(assign: Assign, settings: AgentConfig) -> str:
     """Return the name of a setting that the task needs and the agent does not have, or ""."""
-
-    def needed() -> Iterator[tuple[str, bool]]:
-        if assign.task.has_build:
-            yield "allow_build", settings.allow_build
-            yield "allow_untrusted_build", assign.is_trusted or settings.allow_untrusted_build
-        if assign.task.has_docker:
-            yield "allow_docker", settings.allow_docker
-            yield "allow_untrusted_docker", assign.is_trusted or settings.allow_untrusted_docker
-
-    return next((name for name, is_given in needed() if not is_given), "")
+    if assign.task.has_build:
+        if not settings.allow_build:
+            return "allow_build"
+        if not assign.is_trusted and not settings.allow_untrusted_build:
+            return "allow_untrusted_build"
+    if assign.task.has_docker:
+        if not settings.allow_docker:
+            return "allow_docker"
+        if not assign.is_trusted and not settings.allow_untrusted_docker:
+            return "allow_untrusted_docker"
+    return ""
 
 
 def with_engine(assign: Assign, image: str) -> Assign:
     """Add the engine's container to a task that needs it, and give the containers of `build` steps its `image`.
 
-    Those containers lose all mounts but the workspace, because a mount could replace the Docker client. The engine
-    gets the largest CPU and memory limits of the containers that use it.
+    The containers of `build` steps lose all mounts but the workspace, because a mount could replace the Docker client.
+    The engine gets the largest CPU and memory limits of the containers that use it.
     """
     task = assign.task
     if not task.needs_engine:
@@ -111,18 +113,7 @@ def with_engine(assign: Assign, image: str) -> Assign:
     memory = _largest([one.memory_bytes for one in served])
     engine = Context(id=ENGINE, image=image, resources=Resources(cpus_milli=cpus, memory_bytes=memory))
     if task.has_docker:  # the steps use the engine's networks, and mount their files into its containers
-        # In reverse order, so that the first container's mount wins if several have the same target.
-        mounts = {one.target: one for context in reversed(task.contexts) for one in context.mounts}
-        aliases: dict[str, tuple[str, ...]] = {}  # the aliases of all containers, by network
-        for context in task.contexts:
-            for attachment in context.networks:
-                combined = (*aliases.get(attachment.network, ()), *attachment.aliases)
-                aliases[attachment.network] = tuple(dict.fromkeys(combined))  # without duplicates
-        engine = replace(
-            engine,
-            mounts=tuple(one for at, one in mounts.items() if f"{at}/".startswith(f"{WORKSPACE}/")),
-            networks=tuple(Attachment(network=network, aliases=names) for network, names in aliases.items()),
-        )
+        engine = replace(engine, mounts=_workspace_mounts(task), networks=_networks_of_all_containers(task))
     return replace(assign, task=replace(task, contexts=(*map(secured, task.contexts), engine)))
 
 
@@ -167,6 +158,23 @@ def with_client(task: Task, command: StepCommand) -> StepCommand:
     if script:
         script = f'export PATH="$PATH:{SHARED}/bin"; {script}'
     return replace(command, script=script, env={**_STEP_VARIABLES, **command.env})
+
+
+def _workspace_mounts(task: Task) -> tuple[Mount, ...]:
+    """Return the mounts that the task's containers have at or below the workspace, one for each target."""
+    # In reverse order, so that the first container's mount wins if several have the same target.
+    by_target = {mount.target: mount for context in reversed(task.contexts) for mount in context.mounts}
+    return tuple(mount for target, mount in by_target.items() if f"{target}/".startswith(f"{WORKSPACE}/"))
+
+
+def _networks_of_all_containers(task: Task) -> tuple[Attachment, ...]:
+    """Return one attachment for each network of the task, with the aliases that any container has in that network."""
+    aliases: dict[str, tuple[str, ...]] = {}  # by network
+    for context in task.contexts:
+        for attachment in context.networks:
+            combined = (*aliases.get(attachment.network, ()), *attachment.aliases)
+            aliases[attachment.network] = tuple(dict.fromkeys(combined))  # without duplicates
+    return tuple(Attachment(network=network, aliases=names) for network, names in aliases.items())
 
 
 def _builds_in(task: Task, context: Context) -> bool:

@@ -195,7 +195,8 @@ def install_argv(
 def _trusted(index: str) -> list[str]:
     """Return pip's `--trusted-host` option for a plain HTTP index, which pip would otherwise silently ignore."""
     parts = urlsplit(index)
-    return ["--trusted-host", parts.netloc.rpartition("@")[2]] if parts.scheme == "http" else []
+    _credentials, _, host_and_port = parts.netloc.rpartition("@")
+    return ["--trusted-host", host_and_port] if parts.scheme == "http" else []
 
 
 def tarball_of(directory: Path, requirement: str) -> str:
@@ -203,14 +204,16 @@ def tarball_of(directory: Path, requirement: str) -> str:
 
     npm itself would need a registry to resolve this. Raises ExecutionError if there is no match.
     """
-    # An `@` at the start belongs to a scope, as in `@scope/name@1.0.0`. `wanted` is the version, or "" for any.
+    # "@scope/name@1.0.0" gives the name "scope/name" and the wanted version "1.0.0". "left-pad" gives the version "".
     name, _, wanted = requirement.removeprefix("@").partition("@")
     flat = name.replace("/", "-")  # the name as `npm pack` writes it
     try:
         found = [match for file in directory.iterdir() if (match := _TARBALL.fullmatch(file.name))]
     except OSError as error:
         raise unreadable(directory, error) from None
-    fitting = [match for match in found if match["name"] == flat and wanted in ("", match["version"])]
+    fitting = [match for match in found if match["name"] == flat]
+    if wanted:
+        fitting = [match for match in fitting if match["version"] == wanted]
     if not fitting:
         raise ExecutionError(
             FailureClass.FAILURE,

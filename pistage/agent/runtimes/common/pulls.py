@@ -38,10 +38,13 @@ class PullProgress:
     def __str__(self) -> str:
         received = sum(self.received.values())
         sizes = self.sizes
-        if sizes and all(sizes.values()):
+        if not sizes:
+            return "no data yet"
+        known_sizes = {layer: size for layer, size in sizes.items() if size > 0}
+        if all(sizes.values()):
             return f"{size_text(received)} of {size_text(sum(sizes.values()))}"
-        complete = sum(0 < size <= self.received.get(layer, 0) for layer, size in sizes.items())
-        return f"{size_text(received)}, {complete} of {len(sizes)} layers" if sizes else "no data yet"
+        complete = sum(self.received.get(layer, 0) >= size for layer, size in known_sizes.items())
+        return f"{size_text(received)}, {complete} of {len(sizes)} layers"
 
 
 class AttemptPulls:
@@ -62,7 +65,8 @@ class AttemptPulls:
         self.record: Callable[[str, str, bool], Awaitable[str]] = _unrecorded
         self.time_pull_or_start: Callable[[Phase], AbstractContextManager[object]] = nullcontext
         self._awaited: list[tuple[str, PullProgress]] = []
-        # Pending messages. To avoid duplicates, a pull's summary is keyed by its image, and any other by its own text.
+        # Messages for the user that `take_notes` has not returned yet. The keys only prevent duplicates: the summary of
+        # a pull has the image's name as its key, and every other message is its own key.
         self._notes: dict[str, str] = {}
 
     @property
@@ -72,8 +76,12 @@ class AttemptPulls:
         Image names come last, since narrow screens truncate the line.
         """
         pulls = {name: progress for name, progress in self._awaited if progress.has_begun}
+        if not pulls:
+            return ""
         what = "an image" if len(pulls) == 1 else f"{len(pulls)} images"
-        return f"pulling {what} ({'; '.join(map(str, pulls.values()))}): {', '.join(pulls)}" if pulls else ""
+        amounts = "; ".join(str(progress) for progress in pulls.values())
+        names = ", ".join(pulls)
+        return f"pulling {what} ({amounts}): {names}"
 
     def add_note(self, note: str) -> None:
         """Queue a message about an image, to be displayed with the next step that starts."""

@@ -38,6 +38,7 @@ _INDEX = "index.json"  # lists the images of an OCI layout
 _DOCUMENT_BYTES_MAX: Final = 4 * limits.MIB
 _MEMBERS_MAX: Final = 200_000  # further files of a tar archive are ignored
 _PIECE_BYTES: Final = limits.MIB
+_FIRST_IMAGE: Final = None  # used in place of a reference, to select the first image of an archive
 
 
 class ImageArchives:
@@ -80,17 +81,20 @@ class ImageArchive:
     """One image archive, usable as a `LayerSource`. The constructor reads its table of contents.
 
     A member is a file in the archive. An entry is an item in the table of contents: a `_Saved` in a `docker save`
-    archive, or a `BlobDescriptor` in an OCI layout. Entries are kept by image name, and the first also under None.
+    archive, or a `BlobDescriptor` in an OCI layout.
     """
 
-    origin = ""  # marks a trusted source, as opposed to a registry
+    origin = ""  # a `LayerSource` with an empty origin is trusted, unlike a registry
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._members = None if path.is_dir() else _members_of(path)  # each member's offset and size in a tar file
-        self.configurations: dict[str, bytes] = {}  # by image id, of the images that `contents` has returned
+        # The offset and size of each member of a tar file. None if the archive is a directory.
+        self._members = None if path.is_dir() else _members_of(path)
+        # The configuration of each image that `contents` has returned, by image id.
+        self.configurations: dict[str, bytes] = {}
         self._contents: dict[ImageReference | None, ImageContents] = {}
         self._members_of_layers: dict[ImageLayer, str] = {}
+        # The entries of each image name. The archive's first entry is also listed under `_FIRST_IMAGE`.
         self._entries: dict[ImageReference | None, list[_Saved | BlobDescriptor]] = {}
         if self._members is not None and _SAVED in self._members:
             for saved in read_document(list[_Saved], _SAVED, self._read(_SAVED)):
@@ -125,7 +129,7 @@ class ImageArchive:
     async def _read_oci_image(
         self, entries: Sequence[_Saved | BlobDescriptor], platform: ImagePlatform
     ) -> tuple[ImageContents, bytes, list[str]]:
-        """Read the image that has these `entries` in an OCI layout. The result is as for `_read_saved_image`."""
+        """Read an image of an OCI layout. Return its contents, its configuration, and the member of each layer."""
         listed = {one.digest: one for one in entries if isinstance(one, BlobDescriptor)}
         if len(listed) == 1:
             [top_digest] = listed
@@ -134,9 +138,12 @@ class ImageArchive:
             top = ImageManifest(manifests=[*listed.values()]).model_dump_json().encode()
             top_digest = digest_of(top)
         manifest = await resolve_manifest(top, platform, self.read_blob)
-        sizes = [(layer.digest, layer.size) for layer in manifest.layers or ()]
-        blobs = [(digest, size or self._size_of(_member_of(digest))) for digest, size in sizes]
-        members = [_member_of(digest) for digest, _ in blobs]
+        blobs: list[tuple[str, int]] = []  # the digest and size of each layer
+        members = []
+        for layer in manifest.layers or ():
+            member = _member_of(layer.digest)
+            blobs.append((layer.digest, layer.size or self._size_of(member)))
+            members.append(member)
         configuration = await self.read_blob(manifest.configuration().digest)
         return read_contents(configuration, top_digest, blobs), configuration, members
 
@@ -154,12 +161,13 @@ class ImageArchive:
         try:
             file, start, size = self._locate(member)
             for done in range(0, size, _PIECE_BYTES):
-                await write(await run_in_thread(_piece_of, file, start + done, min(_PIECE_BYTES, size - done)))
+                piece_size = min(_PIECE_BYTES, size - done)
+                await write(await run_in_thread(_piece_of, file, start + done, piece_size))
         except OSError as error:
             raise RegistryError(f"{self._path} cannot be read: {error.strerror}") from None
 
     def _add_entry(self, entry: _Saved | BlobDescriptor, names: Sequence[str]) -> None:
-        self._entries.setdefault(None, [entry])
+        self._entries.setdefault(_FIRST_IMAGE, [entry])
         for name in names:
             with suppress(ExecutionError):  # skip invalid names, which can never be requested
                 self._entries.setdefault(parse_reference(name), []).append(entry)

@@ -47,9 +47,11 @@ class AttemptImages(Generic[Image_co]):
     """Provides the images for one attempt's containers, and pulls those that are missing.
 
     `images` is the agent's local image store. Registry credentials are fetched for each request and never stored.
-    `tags` ensures that an image name means the same image for the whole attempt, even if the tag moves. Set `takes_ids`
-    if the store can look up a local image by image id. Otherwise the store must retain each image under the image's
-    name.
+
+    `tags` ensures that an image name means the same image for the whole attempt, even if the tag moves. It gives each
+    name a "pin": a reference with a digest, such as `alpine@sha256:…`, or the id of a local image without a digest.
+    Set `takes_ids` if the store can look up a local image by image id. Otherwise the store must retain each image under
+    the image's name.
     """
 
     def __init__(
@@ -96,7 +98,8 @@ class AttemptImages(Generic[Image_co]):
         with self.pulls.time_pull_or_start(Phase.PULL):
             if self._tags is not None and not self._tags.pin_of(name):
                 self._images.forget(name)
-                await self._tags.pin(name, auth, partial(self._ensure, name, name, auth))
+                pull_by_name = partial(self._ensure, name, reference=name, auth=auth)
+                await self._tags.pin(name, auth, pull_by_name)
             return await self._ensure(name, self.reference_of(name), auth)
 
     def reference_of(self, name: str) -> str:
@@ -107,9 +110,11 @@ class AttemptImages(Generic[Image_co]):
         pin = "" if self._tags is None else self._tags.pin_of(name)
         if not pin:
             return name
-        return pin if digest_in(pin) or self._takes_ids else name
+        store_can_find_pin = digest_in(pin) or self._takes_ids
+        return pin if store_can_find_pin else name
 
     async def _ensure(self, name: str, reference: str, auth: RegistryAuth | None) -> Image_co:
+        """Return the image `reference`, pulling it if needed. `name` is what the pipeline calls the image."""
         logins = AttemptLogins(self._assign, self._fetch_login)
         async with self.pulls.waiting_for(name, self._images.progress_of(reference)):
             if auth is not None and auth.username:

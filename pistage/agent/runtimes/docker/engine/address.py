@@ -29,7 +29,7 @@ class EngineEndpoint(Frozen):
 
 
 def find_engine(given: str = "") -> EngineEndpoint:
-    """Return the engine that the first explicit setting names, or else the first well-known socket that is in service.
+    """Return the engine that the settings name. If no setting names an engine, search the well-known sockets.
 
     `given` is the agent's `engine` setting, or "". If a setting names an engine that cannot be used, raise PistageError
     `usage` instead of falling back to another engine.
@@ -79,9 +79,9 @@ def permission_error(address: str) -> PistageError | None:
     remedy = "run as a user who may open it"
     try:
         group = Path(path).group()
-    except (PermissionError, KeyError):  # a parent directory is inaccessible, or its group has no name
+    except (PermissionError, KeyError):  # a parent directory is inaccessible, or the socket's group has no name
         pass
-    except OSError:
+    except OSError:  # the problem is not a permission; for example, the socket does not exist
         return None
     else:
         if group != "root":
@@ -134,12 +134,12 @@ def _well_known_sockets() -> list[str]:
     """Return the well-known sockets that exist, those of Docker first."""
     home = _home()
     runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or f"/run/user/{os.getuid()}")
-    machines = (runtime / "podman", Path(os.environ.get("TMPDIR") or "/tmp") / "podman")
+    podman_machine_directories = (runtime / "podman", Path(os.environ.get("TMPDIR") or "/tmp") / "podman")
     of_user = [
         runtime / "docker.sock",
         *(home / directory / "docker.sock" for directory in _DESKTOPS),
         runtime / "podman/podman.sock",
-        *(path for directory in machines for path in _machine_sockets(directory)),
+        *(path for directory in podman_machine_directories for path in _machine_sockets(directory)),
         home / ".local/share/containers/podman/machine/podman.sock",
     ]
     found = [DEFAULT.removeprefix("unix://"), *(str(path) for path in of_user if _is_own(path)), _PODMAN_OF_ROOT]
@@ -155,7 +155,10 @@ def _machine_sockets(directory: Path) -> list[Path]:
 
 
 def _is_own(path: Path) -> bool:
-    """Return whether this user owns `path`. Anybody could plant a socket in /tmp, and would receive the tasks."""
+    """Return whether this user owns both `path` and its directory.
+
+    Without this check, another user could create a socket in /tmp and receive the agent's tasks.
+    """
     try:
         return path.lstat().st_uid == path.parent.stat().st_uid == os.getuid()
     except OSError:

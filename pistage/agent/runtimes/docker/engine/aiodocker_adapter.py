@@ -45,7 +45,10 @@ def attach(docker: aiodocker.Docker, container: str) -> Stream:
     """
 
     async def setup() -> tuple[URL, bytes | None, bool]:
-        return URL(f"containers/{container}/attach").with_query(stream=1, stdout=1, stderr=1), None, False
+        url = URL(f"containers/{container}/attach").with_query(stream=1, stdout=1, stderr=1)
+        request_body = None
+        has_tty = False
+        return url, request_body, has_tty
 
     return Stream(docker, setup)
 

@@ -32,6 +32,7 @@ OUTPUT_GRACE_S: Final = 1.9
 DRAINS_PIPES: Final = (1, 43)
 _HANG_UP_S: Final = 1.5  # after the exit, disconnect if buffering takes this long; less than `OUTPUT_GRACE_S`
 _LOOK_EVERY_S: Final = 0.25
+_NOT_SAFE_YET: Final = 0  # the value of `AttachedOutput.safe_ns` while the client may still block the engine
 _BEHIND_S: Final = 1.0  # a reader that has not caught up with the output for this long is "behind"
 #: The engine buffers up to this many bytes for a client before it stops reading the container's output. A client that
 #: lags by less loses nothing.
@@ -79,13 +80,19 @@ class AttachedOutput:
 
     The caller must run two methods in the background: `look` checks that reading keeps up, and `watch` waits for the
     exit. The caller then calls `read_out` until the result is None, and finally calls `close`.
+
+    Afterwards, two attributes help the caller to judge whether output may have been lost:
+
+    - `safe_ns` is the time from which this client could no longer block the engine, because it had read enough or had
+      disconnected. It is in UTC nanoseconds on the agent's clock.
+    - `was_behind` is True if this client was lagging so much at that time that it may have been blocking the engine.
     """
 
     def __init__(self, stream: Stream, urgent: UrgentReads) -> None:
         self.has_hung_up = False
         self.has_process_ended = False
-        self.safe_ns = 0  # when no more output could be lost (UTC nanoseconds on the agent's clock); 0 until then
-        self.was_behind = False  # whether, at `safe_ns`, this client may have been blocking the engine for a second
+        self.safe_ns: int = _NOT_SAFE_YET
+        self.was_behind = False
         self._stream = stream
         self._urgent = urgent
         # The last time with no pending data, and the bytes read by then.
@@ -169,12 +176,14 @@ class AttachedOutput:
 
     def _record_safe_time(self) -> None:
         """Record that this client cannot block the engine from now on. Only the first call counts."""
-        if not self.safe_ns:
+        if self.safe_ns == _NOT_SAFE_YET:
             self.safe_ns = time.time_ns()
-            self.was_behind = self._is_behind() and self._read_bytes - self._caught_up_bytes >= BLOCKING_BYTES
+            backlog_bytes = self._read_bytes - self._caught_up_bytes
+            self.was_behind = self._is_behind() and backlog_bytes >= BLOCKING_BYTES
 
     def _hang_up(self) -> None:
-        self.safe_ns = self.safe_ns or time.time_ns()
+        if self.safe_ns == _NOT_SAFE_YET:
+            self.safe_ns = time.time_ns()
         self.was_behind = True
         self.has_hung_up = True
         hang_up(self._stream)
@@ -183,10 +192,11 @@ class AttachedOutput:
         """Take a sample. Return whether the reader is behind and has read under `_ENOUGH_BYTES` in the last second."""
         now = time.monotonic()
         self._samples.append((now, self._read_bytes))
-        while now - self._samples[0][0] > _BEHIND_S and len(self._samples) > 1:
+        oldest_at, oldest_bytes = self._samples[0]
+        while now - oldest_at > _BEHIND_S and len(self._samples) > 1:
             self._samples.popleft()
-        _, earlier_bytes = self._samples[0]
-        return self._is_behind() and self._read_bytes - earlier_bytes < _ENOUGH_BYTES
+            oldest_at, oldest_bytes = self._samples[0]
+        return self._is_behind() and self._read_bytes - oldest_bytes < _ENOUGH_BYTES
 
     def _is_behind(self) -> bool:
         return time.monotonic() - self._caught_up_at > _BEHIND_S

@@ -48,6 +48,8 @@ _HEADER = struct.Struct(">BxxxL")  # precedes each log message: stream number, t
 _NO_CONNECTION = 900  # aiodocker's status for a failed connection
 _PATH_STAT = "X-Docker-Container-Path-Stat"  # a response header: the file's metadata, as JSON in base64
 _MODE_SYMLINK = 1 << 27  # in Go's fs.FileMode
+_UNKNOWN_EXIT_CODE = -1
+_ZERO_TIME_START = "0001-"  # the engine reports a time that was never set as "0001-01-01T00:00:00Z"
 _WATCH_AGAIN_S = 0.5
 _DESCRIBE_EVERY_S = 300.0  # rarely, because Podman runs several programs for each answer
 _ABSENCES_MAX = 1_000  # outages to remember; no command survives this many
@@ -69,8 +71,8 @@ class Engine:
         self._endpoint = find_engine(address)
         self.on_described: Callable[[EngineFacts], None] = lambda _: None
         self.on_warning: Callable[[Mapping[str, str], str], None] = lambda _labels, _text: None
-        # Outages and some failed calls are signs that the engine may have restarted. While these two counts differ,
-        # the engine's description is stale.
+        # An outage, or a call that fails in certain ways, is a sign that the engine may have restarted. `describe` must
+        # run again if there has been a new sign since its last run, that is, if these two counts differ.
         self._restart_signs = 0
         self._restart_signs_handled = 0  # the count when the last successful `describe` began
         self._describing = asyncio.Lock()
@@ -136,7 +138,7 @@ class Engine:
         return facts
 
     async def keep_described(self) -> None:
-        """Repeat `describe` until cancelled, because a proxy before the engine can hide a restart from `watch`."""
+        """Repeat `describe` until cancelled, because a proxy can hide a restart of the engine from `watch`."""
         while True:
             await asyncio.sleep(_DESCRIBE_EVERY_S)
             with suppress(EngineGoneError):
@@ -154,6 +156,7 @@ class Engine:
             newest = _parse_api_version(version["ApiVersion"])
         except (KeyError, ValueError):
             raise EngineGoneError("it reports no valid API version") from None
+        # Use `_API_VERSION_MAX`, or the nearest version in the engine's range from `oldest` to `newest`.
         preferred = max(oldest, _API_VERSION_MAX)
         major, minor = min(newest, preferred)
         self.api_version = (major, minor)
@@ -276,8 +279,8 @@ class Engine:
     async def _calling(self, call: str, timeout_s: float | None = _CALL_TIMEOUT_S) -> AsyncIterator[aiodocker.Docker]:
         """Yield the aiodocker client as `_translating` does, with an API version that the engine accepts.
 
-        A 400 makes this negotiate the version again. If the version changes, the engine was replaced during the call,
-        which is reported as an outage.
+        If the engine answers with status 400, the API version is negotiated again. A different version means that the
+        engine was replaced during the call, which raises `EngineGoneError`.
         """
         version_used = self.api_version
         try:
@@ -455,8 +458,9 @@ class Engine:
             inspected = await self.inspect(container) or {}
             state = inspected.get("State") or {}
             if state.get("Status") in {"exited", "created"}:
-                # A container that ran during a power failure has the exit code 0, but no end time (the year 1).
-                return -1 if state["FinishedAt"].startswith("0001-") else int(state["ExitCode"])
+                # A container that ran during a power failure has the exit code 0, but no end time.
+                has_end_time = not state["FinishedAt"].startswith(_ZERO_TIME_START)
+                return int(state["ExitCode"]) if has_end_time else _UNKNOWN_EXIT_CODE
             await asyncio.sleep(_WATCH_AGAIN_S)
 
     async def status(self, container: str) -> str | None:
@@ -588,7 +592,8 @@ class Engine:
         On failure, raise `EngineError` with the message from the engine or registry.
         """
         headers = {"X-Registry-Auth": _registry_header(auth)} if auth and auth.username else {}
-        has_tag = "@" in name or ":" in name.rpartition("/")[2]
+        _, _, last_part = name.rpartition("/")  # in "host:5000/app", the colon precedes a port, not a tag
+        has_tag = "@" in name or ":" in last_part
         query = {"fromImage": name}
         if not has_tag:
             query["tag"] = "latest"  # otherwise the engine pulls every tag

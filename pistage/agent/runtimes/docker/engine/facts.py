@@ -15,8 +15,8 @@ _REMEDY: Final = "enable these cgroup controllers; a rootless engine needs cgrou
 class EngineFacts(Frozen):
     """The answers to `/version` and `/info`.
 
-    Only Podman reports `registries`, the entries of its registries.conf by prefix, and with cgroup v2 the
-    `controllers` that it may use.
+    Two fields are reported only by Podman, and are None otherwise. `registries` holds the entries of its
+    registries.conf, by prefix. `controllers` lists the cgroup controllers that it may use, and needs cgroup v2.
     """
 
     version: Mapping[str, Any] = field(default_factory=dict)

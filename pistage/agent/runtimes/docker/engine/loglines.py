@@ -34,9 +34,10 @@ class LineReassembler:
     """
 
     def __init__(self, *, loses_newlines: bool) -> None:
-        self.is_last_line_split = False  # if so, the last message has the timestamp of the line's start
+        # Whether the latest message is a piece of a split line. All pieces have the time at which the line began.
+        self.is_last_line_split = False
         self._loses_newlines = loses_newlines
-        # The timestamp and the size so far of the line that has no newline yet. None and 0 after a complete line.
+        # A line is "open" until its newline arrives. These are the open line's timestamp and its size so far.
         self._open_since: bytes | None = None
         self._open_bytes = 0
 
@@ -48,7 +49,7 @@ class LineReassembler:
         continues_line = timestamp == self._open_since
         self.is_last_line_split = continues_line or len(text) >= _CUT_BYTES
         restored_newline = b""
-        if self._loses_newlines and self._open_since is not None and not continues_line:
+        if self._may_lack_newline() and not continues_line:
             restored_newline = b"\n"
             self._open_bytes = 0
         if text.endswith(b"\n"):
@@ -65,4 +66,9 @@ class LineReassembler:
         Some engines drop the newline after a very long line. Call this at the end of the stream.
         """
         is_long = self._open_bytes >= _CUT_BYTES
-        return b"\n" if self._loses_newlines and self._open_since is not None and is_long else b""
+        return b"\n" if self._may_lack_newline() and is_long else b""
+
+    def _may_lack_newline(self) -> bool:
+        """Return whether the engine may have dropped a newline after the latest message."""
+        has_open_line = self._open_since is not None
+        return self._loses_newlines and has_open_line

@@ -24,7 +24,10 @@ TOOLS_MOUNT: Final = "tools-mount:"
 
 
 class MissingVolumeError(ExecutionError):
-    """A volume in `Assign.used_volumes` does not exist. On a new, empty one the task might wrongly succeed."""
+    """A volume that earlier tasks have used (see `Assign.used_volumes`) no longer exists.
+
+    The volume is not created again, because the task might wrongly succeed with an empty volume.
+    """
 
     def __init__(self, volume: str) -> None:
         super().__init__(FailureClass.LOST, f"the volume {volume!r} was removed, with the files of earlier tasks")

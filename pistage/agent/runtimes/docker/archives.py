@@ -41,10 +41,11 @@ class IncompleteArchiveError(EngineError):
 
 
 def can_redirect_downloads(known: Mapping[str, Any] | None) -> bool:
-    """Return whether a step could make a download contain a file that it may not read, given the inspect data.
+    """Return whether a step could trick a download into returning a file that the step is not allowed to read.
 
-    Engines check a file's type first and open it later, as root. A process that still runs can replace the file with a
-    symbolic link in between. This gains nothing if all steps of the container run as root.
+    `known` is the container's inspect data. Engines check a file's type first and open the file later, as root. In
+    between, a running process can replace the file with a symbolic link. That is harmless if all steps of the container
+    run as root, because they can read every file anyway.
     """
     if known is None or known["State"]["Status"] != "running":
         return False
@@ -110,15 +111,16 @@ async def fetch_start_of_file(engine: Engine, container: str, path: str, bytes_m
 
 
 async def read_header(tar: StreamReader) -> tarfile.TarInfo:
-    """Read the tar headers of the first file, up to its content."""
+    """Read the tar headers of the first file, up to its content. A pax extended header may precede the real one."""
     header = tarfile.TarInfo.frombuf(await tar.readexactly(tarfile.BLOCKSIZE), "utf-8", "replace")
     if header.type != tarfile.XHDTYPE:
         return header
     padding = -header.size % tarfile.BLOCKSIZE  # up to the next block boundary
     large = _LARGE_SIZE.search(await tar.readexactly(header.size + padding))
-    header = await read_header(tar)
-    header.size = int(large[1]) if large else header.size
-    return header
+    file_header = await read_header(tar)
+    if large:
+        file_header.size = int(large[1])
+    return file_header
 
 
 def writable_file(path: str) -> bytes:
@@ -129,7 +131,10 @@ def writable_file(path: str) -> bytes:
 
 
 def _is_complete(archive: bytes) -> bool:
-    """Return whether an archive has an entry, as that of an empty directory does, and the end-of-archive marker."""
+    """Return whether an archive has at least one entry, followed by the end-of-archive marker.
+
+    Even the archive of an empty directory has one entry, for the directory itself.
+    """
     with suppress(tarfile.TarError), tarfile.open(fileobj=io.BytesIO(archive), mode="r:") as tar:
         return bool(tar.getmembers()) and archive.startswith(_END_OF_ARCHIVE, tar.offset)
     return False

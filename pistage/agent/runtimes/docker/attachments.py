@@ -43,9 +43,11 @@ class AttemptAttachments:
         await self.check_volumes()
         for index, network in self._assign.numbered_networks:
             name = policy.physical_network(network, self._assign.run_id, index)
-            if network.name in networks and not network.is_external:
+            if network.name not in networks:
+                continue
+            if not network.is_external:
                 await self._resources.objects.make_network(name, network.driver, self._run_labels)
-            elif network.name in networks and policy.may_be_id(name):
+            elif policy.may_be_id(name):  # the engine could take a name such as "ab12" for the id of another network
                 policy.refuse_unless_name(name, await self._resources.objects.network_names())
         for index, volume in self._assign.numbered_volumes:
             name = physical_volume(volume, self._assign.run_id, index)

@@ -60,6 +60,10 @@ class DockerContainer(SupervisedContainer):
         return ChannelLink(await start_subcommand(self._engine, self.id, "respond", user=self._user))
 
     async def launch(self, key: str, about: Sequence[object], before: bytes, gate: LaunchGate) -> SupervisorLink:
+        """Start the command with the id `key` and the arguments `about`, and return the channel to its wrapper.
+
+        `before` holds encoded requests that the supervisor must execute first.
+        """
         if before:
             await DockerContainer(self._engine, self.id).carry_out(before)
         request = order(SupervisorOrder.EXEC, *about)
@@ -68,7 +72,11 @@ class DockerContainer(SupervisedContainer):
         return await link.kept_after(link.write_in(request))
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
-        """Yield the wrapper's own output, which applies backpressure and needs no disk, or else the spool files."""
+        """Yield a command's output, from the wrapper's channel `link` if there is one, or else from the spool files.
+
+        The channel is preferred because it applies backpressure and needs no disk. Yield a single `UNKNOWN` frame if
+        there is no channel and the command has not started.
+        """
         if link is not None:
             with link, contextlib.suppress(ChannelError):
                 while True:
@@ -85,7 +93,10 @@ class DockerContainer(SupervisedContainer):
             yield SupervisorFrame(SupervisorAnswer.UNKNOWN, b"")
 
     async def _has_detached(self, key: str) -> bool:
-        """Keep a command from blocking on a channel that nobody reads. Return False if it has not started."""
+        """Detach a command from its old channel, so that the command does not block now that nobody reads from it.
+
+        Return False if the command has not started.
+        """
         try:
             code = await run_subcommand(self._engine, self.id, "drain", key, user=self._user)
         except ExecutionError:  # a step may have removed its user
@@ -133,12 +144,7 @@ class DockerContainer(SupervisedContainer):
                 return await self._read_starved(command, sink)
             self._count_failure(error)
             if self._is_unreachable():
-                inspected = await self._engine.inspect(self.id)
-                if (
-                    inspected
-                    and has_seen_kill(self._engine, inspected)
-                    and await self._engine.processes(self.id) is None
-                ):
+                if await self._may_be_starved():
                     return await self._read_starved(command, sink)
                 await self._engine.kill(self.id, "SIGKILL")
                 await self._engine.wait(self.id)
@@ -160,7 +166,7 @@ class DockerContainer(SupervisedContainer):
     async def _is_starved(self, key: str) -> bool:
         """Return whether the wrapper has exited in a running container that has run out of memory.
 
-        If files in memory fill the container, a kill frees nothing, and no helper can start.
+        If in-memory files (tmpfs) fill the container's memory, killing a process frees nothing, so no helper can start.
         """
         inspected = await self._engine.inspect(self.id)
         if inspected is None or inspected["State"]["Status"] != "running" or not has_seen_kill(self._engine, inspected):
@@ -170,6 +176,13 @@ class DockerContainer(SupervisedContainer):
         if lines is None:
             return False
         return not any(wrapper in f"{line} " for wrapper in wrappers for line in lines)
+
+    async def _may_be_starved(self) -> bool:
+        """Return whether the container had an OOM kill, and the engine cannot list its processes for `_is_starved`."""
+        inspected = await self._engine.inspect(self.id)
+        if not inspected or not has_seen_kill(self._engine, inspected):
+            return False
+        return await self._engine.processes(self.id) is None
 
     async def _read_starved(self, command: SupervisedCommand, sink: Sink) -> Exit:
         """Download the saved output of a command whose container is too full for an exec, and return the exit status.
@@ -203,7 +216,8 @@ class DockerContainer(SupervisedContainer):
         killed the container for its memory usage.
         """
         ended = exit_of(await spool.read_stopped(self._engine, self.id, command.key, command.nonce, sink))
-        # A kill by a signal is not the command's own result, unless it was for memory: the container's stop sends one.
+        # Stopping a container sends SIGTERM or SIGKILL to the command. So those exit codes count as the command's own
+        # result only after an OOM kill.
         if ended is not None and (ended.code not in _KILLED or ended.is_oom):
             return ended
         inspected = await self._engine.inspect(self.id) or {}
@@ -215,8 +229,8 @@ class DockerContainer(SupervisedContainer):
     async def _has_killed_for_memory(self, key: str, inspected: Mapping[str, Any]) -> bool:
         """Return whether the kernel has OOM-killed a process in the container since the command started.
 
-        Evidence from outside counts only if the supervisor cannot tell, because it may be missing or concern an earlier
-        command.
+        The supervisor is asked first. The engine's and the cgroup's records are only a fallback, because they may miss
+        a kill, or show a kill during an earlier command.
         """
         with contextlib.suppress(EngineError, ChannelError):
             code = await run_subcommand(self._engine, self.id, "oom", key)

@@ -94,9 +94,9 @@ class ContainerLog(Mutable, kw_only=False):
 
     def __post_init__(self) -> None:
         # The journal has one list for each outage: [at_ns, [length, tail] of stdout, [length, tail] of stderr].
-        for at_ns, *heard in self.notebook.read(self._journal_key) or ():
-            both = {number: ReceivedOutput(*one) for number, one in zip((STDOUT, STDERR), heard, strict=True)}
-            self._absences.append(_Absence(at_ns, both))
+        for at_ns, stdout, stderr in self.notebook.read(self._journal_key) or ():
+            heard = {STDOUT: ReceivedOutput(*stdout), STDERR: ReceivedOutput(*stderr)}
+            self._absences.append(_Absence(at_ns, heard))
 
     @property
     def _journal_key(self) -> str:
@@ -163,18 +163,25 @@ class ContainerLog(Mutable, kw_only=False):
         return could_block and await self._ends_after(closed_s) and await self._had_full_buffer(closed_s)
 
     async def may_have_been_blocked(self, finished_s: float) -> bool:
-        """Return whether a client may have blocked the pipes until Docker closed them, after the exit at `finished_s`.
+        """Return whether output may be lost because an attached client stopped reading. Call this after `complete`.
 
-        Docker logs the chunk that is stuck only once the client disconnects, so the last timestamp tells when that was.
-        A split line has no such timestamp. Call this after `complete`.
+        Such a client blocks the container's output pipes. Docker closes the pipes shortly after the container's exit,
+        which was at `finished_s`. Docker logs the blocked chunk only when the client disconnects, so a late timestamp
+        at the end of the log reveals the blockage.
+
+        That test fails if the last line was split into several messages, which all have the timestamp of the line's
+        start. In that case, a blockage is assumed if the stream had enough output to cause one.
         """
-        is_unknown = any(one.offset > BLOCKING_BYTES and one.mender.is_last_line_split for one in self._walks.values())
+        is_unknown = any(
+            walk.offset > BLOCKING_BYTES and walk.mender.is_last_line_split for walk in self._walks.values()
+        )
         return self._timestamps_show_lag and (is_unknown or await self._ends_after(finished_s + OUTPUT_GRACE_S))
 
     @property
     def _timestamps_show_lag(self) -> bool:
         """Return whether a late timestamp in the log means that the log driver fell behind."""
-        # An outage explains late messages, and has its own gap. Podman logs without a buffer, and without a time limit.
+        # After an outage, messages are late for that reason, and the loss is already marked as a gap. Podman
+        # (`tears_lines`) logs without a buffer and without a time limit, so it never drops late output.
         return not (self.has_absences or self.tears_lines)
 
     async def _ends_after(self, at_s: float) -> bool:

@@ -13,7 +13,7 @@ import logging
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from pistage.agent.runtimes.common.contract import ExecutionError
 from pistage.agent.runtimes.common.registry.client import RegistryClient
@@ -30,7 +30,8 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _TRIAL_S: Final = 10.0  # the timeout of a trial
-_AWAITED_S: Final = 1.0  # a check waits for a trial that is younger than this, which beats asking the engine
+# A check waits for a running trial until the trial is this old, because waiting is faster than asking the engine.
+_AWAITED_S: Final = 1.0
 _RETRY_S: Final = 600.0  # the pause after a failed trial
 _IMAGES_MAX: Final = 2_000  # beyond this, the oldest entry is dropped, and the engine answers for it again
 
@@ -38,11 +39,17 @@ _IMAGES_MAX: Final = 2_000  # beyond this, the oldest entry is dropped, and the 
 class LocalCopy(Frozen):
     """The image that a tag has in the engine.
 
-    `identity` names its id and platform. `digests` are the registry's answers that would leave it unchanged.
+    `identity` consists of the image's id and platform. The image is up to date if the registry reports one of `digests`
+    for the tag.
     """
 
     identity: str
     digests: Collection[str]
+
+
+class _RunningTrial(NamedTuple):
+    started_s: float  # monotonic
+    ended: asyncio.Event
 
 
 class DirectChecks:
@@ -56,17 +63,18 @@ class DirectChecks:
     def __init__(self, registries: RegistryClient) -> None:
         self.routes: RegistryRoutes | None = None
         self._registries = registries
-        # All are keyed by the image name and the user of the login.
-        self._agreed: dict[tuple[str, str], str] = {}  # the identity of the copy on which both agreed
+        # These three are keyed by the image name and the user name of the registry login.
+        # `_agreed` has the `LocalCopy.identity` for which a trial got the same digest as the engine.
+        self._agreed: dict[tuple[str, str], str] = {}
         self._paused: dict[tuple[str, str], float] = {}  # the monotonic time before which no trial starts
-        self._trials: dict[tuple[str, str], tuple[float, asyncio.Event]] = {}  # running: the start time and the end
+        self._trials: dict[tuple[str, str], _RunningTrial] = {}
 
     async def applies_to(self, name: str, auth: RegistryAuth | None) -> bool:
         """Return whether `is_unchanged` may be able to confirm the tag `name`."""
         key = _key_of(name, auth)
         if key in self._trials and key not in self._agreed:
-            started_s, ended = self._trials[key]
-            await wait_at_most(ended, started_s + _AWAITED_S - time.monotonic())
+            trial = self._trials[key]
+            await wait_at_most(trial.ended, trial.started_s + _AWAITED_S - time.monotonic())
         return key in self._agreed
 
     async def is_unchanged(
@@ -74,7 +82,8 @@ class DirectChecks:
     ) -> bool:
         """Return whether the registry confirms `copy`, and call `on_moved` if it reports another digest.
 
-        After any other outcome, including cancellation, the engine answers until `compare` succeeds again.
+        Unless the registry confirms `copy`, later checks go through the engine until a new trial succeeds. That also
+        applies if this call is cancelled.
         """
         key = _key_of(name, auth)
         digest = ""  # stays empty if the registry is not asked or does not answer
@@ -95,7 +104,7 @@ class DirectChecks:
         return not is_paused and self._shares_route(name)
 
     def compare(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
-        """Start a trial of whether the agent gets the answer that the engine has just got, which is `copy`."""
+        """Start a trial: ask the registry directly, and compare its digest with `copy`, the engine's latest answer."""
         if self.wants_trial(name, auth):
             # Pause in advance, so that no second trial starts. A successful trial lifts the pause.
             _put(self._paused, _key_of(name, auth), time.monotonic() + _RETRY_S)
@@ -104,7 +113,7 @@ class DirectChecks:
     async def _try(self, name: str, auth: RegistryAuth | None, copy: LocalCopy) -> None:
         key = _key_of(name, auth)
         ended = asyncio.Event()
-        self._trials[key] = (time.monotonic(), ended)
+        self._trials[key] = _RunningTrial(started_s=time.monotonic(), ended=ended)
         try:
             async with asyncio.timeout(_TRIAL_S):
                 digest = await self._fetch_digest(name, auth)

@@ -70,6 +70,7 @@ class AttemptTags:
                 pin = await self._resolve(name, auth)
                 if not pin and pull:
                     pin = await self._pull(name, pull)
+                # With a remote source (Kubernetes), an empty pin is stored too. It leaves the name to the node.
                 if pin or self._resolver.source.is_remote:
                     self._store(name, await self._record(name, pin))
         return self.pin_of(name)
@@ -80,7 +81,8 @@ class AttemptTags:
         """
         if self.policies[name] not in {PullPolicy.MISSING, PullPolicy.NEVER}:
             self._store(name, with_digest(name, digest))
-        await self.pulls.record(name, digest, False)
+        is_shared_by_matrix = False
+        await self.pulls.record(name, digest, is_shared_by_matrix)
         self._announce(name, with_digest(name, digest))
 
     def _store(self, name: str, pin: str) -> None:
@@ -89,9 +91,7 @@ class AttemptTags:
 
     async def _resolve(self, name: str, auth: RegistryAuth | None) -> str:
         """Return the pin for `name` according to its pull policy, without pulling it, or "" if none is found."""
-        # An image that was built but not pushed has its owner in its name, and only that owner may use it. `STORED`
-        # follows the owner if the masters store the image. Any other image has the owner None.
-        if built_owner(name) not in {None, self._assign.image_owner, self._assign.image_owner + STORED}:
+        if self._is_built_by_other_owner(name):
             reason = f"image {name} was built without a push by another project, or by a run with other trust"
             raise ExecutionError(FailureClass.PULL, f"{reason}: set `push: true`")
         logins = AttemptLogins(self._assign, self._fetch_login)
@@ -101,13 +101,24 @@ class AttemptTags:
             found = await self._resolver.resolve(name, self.policies[name], find_auth, looks_up_missing=is_remote)
         except ExecutionError as failure:
             raise logins.explained(failure) from None
-        if built_digest(name) and not found.pin:
+        is_unpushed_build = bool(built_digest(name))
+        if is_unpushed_build and not found.pin:
             reason = f"image {name} was built without a push, and this agent does not have it: set `push: true`"
             raise ExecutionError(FailureClass.PULL, reason)
+        # Without a pull policy, a failed registry lookup falls back to an existing copy, so warn about that.
         if found.problem and self.policies[name] is None:
             copy = "the local copy" if found.pin else "any copy on its node"
             self.pulls.remark(f"image {name} may be outdated: the task uses {copy}, because {found.problem}")
         return found.pin
+
+    def _is_built_by_other_owner(self, name: str) -> bool:
+        """Return whether `name` is an image that a run built without pushing it, and that this attempt may not use.
+
+        The name of such an image contains its owner, followed by the suffix `STORED` if the masters store the image.
+        """
+        owner = built_owner(name)
+        is_unpushed_build = owner is not None
+        return is_unpushed_build and owner not in {self._assign.image_owner, self._assign.image_owner + STORED}
 
     async def _pull(self, name: str, pull: Callable[[], Awaitable[object]]) -> str:
         if self.policies[name] is PullPolicy.NEVER:
@@ -127,15 +138,22 @@ class AttemptTags:
         `pin` is the immutable reference that this agent resolved. If another job of the same matrix has already chosen
         a different digest, the result has that job's digest, so that all jobs use the same image.
         """
-        is_local = bool(pin) and not digest_in(pin)
-        is_registry_tag = not is_local and not digest_in(name)
-        follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS} and is_registry_tag
-        digest = await self.pulls.record(name, digest_in(pin), follows_registry and bool(self._assign.matrix))
+        digest = await self.pulls.record(name, digest_in(pin), self._is_shared_by_matrix(name, pin))
         if digest != digest_in(pin):
             pin = with_digest(name, digest)
             self.pulls.remark(f"image {name} is {digest}, as in the first job of its matrix")
         self._announce(name, pin)
         return pin
+
+    def _is_shared_by_matrix(self, name: str, pin: str) -> bool:
+        """Return whether all jobs of the task's matrix must use the same digest for the image `name`."""
+        is_local_image_id = bool(pin) and not digest_in(pin)
+        if is_local_image_id:
+            return False
+        if digest_in(name):  # the name already fixes the digest
+            return False
+        follows_registry = self.policies[name] in {None, PullPolicy.ALWAYS}
+        return follows_registry and bool(self._assign.matrix)
 
     def _announce(self, name: str, pin: str) -> None:
         if pin:

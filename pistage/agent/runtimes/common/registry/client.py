@@ -71,6 +71,7 @@ class RegistryClient:
         self._session: aiohttp.ClientSession | None = None
         self._tls: ssl.SSLContext | None = None
         self._checks = TagCheckMemory(KeptConnections(partial(self._open_session, LIFETIME_S)))
+        # The cache of `configuration`, by image, platform and a hash of the credentials.
         self._known: dict[tuple[ImageReference, ImagePlatform, bytes], _Known] = {}
 
     async def close(self) -> None:
@@ -91,17 +92,12 @@ class RegistryClient:
         machine may emulate the image's CPU architecture.
         """
         reference = parse_reference(image)
-        credentials = None if auth is None else (auth.username, auth.password)
-        login = hashlib.sha256(repr(credentials).encode()).digest()
-        known = self._known.setdefault((reference, platform, login), _Known())
-        if len(self._known) > _CACHED_MAX:
-            del self._known[next(iter(self._known))]
+        known = self._cache_entry(reference, platform, auth)
         async with known.lock:
             if time.monotonic() >= known.until_s:
                 known.outcome = await self._find(reference, platform, auth)
-                kept_s = _DIGEST_CACHED_S if reference.digest else _TAG_CACHED_S
-                known.until_s = time.monotonic() + (_FAILURE_CACHED_S if isinstance(known.outcome, str) else kept_s)
-        if isinstance(known.outcome, str):
+                known.until_s = time.monotonic() + _cache_lifetime_s(reference, known.outcome)
+        if isinstance(known.outcome, str):  # an error message
             raise ExecutionError(
                 FailureClass.PULL, f"image {image} could not be read from its registry: {known.outcome}"
             )
@@ -135,7 +131,8 @@ class RegistryClient:
 
     def repository(self, reference: ImageReference, auth: RegistryAuth | None) -> ImageRepository:
         """Return a client for the repository of an image."""
-        mirrors = self._mirrors if auth and auth.username else {**self.public_mirrors, **self._mirrors}
+        has_credentials = auth is not None and bool(auth.username)
+        mirrors = self._mirrors if has_credentials else {**self.public_mirrors, **self._mirrors}
         base = registry_url(reference.registry, mirrors)
         return ImageRepository(self._client(), base, reference.repository, auth, self._files, memory=self._checks)
 
@@ -147,7 +144,8 @@ class RegistryClient:
     def own_url_of(self, registry: str) -> URL:
         """Return the base URL of `registry` itself, not of a mirror.
 
-        An entry of `mirrors` still applies if its URL has the registry's own host, as in `http://registry.lan`.
+        An entry of `mirrors` still applies if it keeps the host. For example, an entry that maps `registry.lan` to
+        `http://registry.lan` only selects plain HTTP.
         """
         own = {host: url for host, url in self._mirrors.items() if URL(url).raw_authority == host}
         return registry_url(registry, own)
@@ -156,6 +154,16 @@ class RegistryClient:
         """Load the trusted certificates in a thread. Otherwise, the first request blocks the event loop for that."""
         if self._tls is None:
             self._tls = await run_in_thread(ssl.create_default_context)
+
+    def _cache_entry(self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None) -> _Known:
+        """Return the cache's entry for a lookup. A missing entry is added, already expired."""
+        credentials = None if auth is None else (auth.username, auth.password)
+        credentials_hash = hashlib.sha256(repr(credentials).encode()).digest()
+        known = self._known.setdefault((reference, platform, credentials_hash), _Known())
+        if len(self._known) > _CACHED_MAX:
+            oldest_key = next(iter(self._known))
+            del self._known[oldest_key]
+        return known
 
     async def _find(
         self, reference: ImageReference, platform: ImagePlatform, auth: RegistryAuth | None
@@ -218,6 +226,13 @@ def registry_url(registry: str, mirrors: Mapping[str, str]) -> URL:
         return URL(f"http://{registry}") if is_loopback(url.host or "") else url
     except ValueError:
         raise RegistryError(f"{registry} is not a valid host name") from None
+
+
+def _cache_lifetime_s(reference: ImageReference, outcome: ImageConfiguration | str) -> float:
+    is_error_message = isinstance(outcome, str)
+    if is_error_message:
+        return _FAILURE_CACHED_S
+    return _DIGEST_CACHED_S if reference.digest else _TAG_CACHED_S
 
 
 async def _fetch_documents(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final, NamedTuple, TypeVar
 
 from msgspec import Meta
 
@@ -229,18 +229,15 @@ async def resolve_manifest(
     must_check_platform = False  # true if the index entry of `manifest` declares no platform
     waiting: list[BlobDescriptor] = []  # the entries still to try, depth first
     others: list[ImagePlatform] = []  # the platforms seen so far, for the error message
-    for _ in range(1 + _MANIFESTS_MAX):
+    for _ in range(1 + _MANIFESTS_MAX):  # one round for `content`, and one for each fetched manifest
         if manifest.manifests and manifest.layers:  # engines would interpret this differently
             raise RegistryError("its manifest is both an image and a list of images")
-        is_empty_index = manifest.manifests is not None and not manifest.manifests and manifest.config is None
-        if manifest.manifests or is_empty_index:
+        if _is_index(manifest):
             others += [one.platform for one in manifest.manifests or () if one.platform]
             waiting = manifest.candidates_for(platform) + waiting
         elif not must_check_platform:  # a single image, or one whose index entry has matched
             return manifest
-        elif manifest.config is not None and manifest.config.media_type in _CONFIGURATION_TYPES:
-            configuration = await (fetch_blob or fetch)(manifest.config.digest)
-            built_for = read_document(ImagePlatform, "its configuration", configuration)
+        elif (built_for := await _fetch_platform(manifest, fetch_blob or fetch)) is not None:
             others.append(built_for)
             if _rank_of(built_for, platform) is not None:
                 return manifest
@@ -266,6 +263,21 @@ def verified(content: bytes, digest: str) -> bytes:
     return content
 
 
+def _is_index(manifest: ImageManifest) -> bool:
+    if manifest.manifests:
+        return True
+    has_empty_list = manifest.manifests is not None
+    return has_empty_list and manifest.config is None
+
+
+async def _fetch_platform(manifest: ImageManifest, fetch_blob: FetchBlob) -> ImagePlatform | None:
+    """Return the platform that an image's configuration names, or None if `manifest` is not a container image."""
+    if manifest.config is None or manifest.config.media_type not in _CONFIGURATION_TYPES:
+        return None
+    configuration = await fetch_blob(manifest.config.digest)
+    return read_document(ImagePlatform, "its configuration", configuration)
+
+
 def _user_of(text: str) -> str:
     """Normalize USER[:GROUP], removing the empty part that an unset variable leaves in `USER $UID:$GID`."""
     user, _, group = text.partition(":")
@@ -274,35 +286,41 @@ def _user_of(text: str) -> str:
     return f"{user or 0}:{group}" if group else user  # a group without a user means root
 
 
-def _rank_of(has: ImagePlatform | None, wanted: ImagePlatform) -> tuple[int, str] | None:
+class _Rank(NamedTuple):
+    """A sort key for the platforms of a multi-platform image. The lowest key is the best match for the machine."""
+
+    preference: int  # the position in the list of CPUs that the machine can run; 0 is its own CPU
+    #: Set only for another variant of the machine's architecture, such as "amd64/v2". These sort after an exact match,
+    #: and among themselves with the oldest first, because that variant needs the fewest CPU features.
+    other_variant: str = ""
+
+
+def _rank_of(offered: ImagePlatform | None, wanted: ImagePlatform) -> _Rank | None:
     """Rank one platform of a multi-platform image, so that the best match for the machine can be chosen.
 
-    `has` is the image's platform, and `wanted` is the machine's. Return a sort key (lowest is best), or None if the
-    machine cannot run the image. If `wanted` has no CPU variant, such as `v7`, any variant of the same architecture is
-    acceptable.
-
-    The key's first part is the position in the machine's order of preference. The second orders such other variants.
-    It is "" for all else, so an exact match comes before them.
+    `offered` is the image's platform, and `wanted` is the machine's. Return None if the machine cannot run the image.
+    If `wanted` has no CPU variant, such as `v7`, any variant of the same architecture is acceptable.
     """
-    if has is not None and has.os.lower() not in {"", wanted.os}:
+    if offered is not None and offered.os.lower() not in {"", wanted.os}:
         return None
     best = _cpu_of(wanted)
     runnable = [best, *_OLDER.get(best, ())]
-    if has is None or not has.architecture:
-        return len(runnable), ""  # an entry without a platform comes last
-    if (cpu := _cpu_of(has)) in runnable:
-        return runnable.index(cpu), ""
-    is_same_family = cpu.partition("/")[0] == best.partition("/")[0]
-    # The oldest variant needs the fewest CPU features.
-    return (0, cpu) if is_same_family and not wanted.variant else None
+    if offered is None or not offered.architecture:
+        return _Rank(preference=len(runnable))  # an entry without a platform comes last
+    if (cpu := _cpu_of(offered)) in runnable:
+        return _Rank(preference=runnable.index(cpu))
+    is_same_architecture = cpu.partition("/")[0] == best.partition("/")[0]
+    if is_same_architecture and not wanted.variant:
+        return _Rank(preference=0, other_variant=cpu)
+    return None
 
 
 def _cpu_of(platform: ImagePlatform) -> str:
     """Return the platform's canonical `ARCHITECTURE/VARIANT` string, such as `arm64/v8` for `aarch64`, or `386/`."""
-    name = platform.architecture.lower()
-    name, _, implied = _ALIASES.get(name, name).partition("/")
-    variant = implied or platform.variant.lower() or _DEFAULT_VARIANTS.get(name, "")
-    number = variant.removeprefix("v").removesuffix(".0")
+    given_name = platform.architecture.lower()
+    name, _, implied_variant = _ALIASES.get(given_name, given_name).partition("/")
+    variant = implied_variant or platform.variant.lower() or _DEFAULT_VARIANTS.get(name, "")
+    number = variant.removeprefix("v").removesuffix(".0")  # "8", "v8" and "v8.0" are the same variant
     return f"{name}/v{number}" if number else f"{name}/"
 
 

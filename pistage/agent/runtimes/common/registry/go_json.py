@@ -42,18 +42,15 @@ def _decode_field(hint: Any, values: Sequence[object]) -> object:
     decoded on top of the previous result. In `values`, a JSON object is a tuple of (key, value) pairs.
     """
     origin = get_origin(hint)
-    parts = get_args(hint)
+    arguments = get_args(hint)
     if origin is Annotated:
-        if MAY_BE_UNKNOWN in parts:
-            values = [0 if one == -1 else one for one in values]
-        if OR_ONE in parts:
-            values = [[one] if isinstance(one, str) else one for one in values]
-        return _decode_field(parts[0], values)
-    if NoneType in parts:  # the hint is `X | None`, and `parts[0]` is X
-        if parts[0] is not str:  # a null discards the earlier values, except those of a string
-            last_null = max((at for at, one in enumerate(values) if one is None), default=-1)
-            values = values[last_null + 1 :]
-        return _decode_field(parts[0], values) if values else None
+        inner_hint, *markers = arguments
+        return _decode_field(inner_hint, _with_markers_applied(markers, values))
+    if NoneType in arguments:  # the hint is `X | None`
+        inner_hint = arguments[0]
+        # A null discards the earlier values of a field, unless the field is a string.
+        remaining = values if inner_hint is str else _after_last_null(values)
+        return _decode_field(inner_hint, remaining) if remaining else None
     non_null = [one for one in values if one is not None]
     objects = [one for one in non_null if isinstance(one, tuple)]
     if len(objects) == len(non_null):  # all are JSON objects, or there are none: merge them
@@ -61,11 +58,27 @@ def _decode_field(hint: Any, values: Sequence[object]) -> object:
         if isinstance(hint, type) and issubclass(hint, Frozen):
             return _struct(hint, pairs)
         if origin is dict:
-            return {_text(key): _decode_field(parts[1], [value]) for key, value in pairs}
+            _key_hint, value_hint = arguments
+            return {_text(key): _decode_field(value_hint, [value]) for key, value in pairs}
     last = non_null[-1] if non_null else _ZERO.get(hint)
     if origin in (list, tuple) and isinstance(last, list):
-        return [_decode_field(parts[0], [one]) for one in last]
+        element_hint = arguments[0]
+        return [_decode_field(element_hint, [one]) for one in last]
     return _scalar(last)
+
+
+def _with_markers_applied(markers: Sequence[object], values: Sequence[object]) -> Sequence[object]:
+    if MAY_BE_UNKNOWN in markers:
+        values = [0 if one == -1 else one for one in values]
+    if OR_ONE in markers:
+        values = [[one] if isinstance(one, str) else one for one in values]
+    return values
+
+
+def _after_last_null(values: Sequence[object]) -> Sequence[object]:
+    """Return the values that follow the last null, or all values if there is no null."""
+    null_positions = [position for position, one in enumerate(values) if one is None]
+    return values[null_positions[-1] + 1 :] if null_positions else values
 
 
 def _scalar(value: object) -> object:

@@ -43,6 +43,8 @@ class BlobTooLargeError(RegistryError):
 class ImageFiles:
     """Stores blobs as files, and evicts the least recently used ones. Methods raise OSError or RegistryError.
 
+    A file's modification time records when its blob was last used.
+
     Each blob belongs to a scope, such as a repository. A manifest can name any digest, so knowing a digest must not
     give access to another scope's blob.
     """
@@ -91,7 +93,7 @@ class ImageFiles:
             try:
                 await send(partial(run_in_thread, append))
             except _WriteError as error:
-                raise error.args[0] from None
+                raise error.args[0] from None  # the original OSError of the disk
         return f"{algorithm}:{hashed.hexdigest()}"
 
     def trim(self) -> None:
@@ -105,16 +107,20 @@ class ImageFiles:
                 path.unlink(missing_ok=True)
 
     def disk_cache(self, needed: NeededImages) -> DiskCache:
-        """Return the files as a `DiskCache`. Built images that an attempt needs are kept."""
+        """Return the files as a `DiskCache`, through which the agent evicts them when it needs disk space.
+
+        `needed` returns the names of the images that attempts need. If such an image was built and never pushed, its
+        files are first marked as used. They are then newer than `started_ns`, and are not offered for eviction.
+        """
 
         async def list_unused() -> list[CachedItem]:
             started_ns = time.time_ns()
             for name in filter(built_digest, needed()):
                 await self.built_by(built_owner(name)).find_image(built_digest(name))  # marks its files as used
-            times = {path: stat.st_mtime_ns for path, stat in await run_in_thread(self._listed)}
+            last_used = {path: stat.st_mtime_ns for path, stat in await run_in_thread(self._listed)}
             return [
                 CachedItem(name=f"blob={path.name[:12]}", used_ns=ns, evict=partial(run_in_thread, _evict, path, ns))
-                for path, ns in times.items()
+                for path, ns in last_used.items()
                 if ns < started_ns
             ]
 
@@ -139,13 +145,17 @@ class ScopedBlobs:
         """Return the size of a blob and mark it as used, or return None if it is missing."""
         with suppress(FileNotFoundError):
             path = self._path_of(digest)
-            os.utime(path, ns=(time.time_ns(),) * 2)
+            now_ns = time.time_ns()
+            os.utime(path, ns=(now_ns, now_ns))
             algorithm, _, expected = digest.partition(":")
             size = path.stat().st_size
-            if size > 0 or hashlib.new(algorithm).hexdigest() == expected:
+            if size > 0:
                 return size
-            # The file is empty, but the blob is not, so a crash has emptied it. `chunks` guards against other damage
-            # by withholding the last chunk, but an empty file has none.
+            digest_of_no_bytes = hashlib.new(algorithm).hexdigest()
+            if expected == digest_of_no_bytes:  # the blob really is empty
+                return size
+            # A crash has emptied the file, so treat the blob as missing. Other damage is left to `chunks`, which
+            # withholds the last chunk of a damaged file. That does not work here, because an empty file has no chunk.
             path.unlink()
         return None
 
@@ -194,7 +204,8 @@ class ScopedBlobs:
         and the file is gone before the receiver sees the transfer fail.
         """
         path = self._path_of(digest)
-        hashed = hashlib.new(digest.partition(":")[0])
+        algorithm, _, expected = digest.partition(":")
+        hashed = hashlib.new(algorithm)
         if self.size_of(digest) is None:
             raise RegistryError(f"{digest} is not on this agent")
         withheld = b""
@@ -204,7 +215,7 @@ class ScopedBlobs:
                 if withheld:
                     yield withheld
                 withheld = chunk
-        if hashed.hexdigest() != digest.partition(":")[2]:
+        if hashed.hexdigest() != expected:
             path.unlink(missing_ok=True)
             raise RegistryError(f"the agent's copy of {digest} was damaged")
         if withheld:

@@ -1,7 +1,9 @@
 """Tells whether two builds have made the same image, although their digests differ.
 
-BuildKit's exported cache has one creation time for all layers with equal contents, such as empty ones, and no
-descriptions. An image from such a cache therefore has another history than the original, and so another digest.
+An image's configuration has a history, with a creation time and a description for each layer. BuildKit's exported
+cache loses some of that history. It keeps no descriptions, and only one creation time for layers with equal contents,
+such as empty layers. An image that is rebuilt from the cache can therefore have the same files as the original image,
+but a different history and a different digest.
 """
 
 from __future__ import annotations

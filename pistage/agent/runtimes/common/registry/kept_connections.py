@@ -48,7 +48,7 @@ class KeptConnections:
         """Call `ask` with a session for the registry at `origin`, and return its result, which must not be None.
 
         A NAT or firewall may drop an idle connection without telling either end. So if a kept session fails or is
-        slow, `ask` is called again with a new one, and the earlier answer counts.
+        slow, `ask` is called again with a new session. The answer that arrives first is returned.
         """
         await self._close_expired()
         if not (candidates := self._idle_for(origin)):
@@ -59,7 +59,8 @@ class KeptConnections:
             if not (idle := self._idle_for(origin)):  # a concurrent check has taken it
                 return await self._use_new(origin, ask)
             try:
-                return await self._use(idle[-1], self._idle.pop(idle[-1]), ask)
+                newest = idle[-1]
+                return await self._use(newest, self._idle.pop(newest), ask)
             except RegistryError as error:
                 if not _may_be_connection_fault(error):
                     raise
@@ -118,7 +119,8 @@ class KeptConnections:
 async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Awaitable[T]]) -> T:
     """Call `quick`, and also `sure` once `quick` has returned None or has taken half a second.
 
-    The first result or error counts, and the other call is cancelled.
+    `quick` returns None to give up. Otherwise the call that ends first decides the outcome: its result is returned or
+    its error is raised, and the other call is cancelled.
     """
     outcome: asyncio.Future[T] = asyncio.get_running_loop().create_future()
     has_given_up = asyncio.Event()
@@ -144,7 +146,8 @@ async def hedged(quick: Callable[[], Awaitable[T | None]], sure: Callable[[], Aw
 
 def _may_be_connection_fault(error: RegistryError) -> bool:
     """Return whether a new connection may avoid `error`."""
-    return not error.status or error.status in _CONNECTION_STATUSES
+    has_http_status = bool(error.status)
+    return not has_http_status or error.status in _CONNECTION_STATUSES
 
 
 class _Label(Frozen):

@@ -91,7 +91,8 @@ from pistage.value import replace
 from pistage.wire import Assign
 
 _FORWARDS = "forwards:"  # prefix of the journal key that marks a context whose service ports are forwarded
-#: The directory of $PISTAGE_SUMMARY in a single-command container. Creating another one would delay every start.
+#: The directory of $PISTAGE_SUMMARY in a single-command container. It is the root directory, which already exists,
+#: because creating a directory would delay every start.
 _OWN_SUMMARIES = "/"
 
 
@@ -186,12 +187,11 @@ class DockerExecutor:
     def gateway(self) -> AttemptGateway:
         async def start(words: Sequence[str]) -> ShellPipes:
             with translated_errors():
-                if words[0] == "tunnel":  # it has its own multiplexing, and carries whole images
+                # The tunnel carries whole images and multiplexes its own streams, so it gets its own exec connection.
+                if words[0] == "tunnel":
                     return await ShellExec.start(self._engine, f"{self._prefix}-{ENGINE}", "0", words=words)
                 return await start_subcommand(self._engine, await self._shared[ENGINE].opened(), *words)
 
-        # A flag looks like `--insecure-registry=HOST`. A value with a slash is a CIDR range, and is left out.
-        flags = (flag.partition("=") for flag in self._resources.registry_flags)
         return AttemptGateway(
             self._resources.gateway,
             self._assign,
@@ -199,7 +199,7 @@ class DockerExecutor:
             self._fetch_login,
             start,
             remark=self.pulls.remark,
-            insecure=[host for flag, _, host in flags if flag == "--insecure-registry" and "/" not in host],
+            insecure=_insecure_hosts(self._resources.registry_flags),
         )
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
@@ -227,8 +227,10 @@ class DockerExecutor:
         with translated_errors():
             image = await self._services.fetch_image(service)
             refuse_links_over_volumes(service, image)
-            if service.secrets == (AGENT_PASSWORD,) and brings_init(command, image, among=SYSTEM_INITS):
-                # An init such as systemd must be PID 1. The engine stores that process's variables, so omit the secret.
+            has_only_default_secret = service.secrets == (AGENT_PASSWORD,)  # a password in the agent's step defaults
+            if has_only_default_secret and brings_init(command, image, among=SYSTEM_INITS):
+                # An init such as systemd must be the container's main process, so the supervisor cannot pass it the
+                # secret. The engine would store the secret with the container's variables, so leave the secret out.
                 service = replace(service, secrets=())
                 command = replace(service_command(service, index), is_resumed=command.is_resumed)
             was_supervised = await self._was_supervised(name)
@@ -239,16 +241,23 @@ class DockerExecutor:
                 is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)
             if is_supervised:
                 shared = self._shared_of_service(service, command.key)
-                kept = self._services.kept[name] = ExecService(service, name, shared, image, self._notes)
-                await kept.start(command, follow)
+                supervised_service = ExecService(service, name, shared, image, self._notes)
+                self._services.kept[name] = supervised_service
+                await supervised_service.start(command, follow)
             elif command.is_resumed and has_started:
                 follow(await self._found(name, command))  # it may have exited since, and must not run again
             else:
-                await self._services.launch(name)
-                follow(await self._found(name, command))
-                await self._services.wait_until_ready(name)
-                if not self._services.has_check(name) and await has_failed_to_start(self._engine, name):
-                    await self._services.wait_until_ready(name)  # reports the exit, with the supervisor's message
+                await self._start_main_service(name, command, follow)
+
+    async def _start_main_service(self, name: str, command: StepCommand, follow: FollowService) -> None:
+        """Start a service as the main process of the container `name`, and wait until the service is ready."""
+        await self._services.launch(name)
+        follow(await self._found(name, command))
+        await self._services.wait_until_ready(name)
+        # Without a health check, the service may have counted as ready before its command failed to start. Waiting
+        # again then raises an error that reports the exit, with the supervisor's message.
+        if not self._services.has_check(name) and await has_failed_to_start(self._engine, name):
+            await self._services.wait_until_ready(name)
 
     def _shared_of_service(self, service: Service, key: str) -> SharedContainer:
         return SharedContainer(
@@ -267,7 +276,8 @@ class DockerExecutor:
     async def _forward_ports(self, context: Context) -> None:
         """Start forwarding the services' ports in a step container, unless the journal shows that this was done."""
         if self._private is not None and reaches_engine(self._assign.task, context):
-            context = self._private.context  # they share one network namespace
+            # This container shares the private engine's network namespace, so forward the ports there.
+            context = self._private.context
         async with self._ports_locks[context.id]:
             if not self._has_ports or self._notes.read(_FORWARDS + context.id):
                 return
@@ -322,25 +332,26 @@ class DockerExecutor:
             await self._shared_container(context).forget_secrets(command)
 
     async def _needs_supervisor(self, context: Context, command: StepCommand) -> bool:
-        """Return whether a single-command container needs the step supervisor as its main process.
-
-        It does if the agent reaches the workspace through the container, if `_needs_wrapper` says so, or if the script
-        is too long for an environment variable.
-
-        Two more reasons apply unless the command is itself an init program. One is that the container engine provides
-        no init process. The other is that the command runs as a non-root user, because the engine creates directories
-        and volumes owned by root.
-        """
+        """Return whether a container that runs only one command needs the step supervisor as its main process."""
         was_supervised = await self._was_supervised(f"{self._prefix}-{context.id}")
         if was_supervised is not None:
             return was_supervised
         if command.is_resumed:  # its container is gone, and a new one must not run the command again
             return False
         image = await self._images.ensure(context.image, context.auth)
-        if can_serve_workspace(self._assign.task) or self._needs_wrapper(context, command, image):
-            return True
-        if is_too_long_for_variable(command):
-            return True
+        return (
+            can_serve_workspace(self._assign.task)  # the agent reaches the workspace through this container
+            or self._needs_wrapper(context, command, image)
+            or is_too_long_for_variable(command)  # only the supervisor can pass such a script to its shell
+            or self._needs_supervisor_as_init(command, image)
+        )
+
+    def _needs_supervisor_as_init(self, command: StepCommand, image: dict[str, Any]) -> bool:
+        """Return whether the supervisor must take the place of the engine's init process.
+
+        The engine's init is enough for a command that runs as root. Another user needs the supervisor, because the
+        engine creates directories and volumes owned by root. A command that is itself an init program needs neither.
+        """
         runs_as_root = is_root(command.user or (image.get("Config") or {}).get("User"))
         if runs_as_root and self._resources.has_init:
             return False
@@ -357,7 +368,8 @@ class DockerExecutor:
     async def _was_supervised(self, name: str) -> bool | None:
         """Return whether a container was started under the supervisor before the agent restarted.
 
-        Return None if it was not started. Otherwise the earlier decision holds, even if another version made it.
+        Return None if the container has not been started. A started container keeps running the way it was started,
+        even if this version of the agent would decide differently.
         """
         inspected = await self._engine.inspect(name) if self._notes.is_inherited else None
         if inspected is None or inspected["State"]["Status"] == "created":
@@ -467,6 +479,20 @@ class DockerExecutor:
             self._created.add(name)
             return await self._found(name, command)
         image = await self._images.ensure(context.image, context.auth)
+        spec = self._main_process_spec(context, command, image)
+        runs_as_root = is_root(command.user or (image.get("Config") or {}).get("User"))
+        try:
+            return await self._create_and_start(spec, context, command, runs_as_root=runs_as_root)
+        except EngineError as error:
+            if not spec.has_init or not is_missing(error):
+                raise
+        # The engine has no init binary, so use the supervisor from now on.
+        self._resources.has_init = False
+        await self._engine.remove(name)
+        return await self._shared_container(context).start(command)
+
+    def _main_process_spec(self, context: Context, command: StepCommand, image: dict[str, Any]) -> policy.ContainerSpec:
+        """Describe a single-command container that runs `command`."""
         adds_engine_init = not brings_init(command, image)
         config = image.get("Config") or {}
         main = as_main_process(command, prelude=RAISE_IN_SHELL)
@@ -481,7 +507,7 @@ class DockerExecutor:
             argv = container_argv(main, config.get("Entrypoint") or (), config.get("Cmd") or ())
             entrypoint = (supervisor.PATH,)
             words = feed_words(argv, command.input or "")
-        spec = policy.ContainerSpec(
+        return policy.ContainerSpec(
             image=context.image,
             entrypoint=entrypoint,
             command=words,
@@ -490,17 +516,6 @@ class DockerExecutor:
             user=command.user or "",
             has_init=adds_engine_init,
         )
-        try:
-            return await self._create_and_start(
-                spec, context, command, runs_as_root=is_root(command.user or config.get("User"))
-            )
-        except EngineError as error:
-            if not spec.has_init or not is_missing(error):
-                raise
-        # The engine has no init binary, so use the supervisor from now on.
-        self._resources.has_init = False
-        await self._engine.remove(name)
-        return await self._shared_container(context).start(command)
 
     async def _create_and_start(
         self, spec: policy.ContainerSpec, context: Context, command: StepCommand, *, runs_as_root: bool
@@ -532,7 +547,7 @@ class DockerExecutor:
         )
 
     async def _found(self, name: str, command: StepCommand) -> RunningCommand:
-        """Reattach to a container that was created before the agent restarted."""
+        """Return the running command of a container that has already been started, possibly before an agent restart."""
         inspected = await self._engine.inspect(name)
         if inspected is None:
             raise removed_externally()
@@ -627,8 +642,8 @@ class DockerExecutor:
         """
         image = await self._images.ensure(spec.image, auth)
         pin = self._images.reference_of(spec.image)
-        # Prefer the tag, which is more useful than an id in `docker ps`. If the tag has meanwhile moved to another
-        # image, remove that container and create one from `pin`.
+        # `pin` is either a name with a digest or a bare image id. Instead of an id, try the image's tag first, because
+        # it is more useful in `docker ps`. If the tag has meanwhile moved to another image, start over with `pin`.
         if not digest_in(pin):
             container = await self._create_from(spec.image, name, spec, auth, vetted)
             created = await self._engine.inspect(container) if container else None
@@ -641,7 +656,7 @@ class DockerExecutor:
     async def _create_from(
         self, reference: str, name: str, spec: policy.ContainerSpec, auth: RegistryAuth | None, vetted: Sequence[str]
     ) -> str | None:
-        """Create a container from the image `reference`. After an error, ensure the image again and retry once."""
+        """Create a container from the image `reference`, connect it to its networks and give it the CA bundle."""
         image = spec.image
         spec = replace(
             spec,
@@ -660,7 +675,8 @@ class DockerExecutor:
                 container = await retry_during_shortage(partial(self._send_creation, name, body))
                 break
             except EngineError:
-                # Engines differ in how they report a name that is in use or a missing image, so check both.
+                # The name may be in use, or the image may be gone. Engines report these errors in different ways, so
+                # handle both causes and try once more.
                 if await self._was_started(name):
                     return None
                 if is_last_try:
@@ -677,7 +693,8 @@ class DockerExecutor:
         return container
 
     async def _send_creation(self, name: str, body: Mapping[str, Any]) -> str:
-        await self._attachments.check_volumes()  # again, because nothing holds them during a pull
+        # No container uses the volumes while an image is pulled, so they may have been removed since their creation.
+        await self._attachments.check_volumes()
         check_workspace_mount(self._notes)
         if self._private is not None:
             body = self._private.with_rights(name, body)
@@ -703,7 +720,9 @@ class DockerExecutor:
         name = f"{self._prefix}-{context.id}"
         with suppress(ExecutionError), translated_errors():  # `StepFiles` handles a stopped container and an outage
             if await self._was_supervised(name):
-                await self._shared_container(context).opened()  # replaces an older supervisor, which has no channel
+                # An older agent may have started this container, with a supervisor that `StepFiles` cannot talk to.
+                # Opening the container replaces that supervisor.
+                await self._shared_container(context).opened()
         return StepFiles(self._engine, name)
 
     async def complaints(self) -> Sequence[str]:
@@ -755,7 +774,7 @@ class DockerExecutor:
                 await asyncio.wait(removals.values())
             names = await self._names()
             removed = {name for name, task in removals.items() if not task.cancelled() and task.result()}
-            # Podman refuses to remove the private engine while other containers use its network.
+            # The private engine is sorted last: Podman refuses to remove it while other containers use its network.
             for name in sorted(names - removed, key=lambda name: name.endswith(f"-{ENGINE}")):
                 await self._engine.remove(name)
             await self._attachments.remove()
@@ -763,3 +782,13 @@ class DockerExecutor:
         self._resources.layers.release(self._assign.attempt_id)
         self._resources.binds.unpin(self._assign.attempt_id)
         self._gpus.release_all()
+
+
+def _insecure_hosts(registry_flags: Sequence[str]) -> list[str]:
+    """Return the hosts of the flags `--insecure-registry=HOST`. A value with a slash is a CIDR range, not a host."""
+    hosts = []
+    for flag in registry_flags:
+        option, _, value = flag.partition("=")
+        if option == "--insecure-registry" and "/" not in value:
+            hosts.append(value)
+    return hosts

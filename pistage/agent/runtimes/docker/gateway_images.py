@@ -1,4 +1,7 @@
-"""Saves and loads the engine's images for the image gateway."""
+"""Saves and loads the engine's images for the image gateway.
+
+The gateway is the agent's HTTP server through which a task's private engine, which runs its builds, pulls and pushes.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ class GatewayImages:
         self._files = files
 
     async def find_exportable(self, name: str) -> str:
+        """Return the id of the engine's image `name`, or "" if the engine does not have it."""
         with translated_errors():
             image_id = str((await self._engine.image(name) or {}).get("Id", ""))
         self._own.note_use(image_id)
@@ -45,6 +49,7 @@ class GatewayImages:
             yield image, archive
 
     async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
+        """Load a built image into the engine as `name`, unless it is already there, and give it `tags`."""
         with translated_errors():
             if not await self.find_exportable(name):
                 await self._engine.load_image(self._archive(name, image))
@@ -55,7 +60,10 @@ class GatewayImages:
                 await self._engine.tag_image(name, tag)
 
     async def _archive(self, name: str, image: ImageContents) -> AsyncIterator[bytes]:
-        """Yield an archive for `docker load` that can give the image no name but `name`."""
+        """Yield a tar archive of `image` for `docker load`.
+
+        The manifest is written here, so that loading the archive can only create the image name `name`.
+        """
         blobs = self._files.built_by(built_owner(name))
         digests = (image.id, *(layer.digest for layer in image.layers))  # the id is the digest of the configuration
         members = {one: one.partition(":")[2] for one in digests}  # a blob's file name is its digest without "sha256:"

@@ -39,9 +39,9 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
     except (OSError, KeyError, TypeError, ValueError, EngineError, EngineGoneError):
         return False
     try:
-        if not _is_of(pid, container):
+        if not _is_in_container(pid, container):
             return False
-        oom_counter = _kills_of(pid)
+        oom_counter = _oom_counter_of(pid)
         ended = asyncio.Event()
         loop = asyncio.get_running_loop()
         loop.add_reader(descriptor, ended.set)
@@ -57,28 +57,33 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
 
 
 def has_seen_kill(engine: Engine, known: Mapping[str, Any]) -> bool:
-    """Return whether the engine or a visible cgroup reports an OOM kill in a container, given its inspect data."""
+    """Return whether the kernel's OOM killer has killed a process of a container. `known` is its inspect data.
+
+    The engine may report the kill. If the container's process is visible on this machine, its cgroup is checked too.
+    """
     pid = known["State"].get("Pid")
-    is_visible = bool(pid) and engine.socket_path is not None and _is_of(pid, known["Id"])
+    is_visible = bool(pid) and engine.socket_path is not None and _is_in_container(pid, known["Id"])
     if known["State"].get("OOMKilled"):
         return True
-    return is_visible and has_killed_for_memory(_kills_of(pid))
+    return is_visible and has_killed_for_memory(_oom_counter_of(pid))
 
 
 def _pidfd_open(pid: int) -> int:
     """Call `pidfd_open`, even if Python was built without `os.pidfd_open`, as on conda-forge.
 
-    Without it, a step's output would have to be read from the engine's log, which takes several times as long.
+    Without a pidfd, a step's output would have to be read from the engine's log, which takes several times as long.
     """
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
+    libc = ctypes.CDLL(None, use_errno=True)
+    no_flags = ctypes.c_long(0)
+    descriptor: int = libc.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), no_flags)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor
 
 
-def _kills_of(pid: int) -> Path | None:
+def _oom_counter_of(pid: int) -> Path | None:
     """Return the cgroup file (v1 or v2) that counts OOM kills for a process, or None if it is unavailable."""
     try:
         return Cgroup(pid).file("memory", "memory.oom_control", "memory.events")
@@ -86,7 +91,7 @@ def _kills_of(pid: int) -> Path | None:
         return None
 
 
-def _is_of(pid: int, container: str) -> bool:
+def _is_in_container(pid: int, container: str) -> bool:
     """Return whether `pid` belongs to the container. The process may have exited or be in another PID namespace."""
     try:
         return container in Path(f"/proc/{pid}/cgroup").read_text()

@@ -39,9 +39,9 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
     except (OSError, KeyError, TypeError, ValueError, EngineError, EngineGoneError):
         return False
     try:
-        if not _is_in_container(pid, container):
+        if not _is_of(pid, container):
             return False
-        oom_counter = _oom_counter_of(pid)
+        oom_counter = _kills_of(pid)
         ended = asyncio.Event()
         loop = asyncio.get_running_loop()
         loop.add_reader(descriptor, ended.set)
@@ -62,10 +62,10 @@ def has_seen_kill(engine: Engine, known: Mapping[str, Any]) -> bool:
     The engine may report the kill. If the container's process is visible on this machine, its cgroup is checked too.
     """
     pid = known["State"].get("Pid")
-    is_visible = bool(pid) and engine.socket_path is not None and _is_in_container(pid, known["Id"])
+    is_visible = bool(pid) and engine.socket_path is not None and _is_of(pid, known["Id"])
     if known["State"].get("OOMKilled"):
         return True
-    return is_visible and has_killed_for_memory(_oom_counter_of(pid))
+    return is_visible and has_killed_for_memory(_kills_of(pid))
 
 
 def _pidfd_open(pid: int) -> int:
@@ -83,7 +83,7 @@ def _pidfd_open(pid: int) -> int:
     return descriptor
 
 
-def _oom_counter_of(pid: int) -> Path | None:
+def _kills_of(pid: int) -> Path | None:
     """Return the cgroup file (v1 or v2) that counts OOM kills for a process, or None if it is unavailable."""
     try:
         return Cgroup(pid).file("memory", "memory.oom_control", "memory.events")
@@ -91,7 +91,7 @@ def _oom_counter_of(pid: int) -> Path | None:
         return None
 
 
-def _is_in_container(pid: int, container: str) -> bool:
+def _is_of(pid: int, container: str) -> bool:
     """Return whether `pid` belongs to the container. The process may have exited or be in another PID namespace."""
     try:
         return container in Path(f"/proc/{pid}/cgroup").read_text()

@@ -45,6 +45,7 @@ from pistage.core.plans.registries import digest_in, with_digest
 #: Engines report a registry's HTTP status only in the error message.
 _RATE_LIMITED: Final = re.compile(r"too ?many ?requests|\b(?:status|HTTP|code):? 429\b", re.IGNORECASE)
 _REFUSED: Final = re.compile(r"not found|unknown|denied|unauthorized|forbidden|auth credentials", re.IGNORECASE)
+_UNKNOWN_STATUS: Final = 0  # the HTTP status of a RegistryError if the message does not reveal it
 #: The statuses with which a pull reports the layers of an image. They usually mean that the image is new.
 _LAYER_STATUSES: Final = frozenset({"Pulling fs layer", "Already exists"})
 #: The status with which an engine announces a download. Any other one may also appear for an unchanged image.
@@ -100,9 +101,10 @@ class EngineSource:
         digests = _digests_of(image, name)
         if not digests:  # it was built on this machine
             return str(image.get("Id"))
-        if self._known.get(name) not in digests:  # the origin of this copy has not been established yet
-            is_from_registry = is_pulled or self.digests_prove_origin or self._own.has_pulled(name, image["Id"])
-            if not is_from_registry:
+        is_origin_recorded = self._known.get(name) in digests
+        if not is_origin_recorded:
+            has_proof_of_pull = is_pulled or self.digests_prove_origin or self._own.has_pulled(name, image["Id"])
+            if not has_proof_of_pull:
                 self._untraced[name] = digests[0]
                 return str(image["Id"])
             self._known.put(name, digests[0])
@@ -167,7 +169,10 @@ class EngineSource:
         return pin
 
     async def _fetch_pin(self, name: str, auth: RegistryAuth | None, known: str, on_moved: Callable[[], None]) -> str:
-        """Ask the registry for the digest of `name` without pulling, and return the name with that digest."""
+        """Ask the registry for the digest of `name` without pulling, and return the name with that digest.
+
+        `known` is the digest of the local copy, or "" if there is no copy from a registry.
+        """
         if self.is_podman:  # Podman has no API to fetch a digest
             return with_digest(name, await self._registries.fetch_digest(parse_reference(name), auth, known, on_moved))
         with translated_errors(), _as_registry_error():
@@ -219,17 +224,9 @@ class EngineSource:
             try:
                 await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=on_line)
             except EngineError as error:
-                if not statuses:  # the lookup itself failed, so this becomes a RegistryError
-                    raise
-                # Progress does not prove that the tag has moved: Docker 29 asks for the signatures of an unchanged
-                # image, and Podman downloads its configuration. The digest decides, if the registry still reports it.
-                is_current = await self._is_current(name, auth, local)
-                if is_current:
-                    progress.is_from_registry = False
-                    return local
-                if is_current is None and _DOWNLOAD not in statuses:  # no sign of a new image: also a failed lookup
-                    raise
-                raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
+                await self._raise_unless_current(error, statuses, name, auth, local)
+                progress.is_from_registry = False
+                return local
             if statuses & _LAYER_STATUSES:
                 await self._note_download(name, local, progress)
         # The engine reports the result in a status such as "Digest: sha256:…".
@@ -238,6 +235,27 @@ class EngineSource:
             return await self.find_local(name, is_pulled=True)
         self._known.put(name, digest)
         return with_digest(name, digest)
+
+    async def _raise_unless_current(
+        self, error: EngineError, statuses: set[str], name: str, auth: RegistryAuth | None, local: str
+    ) -> None:
+        """Handle a pull that failed with `error` after reporting `statuses`. Return only if `local` is still current.
+
+        If the lookup of the tag failed, raise `error` itself, which the caller converts to a RegistryError. If the
+        download of a new image failed, raise the error for a failed pull.
+        """
+        if not statuses:  # the pull did not get beyond the lookup
+            raise error
+        # Progress does not prove that the tag has moved: Docker 29 asks for the signatures of an unchanged image, and
+        # Podman downloads its configuration. So ask the registry for the tag's digest.
+        is_current = await self._is_current(name, auth, local)
+        if is_current:
+            return
+        has_registry_answered = is_current is not None
+        is_new_image = has_registry_answered or _DOWNLOAD in statuses
+        if not is_new_image:
+            raise error
+        raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
 
     async def _note_download(self, name: str, local: str, progress: PullProgress) -> None:
         """After a pull that reported layers, record the image as pulled by this agent, unless it is still `local`."""
@@ -250,7 +268,7 @@ class EngineSource:
             self._own.note_pull(name, image["Id"])
 
     async def _is_current(self, name: str, auth: RegistryAuth | None, local: str) -> bool | None:
-        """Return whether the registry's digest of `name` is one of the local copy's, or None if it reports none."""
+        """Return whether the tag `name` still points to the local copy, or None if the registry cannot be asked."""
         try:
             async with asyncio.timeout(_CONFIRMATION_S):
                 pin = await self._fetch_pin(name, auth, digest_in(local), lambda: None)
@@ -262,13 +280,19 @@ class EngineSource:
 
 @contextmanager
 def _as_registry_error() -> Iterator[None]:
-    """Convert an engine's error to a RegistryError, whose status is guessed from the message, or 0 if unknown."""
+    """Convert an engine's error to a RegistryError."""
     try:
         yield
     except EngineError as error:
-        status = HTTPStatus.NOT_FOUND if _REFUSED.search(error.message) else 0
-        is_limited = error.status == HTTPStatus.TOO_MANY_REQUESTS or _RATE_LIMITED.search(error.message)
-        raise RegistryError(error.message, status=HTTPStatus.TOO_MANY_REQUESTS if is_limited else status) from None
+        raise RegistryError(error.message, status=_guess_registry_status(error)) from None
+
+
+def _guess_registry_status(error: EngineError) -> int:
+    if error.status == HTTPStatus.TOO_MANY_REQUESTS or _RATE_LIMITED.search(error.message):
+        return HTTPStatus.TOO_MANY_REQUESTS
+    if _REFUSED.search(error.message):
+        return HTTPStatus.NOT_FOUND
+    return _UNKNOWN_STATUS
 
 
 def _report_download(on_download: Callable[[], None], line: Mapping[str, Any]) -> None:

@@ -66,8 +66,9 @@ class MainProcess:
     An "absence" is an outage of the container engine. `absences` is the number of outages that were recorded before the
     container started. Those earlier outages are ignored.
 
-    An engine can lose a container's last output if the reader is still behind shortly after the exit. The "safe time"
-    (`_safe_ns`) is when that danger ended. `_mark_possible_loss` compares it with the time of the exit.
+    An agent that reads slowly can block the container's pipes. An older engine closes the pipes `OUTPUT_GRACE_S` after
+    the container exits, and any output that is still in them is lost. `_safe_ns` is the time from which no agent was
+    blocking the pipes any longer. If that time is after the grace period, `_mark_possible_loss` may mark a gap.
     """
 
     def __init__(self, engine: Engine, log: ContainerLog, stream: Stream | None, *, absences: int = 0) -> None:
@@ -79,7 +80,8 @@ class MainProcess:
         self._has_process_ended = False  # whether the process had exited when the stream ended
         self._is_oom = False  # whether the kernel reported an OOM kill
         self._is_inherited = stream is None  # an earlier agent process started the container, and was attached to it
-        self._safe_ns = time.time_ns()  # that process has gone by now; `_read_attached` sets the time for this one
+        # An earlier agent process has exited by now, so it blocks nothing. `_read_attached` updates this time.
+        self._safe_ns = time.time_ns()
         self._was_behind = False  # whether slow reading may have been blocking the engine at `_safe_ns`
         self._absences_at_start = absences
         self._absences_handled = absences  # how many outages have been ignored, dismissed or passed to the log
@@ -204,22 +206,23 @@ class MainProcess:
         """Return whether the engine may have discarded the container's last output.
 
         `could_block` means that there was enough output to block the pipes, on an engine that closes blocked pipes.
-        The engine waits `OUTPUT_GRACE_S` after the exit. Output was "read late" if the safe time came after that.
+        `is_from_log` means that the end of the output came from the engine's log, and not from the attached stream.
         """
         finished_s = await self._finished_s()
         was_read_late = await self._safe_s() - finished_s > OUTPUT_GRACE_S
-        if was_read_late and could_block and self._was_behind:
+        may_have_closed_pipes = was_read_late and could_block
+        if may_have_closed_pipes and self._was_behind:
             return True  # this agent process blocked the pipes
-        if finished_s <= 0:
+        if not _is_known_time(finished_s):
             return False  # the remaining checks need the time of the exit
         if not was_read_late and not is_from_log:
             return False  # the attached stream delivered everything in time
-        if was_read_late and could_block and self._is_inherited:
+        if may_have_closed_pipes and self._is_inherited:
             return await self._log.may_have_been_blocked(finished_s)  # by an earlier process, or by the log driver
         return await self._log.may_be_truncated(finished_s, could_block=could_block)
 
     async def _finished_s(self) -> float:
-        """Return when the container exited, on the engine's clock. The result is not positive if that is unknown."""
+        """Return when the container exited, on the engine's clock. Check the result with `_is_known_time`."""
         inspected = await self._engine.inspect(self.container) or {}
         try:
             return datetime.fromisoformat(inspected["State"]["FinishedAt"]).timestamp()
@@ -262,7 +265,8 @@ class MainProcess:
         if code is not None:
             return code
         finished_s = await self._finished_s()
-        if finished_s > 0 and finished_s <= await self._safe_s():  # it exited while the stream was still being read
+        has_exited_while_attached = _is_known_time(finished_s) and finished_s <= await self._safe_s()
+        if has_exited_while_attached:
             return await self._engine.wait(self.container)
         return None
 
@@ -275,21 +279,29 @@ class MainProcess:
 
     async def _exit(self, code: int) -> Exit:
         """Convert the engine's exit code. Raise `ExecutionError` if the command itself did not cause the exit."""
-        if code in _KILLED and (self._log.has_absences or self._engine.absence_count != self._absences_at_start):
+        if code in _KILLED and self._has_seen_outage():
             raise ExecutionError(FailureClass.LOST, "the container was killed when the engine stopped")
         if code < 0:
             raise ExecutionError(FailureClass.LOST, "its container stopped, and the engine did not record an exit code")
         if code == 0:
             return Exit(code=code)
         if code in _NOT_STARTED:
-            async for _, message in self._engine.logs(self.container, is_following=False, tail=1):
-                if (complaint := parse_init_error(strip_timestamp(message))) is not None:
-                    reason = f"its container could not be started: {complaint}"
-                    raise ExecutionError(FailureClass.FAILURE, reason, exit_code=code)
+            await self._raise_if_init_failed(code)
         state = (await self._engine.inspect(self.container) or {}).get("State") or {}
         if code in _KILLED and is_removed(state):
             raise removed_externally()
         return Exit(code=code, is_oom=self._is_oom or bool(state.get("OOMKilled")))
+
+    def _has_seen_outage(self) -> bool:
+        """Return whether the engine has had an outage since the container started."""
+        return self._log.has_absences or self._engine.absence_count != self._absences_at_start
+
+    async def _raise_if_init_failed(self, code: int) -> None:
+        """Raise `ExecutionError` if the log's last line says that the container's init could not run the command."""
+        async for _, message in self._engine.logs(self.container, is_following=False, tail=1):
+            if (complaint := parse_init_error(strip_timestamp(message))) is not None:
+                reason = f"its container could not be started: {complaint}"
+                raise ExecutionError(FailureClass.FAILURE, reason, exit_code=code)
 
     async def signal(self, name: str) -> None:
         with contextlib.suppress(EngineGoneError, EngineError):
@@ -367,3 +379,8 @@ class ContainerUsage:
         # Podman gives no counters, only a total that includes the file cache in active use.
         memory_bytes = resident_bytes(memory["stats"]) if "stats" in memory else int(memory["usage"])
         return StepUsage(cpu_ms=cpu_ns // 1_000_000, memory_bytes=memory_bytes)
+
+
+def _is_known_time(finished_s: float) -> bool:
+    """Return whether `_finished_s` found an exit time. Its result is zero or negative if the engine has none."""
+    return finished_s > 0

@@ -17,7 +17,7 @@ from pistage.agent.runtimes.docker.failures import translated_errors
 from pistage.core import ids
 from pistage.wire.orphans import WorkOwner
 
-#: In the name of the volume with a container's tools, this stands between the ids of the attempt and the container.
+#: The volume with a container's tools is named `pistage-ATTEMPT-tools-CONTAINER`. This is the separator in that name.
 TOOLS_VOLUME = "-tools-"
 _IN_USE = 409
 _MTU = "com.docker.network.driver.mtu"
@@ -144,14 +144,18 @@ class NetworksAndVolumes:
                 if kind == "networks":
                     await self._engine.remove_network(listed["Id"])
                 else:
-                    if directory := local_directory(listed):  # release what the agent has mounted in the volume
-                        mounts.release(directory)
-                    await self._engine.remove_volume(listed["Name"])
+                    await self._remove_volume(listed)
             except EngineError as error:
                 if await self._exists(kind, listed["Name"], labels):
                     refusal = error  # in use; the others can still be removed
         if refusal is not None:
             raise refusal
+
+    async def _remove_volume(self, volume: Mapping[str, Any]) -> None:
+        """Unmount whatever the agent has mounted in a volume, and then remove the volume."""
+        if directory := local_directory(volume):
+            mounts.release(directory)
+        await self._engine.remove_volume(volume["Name"])
 
 
 async def remove_unused_volume(engine: Engine, name: str) -> bool:

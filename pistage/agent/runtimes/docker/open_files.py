@@ -1,9 +1,12 @@
-"""Gives a container's main process the high limit of open files that the supervisor gives to its commands.
+"""Raises the limit of open files for a container's main process.
 
-Docker 29 starts containers with a soft limit of 1,024. The request for a container cannot ask for more safely: it must
-also name a hard limit, engines do not report theirs, and a rootless engine cannot start a container above it. So the
-limit is raised inside the container, by the shell that runs a script, or by the supervisor's `feed`, which then
-replaces itself with the command.
+Docker 29 starts containers with a soft limit of 1,024. The agent cannot safely ask the engine for more, because such a
+request must also name a hard limit. A rootless engine fails to start a container if that is above the engine's own hard
+limit, and engines do not report their own limits.
+
+The limit is therefore raised inside the container. For a script, the shell does that. Any other command is started
+through the supervisor, a small program that Pistage copies into containers. The supervisor's subcommand `feed` raises
+the limit, and then replaces itself with the command.
 """
 
 from __future__ import annotations
@@ -35,12 +38,16 @@ def feed_words(argv: Sequence[str], stdin: str = "") -> tuple[str, ...]:
 def main_program(known: Mapping[str, Any]) -> str:
     """Return the program that a container runs, without any `feed` before it, given its inspect data."""
     words = [known["Path"], *(known.get("Args") or ())]
-    # With `feed`, the words are: supervisor, "feed", the input file, the program, its arguments.
-    return str(words[3] if words[:2] == [supervisor.PATH, "feed"] else words[0])
+    if words[:2] != [supervisor.PATH, "feed"]:
+        return str(words[0])
+    return str(words[3])  # the words are: supervisor, "feed", the input file, the program, its arguments
 
 
 async def has_failed_to_start(engine: Engine, container: str) -> bool:
-    """Return whether `feed` could not run the command of a started container. The engine notices that only later."""
+    """Return whether `feed` could not run the command of a started container, for example because it is missing.
+
+    The engine reports such a start as successful, because `feed` itself did start.
+    """
     with suppress(TimeoutError):
         async with asyncio.timeout(_START_WAIT_S):
             if not await _has_feed_run_command(engine, container):
@@ -49,9 +56,9 @@ async def has_failed_to_start(engine: Engine, container: str) -> bool:
 
 
 async def _has_feed_run_command(engine: Engine, container: str) -> bool:
-    """Wait until `feed` has replaced itself with the command, which the supervisor's `fed` confirms by printing "+".
+    """Wait until `feed` has replaced itself with the command. Return False if the container stops first.
 
-    Return False if the container stops first.
+    This runs another subcommand of the supervisor, `fed`, as root. It prints "+" once the replacement has happened.
     """
     try:
         pipes = await ShellExec.start(engine, container, "0", words=("fed",))

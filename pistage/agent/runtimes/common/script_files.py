@@ -1,12 +1,20 @@
-"""Passes a script to its shell without process arguments, in which `pgrep -f` and `pkill -f` would find it.
+"""Passes a step's script to its shell without putting it on the command line.
+
+On the command line, the script's own text could match a `pgrep -f` or `pkill -f` that the script runs.
 
 The script is wrapped in a short shell program, the script file, which only assigns it to $1. For the script `make`:
 
     unset PISTAGE_FD9; exec 9<&-; set -- 'set --; make'
 
-The agent puts that text in the variable PISTAGE_FD9. The supervisor, if there is one, moves it to a file in memory,
-which the shell gets as descriptor 9. The shell evaluates the variable if it is still set, or else the file, and then
-evaluates $1. See docs/internals/decisions/0015-step-supervisor.md.
+This line removes the variable and the descriptor that carried it, and sets $1. The inner `set --` clears $1 again when
+the script starts. The line reaches the shell in three steps:
+
+1. The agent puts it in the environment variable PISTAGE_FD9.
+2. If the step runs under Pistage's supervisor program, the supervisor moves the variable's value to a file in memory,
+   which the shell gets as descriptor 9.
+3. The shell evaluates the variable if it is still set, and otherwise the file. Then it evaluates $1.
+
+See docs/internals/decisions/0015-step-supervisor.md.
 """
 
 from __future__ import annotations
@@ -19,9 +27,9 @@ from pistage.agent.shell_programs import load_shell_program
 from pistage.core.plans.shells import is_shell
 from pistage.value import replace
 
-#: The supervisor moves this variable to the file. Where no supervisor does that, the shell reads the variable.
 _VARIABLE: Final = "PISTAGE_FD9"
-#: The file only stores the script in $1. A script that ran inside `.` would see $BASH_SOURCE and the file's descriptor.
+#: The command for step 3 above: `eval "${PISTAGE_FD9-. /proc/self/fd/9}"; eval "$1"`. The script runs in the second
+#: `eval`, because a script that is run directly by `.` would see $BASH_SOURCE and the file's descriptor.
 SCRIPT_ARGV: Final = ("/bin/sh", "-ec", f'eval "${{{_VARIABLE}-. /proc/self/fd/9}}"; eval "$1"')
 #: A container ends with its main process, which would kill output filters such as `tee` before they have finished.
 #: These words wrap such a command in a shell that waits for the filters. They need `FILTER_WAIT_VARIABLES`.
@@ -32,13 +40,13 @@ _VARIABLE_BYTES_MAX: Final = 120_000  # the kernel's limit is 128 KiB
 
 
 def script_file_of(command: StepCommand) -> str:
-    """Return the content of the file from which `SCRIPT_ARGV` reads the command's script, or "" without one."""
+    """Return the content of the script file for `command`, or "" if the command has no script."""
     if command.script is None:
         return ""
-    # The script starts on the first line, so that the shell reports its line numbers.
     # If a script with a trap on ERR fails, BusyBox runs the trap a second time for the failed `eval`. A final `exit`
     # prevents that, because `eval` then never returns.
     ending = "\n\nexit" if _ERR.search(command.script) else ""
+    # No line break comes before the script, so that the line numbers in the shell's error messages are correct.
     quoted = f"set --; {command.script}{ending}".replace("'", "'\\''")
     closing = "" if command.reuses_script_file else "exec 9<&-; "
     return f"unset {_VARIABLE}; {closing}set -- '{quoted}'"
@@ -50,9 +58,11 @@ def script_variables(command: StepCommand) -> dict[str, str]:
 
 
 def as_main_process(command: StepCommand, *, prelude: str = "") -> StepCommand:
-    """Convert a shell script into a plain command that can be a container's main process. Return others unchanged.
+    """Convert a command that runs in a shell into a plain command that can be a container's main process.
 
-    The shell code `prelude` runs first, in the parent of the script's shell.
+    This applies to a script, and to a program whose files are in `command.archive` and whose interpreter is a shell.
+    Both are wrapped in `FILTER_WAIT_ARGV`, and the wrapping shell runs the code `prelude` first. Any other command is
+    returned unchanged.
     """
     words = (*(command.entrypoint or ()), *(command.command or ()))
     is_shell_program = bool(command.archive) and is_shell(words[0])

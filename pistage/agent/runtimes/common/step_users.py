@@ -9,7 +9,8 @@ from pistage.core.plans.plan import Context, Step, Task
 from pistage.core.plans.users import is_root
 
 _ROOT = "0"  # root's user id
-#: See `Executor.known_user`.
+_PRIVATE_MARK = "="  # the prefix of a directory that only one user needs to write to
+#: Returns the user that a step runs as, or None if that is unknown. See `Executor.known_user`.
 KnownUser = Callable[[Step], Awaitable[str | None]]
 
 
@@ -43,10 +44,11 @@ async def users_of(task: Task, known_user: KnownUser) -> StepUsers:
     kinds = kinds_of_steps(task)
     if len(kinds) <= 1:
         return StepUsers.NOBODY
-    owner, *later = [
-        _ROOT if step.build else _identity(await known_user(step), image) for (_, image), step in kinds.items()
-    ]
-    others = set(later) - {owner}
+    identities: list[str] = []
+    for (_, image), step in kinds.items():
+        identities.append(_ROOT if step.build else _identity(await known_user(step), image))
+    owner = identities[0]
+    others = set(identities) - {owner}
     if others - {_ROOT}:
         return StepUsers.OTHERS
     return StepUsers.ROOT if others else StepUsers.NOBODY
@@ -64,11 +66,14 @@ async def marked_if_private(
     if task.shares_workspace and await users_of(task, known_user) is StepUsers.OTHERS:
         return list(directories)
     mounted = tuple(f"{mount.target.rstrip('/')}/" for mount in context.mounts)
-    return [one if f"{one}/".startswith(mounted) else f"={one}" for one in directories]
+    return [one if f"{one}/".startswith(mounted) else f"{_PRIVATE_MARK}{one}" for one in directories]
 
 
 def _identity(user: str | None, image: str) -> str:
-    """Return a key for comparing users: a numeric user id, or else the name together with the image that defines it."""
+    """Return a key for comparing users. For example, "1000:100" gives "1000", and "node" gives "node in IMAGE".
+
+    A name is combined with the image because the same name can have different user ids in different images.
+    """
     if user is not None and is_root(user):
         return _ROOT
     name = (user or "").partition(":")[0]

@@ -35,9 +35,10 @@ class AttemptLogins:
         try:
             return await self._kept_login(registry_of(image))
         except PistageError as error:
-            if error.code is Code.STALE_FENCE:
+            if error.code is Code.STALE_FENCE:  # the masters no longer accept this attempt
                 raise ExecutionError(FailureClass.LOST, str(error)) from None
-            self.refusal = str(error)  # the image may be public
+            # Try the pull without credentials, because the image may be public.
+            self.refusal = str(error)
             return None
 
     def explained(self, failure: ExecutionError) -> ExecutionError:

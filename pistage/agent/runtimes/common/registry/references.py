@@ -13,7 +13,9 @@ from pistage.errors import PistageError
 from pistage.value import Frozen
 
 DIGEST: Final = r"sha256:[0-9a-f]{64}|sha512:[0-9a-f]{128}"
+# Has three groups: the repository, the optional tag and the optional digest.
 _NAME: Final = re.compile(rf"{NAME_AND_TAG}(?:@({DIGEST}))?")
+_REPOSITORY_GROUP: Final = 1
 _REPOSITORY_CHARS_MAX: Final = 255
 
 
@@ -39,10 +41,10 @@ def parse_reference(name: str) -> ImageReference:
     except PistageError as error:
         raise ExecutionError(FailureClass.PULL, f"{shown} is not a valid image name: {error}") from None
     found = _NAME.fullmatch(without_registry(name))
-    if found is None or len(found[1]) > _REPOSITORY_CHARS_MAX:
+    if found is None or len(found[_REPOSITORY_GROUP]) > _REPOSITORY_CHARS_MAX:
         expected = "[REGISTRY/]NAME[:TAG][@sha256:DIGEST], with NAME in lower case"
         raise ExecutionError(FailureClass.PULL, f"{shown} is not a valid image name: expected {expected}")
-    repository, tag, digest = found.groups("")
+    repository, tag, digest = found.groups(default="")
     if registry == DOCKER_HUB and "/" not in repository:
         repository = f"library/{repository}"
     if not tag and not digest:

@@ -2,8 +2,9 @@
 
 A request is first sent with the credentials at hand, if any. The registry may reject it with a challenge: a 401
 response whose WWW-Authenticate header asks for Basic credentials or names a token service. The client then obtains an
-Authorization header and repeats the request. A tag check is a HEAD request that asks which digest a tag has. A digest
-contains a colon, as in "sha256:…", and a tag never does.
+Authorization header and repeats the request.
+
+A tag check is a HEAD request that asks which digest a tag has.
 
 A RegistryError has a `pause_s` if the request may be retried after that delay. With None, it is not retried.
 """
@@ -62,6 +63,7 @@ _PAUSE_S = 0.5
 _PAUSE_MAX_S = 20.0
 _ANONYMOUS_TOKEN_KEPT_S: Final = 280.0  # most registries issue tokens for five minutes
 _CHALLENGE_KEPT_S: Final = 3_600.0
+_NEVER_S: Final = float("-inf")  # the time of an event that has not happened yet
 #: After these answers to HEAD, another method may still work, or explain the rejection.
 _HEAD_REJECTED: Final = frozenset({400, 401, 403, 404, 405, 501})
 #: Matches a parameter of a WWW-Authenticate challenge, or the scheme (which has no value) that starts one.
@@ -107,7 +109,7 @@ class ImageRepository:
         self._name = name
         self._memory = memory
         self._challenge: _Answer | None = None  # the latest challenge from `base` itself, not from a redirect's target
-        self._challenged_s = float("-inf")  # the monotonic time of the latest challenge; -inf before the first
+        self._challenged_s = _NEVER_S  # the monotonic time of the latest challenge
         # The Basic credentials in base64, or "" for an anonymous client.
         self._encoded_login = (
             b64encode(f"{auth.username}:{auth.password}".encode()).decode() if auth and auth.username else ""
@@ -139,16 +141,16 @@ class ImageRepository:
         """
         try:
             digest = await self.fetch_reported_digest(tag_or_digest)
-            if digest and digest == known:
-                return known
-            if digest:
+            if digest:  # not every registry reports one
+                if digest == known:
+                    return known
                 on_moved()
         except RegistryError as error:
             if error.status not in _HEAD_REJECTED:
                 raise
         manifest = await self.fetch_manifest(tag_or_digest)
-        read_document(ImageManifest, "its manifest", manifest)
-        return tag_or_digest if ":" in tag_or_digest else digest_of(manifest)
+        read_document(ImageManifest, "its manifest", manifest)  # only checks that the response is a manifest
+        return tag_or_digest if _is_digest(tag_or_digest) else digest_of(manifest)
 
     async def fetch_reported_digest(self, tag_or_digest: str) -> str:
         """Return the unverified digest that the registry reports for a HEAD request, or "" if it reports none."""
@@ -189,7 +191,8 @@ class ImageRepository:
                 anonymous_tokens=tokens,
                 issued_s=time.monotonic(),
             )
-            self._memory.accesses.keep(self._access_key, access, len(repr((self._access_key, access))))
+            approximate_bytes = len(repr((self._access_key, access)))
+            self._memory.accesses.keep(self._access_key, access, approximate_bytes)
 
     def _forget_access(self) -> None:
         if self._memory is not None:
@@ -209,7 +212,10 @@ class ImageRepository:
             await self._answer_again(access.challenge, session)
 
     async def _answer_again(self, challenge: _Answer, session: aiohttp.ClientSession) -> None:
-        """Answer a kept challenge. Forget it after a failure or cancellation, since its token service may be gone."""
+        """Obtain an Authorization header for a challenge from an earlier tag check.
+
+        If that fails or is cancelled, forget the challenge, because the token service that it names may be gone.
+        """
         authorization = ""
         try:
             with suppress(RegistryError):  # the request then gets the current challenge
@@ -226,7 +232,8 @@ class ImageRepository:
         return await self._fetch_document("blobs", digest, "*/*")
 
     async def _fetch_document(self, kind: str, name: str, accepted: str) -> bytes:
-        digest = name if ":" in name else ""
+        """Fetch a small document, from the cache if possible. `kind` is "manifests" or "blobs"."""
+        digest = name if _is_digest(name) else ""
         if self._cache is not None and digest and await self._cached_size(kind, digest):
             return await self._cache.read(digest)
         content = (await self._fetch(f"{kind}/{name}", _Request(accepted=accepted))).body
@@ -238,7 +245,10 @@ class ImageRepository:
         return content
 
     async def _cached_size(self, kind: str, digest: str) -> int:
-        """Return the size of a cached blob or manifest, or 0. Raises RegistryError if the credentials are refused."""
+        """Return the size of a blob or manifest in the cache, or 0 if it is not cached.
+
+        Raises RegistryError if the credentials are refused.
+        """
         if self._cache is None:
             return 0
         size = self._cache.size_of(digest)
@@ -334,25 +344,20 @@ class ImageRepository:
         for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
             layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")
             await with_retries(partial(self.push_blob, layer, partial(source.send, layer)))
-        # Only OCI documents may omit their media type.
-        oci_index_type, oci_manifest_type = MANIFEST_TYPES[:2]
-        default_type = oci_manifest_type if manifest.manifests is None else oci_index_type
-        media_type = manifest.media_type or default_type
+        await with_retries(partial(self._put_manifest, name, digest, content, _media_type_of(manifest)))
 
-        async def put() -> None:
-            if await self.has_manifest(name, digest):
-                return
-            upload = _Upload(lambda write: write(content), len(content), media_type)
-            answer = await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
-            # A web site or a sign-in page may answer every request with 200. So the manifest is read back, unless the
-            # answer confirms it with the right digest or, if it has no digest, with 201 Created.
-            reported = answer.headers.get("Docker-Content-Digest")
-            is_confirmed = answer.status == 201 if reported is None else reported == digest
-            if not is_confirmed and await self.fetch_manifest(name) != content:
-                reason = f"{answer.url.host} did not store the image unchanged; check that it is a registry"
-                raise RegistryError(reason, status=answer.status)
-
-        await with_retries(put)
+    async def _put_manifest(self, name: str, digest: str, content: bytes, media_type: str) -> None:
+        """Upload one manifest or index as `name`, unless the registry already has it under that name."""
+        if await self.has_manifest(name, digest):
+            return
+        upload = _Upload(lambda write: write(content), len(content), media_type)
+        answer = await self._fetch(f"manifests/{name}", _Request(method="PUT", upload=upload))
+        if _confirms_upload(answer, digest):
+            return
+        # A web site or a sign-in page may answer every request with 200, so read the manifest back.
+        if await self.fetch_manifest(name) != content:
+            reason = f"{answer.url.host} did not store the image unchanged; check that it is a registry"
+            raise RegistryError(reason, status=answer.status)
 
     async def push_blob(self, blob: ImageLayer, send: SendBlob) -> None:
         """Upload a blob in one request (Distribution Specification, "POST then PUT"). The registry verifies it."""
@@ -423,13 +428,7 @@ class ImageRepository:
         bearer = challenge.challenges.get("bearer", {})
         if "realm" not in bearer:  # the realm is the URL of the token service
             return basic if "basic" in challenge.challenges else ""
-        in_path = _REPOSITORY_IN_PATH.search(challenge.url.path)  # a redirect may lead to another repository
-        repository = in_path[1] if in_path else self._name
-        actions = "pull,push" if self._is_pushing else "pull"
-        scopes = [f"repository:{repository}:{actions}"]
-        if in_path:
-            scopes += bearer.get("scope", "").split()
-        query = {"scope": list(dict.fromkeys(scopes)), "service": bearer.get("service", "")}
+        query = {"scope": self._token_scopes(challenge.url, bearer), "service": bearer.get("service", "")}
         token_service = self._safe_url(challenge.url, bearer["realm"])
         url = token_service.update_query({key: text for key, text in query.items() if text})
         answer = await self._follow(
@@ -439,6 +438,16 @@ class ImageRepository:
             raise self._refusal(answer)
         issued = read_document(_Token, f"the token of {url.host}", answer.body)
         return f"Bearer {issued.access_token or issued.token}"
+
+    def _token_scopes(self, challenged_url: URL, bearer: Mapping[str, str]) -> list[str]:
+        """Return the scopes to request a token for, such as ["repository:library/alpine:pull"]."""
+        actions = "pull,push" if self._is_pushing else "pull"
+        in_path = _REPOSITORY_IN_PATH.search(challenged_url.path)
+        if in_path is None:  # for example, the challenge came from `/v2/`
+            return [f"repository:{self._name}:{actions}"]
+        repository = in_path[1]  # after a redirect, this may be another repository
+        scopes = [f"repository:{repository}:{actions}", *bearer.get("scope", "").split()]
+        return list(dict.fromkeys(scopes))
 
     async def _follow(self, first: URL, request: _Request, authorizations: Mapping[str, str]) -> _Answer:
         """Send a request to the URL `first`, follow any redirects, and return the final response.
@@ -462,7 +471,7 @@ class ImageRepository:
         allowed only if the registry itself uses plain HTTP and the URL points to the registry's machine.
         """
         with suppress(ValueError):
-            # Object stores sign the URL's exact encoding.
+            # Keep the URL's encoding as it is, because an object store's signature covers the exact text.
             url = source.join(URL(quote(text, punctuation), encoded=True))
             host = url.host or ""
             own = self._base.host or ""
@@ -476,7 +485,6 @@ class ImageRepository:
 
     async def _send_once(self, url: URL, request: _Request, headers: dict[str, str]) -> _Answer:
         """Send one HTTP request, without following redirects or answering challenges."""
-        body = bytearray()
         download = request.download
         timeout = self._session.timeout
         headers["Accept"] = request.accepted
@@ -494,15 +502,9 @@ class ImageRepository:
                     await download.take(response)
                 if request.skips_body and response.status in request.successes:
                     return _Answer(url, response.status, response.headers, {}, b"")
-                # Object stores send a file as it was uploaded, regardless of Accept-Encoding.
-                is_gzipped = response.headers.get("Content-Encoding") == "gzip"
-                gzip = zlib.decompressobj(wbits=31)  # 31 selects the gzip format
-                async for piece in response.content.iter_any():
-                    body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_gzipped else piece
-                    if len(body) + len(gzip.unused_data) > _ANSWER_BYTES_MAX:
-                        raise RegistryError(f"{url.host} sent more than {_ANSWER_BYTES_MAX // limits.MIB} MiB")
+                body = await _read_body(url, response)
                 challenges = _challenges_in(response.headers.getall("WWW-Authenticate", ()))
-                return _Answer(url, response.status, response.headers, challenges, bytes(body))
+                return _Answer(url, response.status, response.headers, challenges, body)
         except (aiohttp.ClientError, OSError, TimeoutError, ValueError, zlib.error) as error:
             source_error = request.upload.source_error if request.upload else None
             raise source_error or _connection_error(url, error) from None
@@ -512,28 +514,34 @@ class ImageRepository:
     def _refusal(self, answer: _Answer) -> RegistryError:
         """Build the error for a rejected request, with advice, and with a pause if a retry may succeed."""
         reason = f"{answer.url.host} answered {answer.status}"
-        # Other bodies are not shown, since a pipeline file can name any server (SSRF).
+        # Quote the body only if it has a registry's error format. A pipeline file can name any server as a registry,
+        # and must not be able to read that server's responses (SSRF).
         with suppress(InvalidValueError):
             reason += f", {_Errors.model_validate_json(answer.body).errors[0].message[:2000]!r}"
-        if answer.status in {401, 403} and self._is_pushing:
-            advice = "check the password, and that the user may write to the repository"
-            if not self._encoded_login:
-                advice = f"it needs a login: `pistage registry login {self._base.raw_authority} --push`"
-            return RegistryError(f"{reason}; {advice}", status=answer.status)
         if answer.status in {401, 403}:
-            advice = (
-                "the login may be wrong" if self._encoded_login else "it may need a login: `pistage registry login`"
-            )
-            if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
-                advice = "it needs a login, which is not sent after a redirect: name the registry that has the image"
-            return RegistryError(f"{reason}; it does not exist, or {advice}", status=answer.status)
+            if self._is_pushing:
+                return RegistryError(f"{reason}; {self._push_advice()}", status=answer.status)
+            return RegistryError(f"{reason}; it does not exist, or {self._pull_advice(answer)}", status=answer.status)
         if answer.status == 404:
             return RegistryError(f"{reason}; check its name and its tag", status=answer.status)
-        if answer.status != 429 and answer.status < 500:
-            return RegistryError(reason, status=answer.status)
-        asked = re.fullmatch(r"[0-9]{1,9}", answer.headers.get("Retry-After", ""))
-        pause_s = float(asked[0]) if asked else _PAUSE_S
-        return RegistryError(reason, pause_s=pause_s if pause_s <= _PAUSE_MAX_S else None, status=answer.status)
+        is_temporary = answer.status == 429 or answer.status >= 500
+        if is_temporary:
+            return RegistryError(reason, pause_s=_retry_pause_s(answer), status=answer.status)
+        return RegistryError(reason, status=answer.status)
+
+    def _push_advice(self) -> str:
+        """Return what the user can do about a push that was denied."""
+        if self._encoded_login:
+            return "check the password, and that the user may write to the repository"
+        return f"it needs a login: `pistage registry login {self._base.raw_authority} --push`"
+
+    def _pull_advice(self, answer: _Answer) -> str:
+        """Return what the user can do about a pull that was denied with `answer`."""
+        if _REPOSITORY_IN_PATH.search(answer.url.path) and _origin_of(answer.url) != _origin_of(self._base):
+            return "it needs a login, which is not sent after a redirect: name the registry that has the image"
+        if self._encoded_login:
+            return "the login may be wrong"
+        return "it may need a login: `pistage registry login`"
 
 
 async def with_retries(work: Callable[[], Awaitable[T]]) -> T:
@@ -546,6 +554,47 @@ async def with_retries(work: Callable[[], Awaitable[T]]) -> T:
                 raise
             await asyncio.sleep(error.pause_s * tried)
     return await work()
+
+
+def _is_digest(tag_or_digest: str) -> bool:
+    """Tell a digest from a tag. A digest contains a colon, as in "sha256:…", and a tag never does."""
+    return ":" in tag_or_digest
+
+
+def _media_type_of(manifest: ImageManifest) -> str:
+    """Return the media type of a manifest or index. Only OCI documents may omit theirs, so OCI is the default."""
+    oci_index_type, oci_manifest_type = MANIFEST_TYPES[:2]
+    default_type = oci_manifest_type if manifest.manifests is None else oci_index_type
+    return manifest.media_type or default_type
+
+
+def _confirms_upload(answer: _Answer, digest: str) -> bool:
+    """Return whether the answer to a PUT shows that the registry has stored the manifest `digest`."""
+    reported = answer.headers.get("Docker-Content-Digest")
+    if reported is None:
+        return answer.status == 201  # Created
+    return reported == digest
+
+
+def _retry_pause_s(answer: _Answer) -> float | None:
+    """Return how long to wait before a retry, or None if Retry-After asks for so long that no retry is made."""
+    asked = re.fullmatch(r"[0-9]{1,9}", answer.headers.get("Retry-After", ""))
+    pause_s = float(asked[0]) if asked else _PAUSE_S
+    return pause_s if pause_s <= _PAUSE_MAX_S else None
+
+
+async def _read_body(url: URL, response: aiohttp.ClientResponse) -> bytes:
+    """Read and decompress a response's body. Raises RegistryError if it exceeds `_ANSWER_BYTES_MAX`."""
+    body = bytearray()
+    # Object stores send a file as it was uploaded, regardless of Accept-Encoding.
+    is_gzipped = response.headers.get("Content-Encoding") == "gzip"
+    gzip = zlib.decompressobj(wbits=31)  # 31 selects the gzip format
+    async for piece in response.content.iter_any():
+        # One byte more than the limit is enough to detect a body that is too large.
+        body += gzip.decompress(piece, _ANSWER_BYTES_MAX + 1) if is_gzipped else piece
+        if len(body) + len(gzip.unused_data) > _ANSWER_BYTES_MAX:
+            raise RegistryError(f"{url.host} sent more than {_ANSWER_BYTES_MAX // limits.MIB} MiB")
+    return bytes(body)
 
 
 def _origin_of(url: URL) -> str:
@@ -644,7 +693,8 @@ class _Upload(aiohttp.Payload):
                     async with asyncio.timeout(_SILENCE_MAX_S):
                         await writer.write(chunk)
                 except OSError:
-                    # If the source is a download, it would treat an OSError as its own broken connection, and resume.
+                    # The source may be a download from another registry. That download would mistake an OSError for
+                    # a failure of its own connection, and would resume. An EOFError makes it stop.
                     raise EOFError from None
 
         try:

@@ -22,9 +22,9 @@ from pistage.core.plans.registries import digest_in, registry_of
 from pistage.core.runtimes import PullPolicy
 from pistage.value import Frozen
 
-# How long a task waits for a registry; with the time to cancel, an outage delays it by at most 2 s.
+# How long a task waits for a registry. It is just under 2 s, so that an outage delays the task by at most 2 s in total.
 _ANSWER_S: Final = 1.9
-_OUTAGE_S: Final = 60.0
+_OUTAGE_S: Final = 60.0  # the longest time for which a registry is not asked again after a failure
 _SLOW_ANSWER_S: Final = 30.0  # how long a lookup continues after its task has stopped waiting
 
 #: Returns the credentials for a registry request, or None if there are none.
@@ -90,30 +90,43 @@ class TagResolver:
     ) -> ResolvedTag:
         """Decide which exact image a task gets for the image `name`, according to the pull `policy`.
 
-        `missing` and `never` use the local copy without a lookup. `always` requires the registry's answer, unless other
-        machines pull the images. Without a policy, the registry is asked if the name can move, and the local copy is
-        the fallback. An image without a local copy is looked up only if `looks_up_missing` is true.
+        - `missing` and `never` use the local copy without a lookup.
+        - `always` requires the registry's answer, unless other machines pull the images.
+        - Without a policy, the registry is asked whether the tag now refers to a newer image. If the registry does not
+          answer, the local copy is used.
+
+        An image without a local copy is looked up only if `looks_up_missing` is true.
 
         Raises ExecutionError if the policy is `always` and the registry lookup fails.
         """
-        if built_digest(name):
+        if built_digest(name):  # the image was built by a pipeline, and is in no registry
             return ResolvedTag(pin=await self.source.find_local(name))
         if policy in {PullPolicy.MISSING, PullPolicy.NEVER}:
             return ResolvedTag(pin="" if self.source.is_remote else await self.source.find_local(name))
         local = await self.source.find_local(name)
-        is_untraced = name in self.source.untraced
-        is_local_only = local and not digest_in(local) and not is_untraced
-        cannot_move = digest_in(name) or is_local_only
-        stays_missing = not local and not looks_up_missing
-        if (cannot_move and policy is None) or stays_missing:
+        if not local and not looks_up_missing:
+            return ResolvedTag(pin="")
+        if policy is not None:  # the only one left is `always`
+            return await self._resolve_always(name, find_auth, local)
+        if self._needs_no_lookup(name, local):
             return ResolvedTag(pin=local)
-        if policy is None:
-            return await self._look_up(name, find_auth, local, fallback=local)
-        if self.source.is_remote:  # a node may reach the registry even if the agent does not
+        return await self._look_up(name, find_auth, local, fallback=local)
+
+    def _needs_no_lookup(self, name: str, local: str) -> bool:
+        """Return whether no registry can have a newer image: `name` has a digest, or the image is only local."""
+        if digest_in(name):
+            return True
+        is_pinned_by_id = bool(local) and not digest_in(local)
+        return is_pinned_by_id and name not in self.source.untraced
+
+    async def _resolve_always(self, name: str, find_auth: FindAuth, local: str) -> ResolvedTag:
+        """Resolve `name` for the policy `always`, which never falls back to the local copy."""
+        if self.source.is_remote:  # the machine that pulls may reach the registry even if the agent does not
             return await self._look_up(name, find_auth, local, fallback="")
+        traced_local = "" if name in self.source.untraced else local
         auth = await find_auth()
         try:
-            return ResolvedTag(pin=await self.source.look_up(name, auth, "" if is_untraced else local, lambda: None))
+            return ResolvedTag(pin=await self.source.look_up(name, auth, traced_local, lambda: None))
         except RegistryError as error:
             reason = f"image {name} could not be pulled (pull: always): {mask_password(str(error), auth)}"
             raise ExecutionError(FailureClass.PULL, reason) from None
@@ -121,10 +134,8 @@ class TagResolver:
     async def _look_up(self, name: str, find_auth: FindAuth, local: str, *, fallback: str) -> ResolvedTag:
         """Ask the registry for a pin. Return `fallback` with the problem if it fails, is slow, or has an outage."""
         registry = registry_of(name)
-        outdated, newer = self._slow_answers.get(name, ("", ""))
-        if fallback and fallback == outdated:  # an answer that came too late for an earlier task has superseded it
-            fallback = newer
-        self._outages = {host: outage for host, outage in self._outages.items() if outage[0] > time.monotonic()}
+        fallback = self._updated_by_slow_answer(name, fallback)
+        self._forget_past_outages()
         if registry in self._outages:
             _, outage_reason = self._outages[registry]
             return ResolvedTag(pin=fallback, problem=outage_reason)
@@ -150,6 +161,18 @@ class TagResolver:
             self._outages[registry] = (time.monotonic() + pause_s, f"{registry} was just unavailable or rate-limited")
         return ResolvedTag(pin=fallback, problem=problem)
 
+    def _updated_by_slow_answer(self, name: str, pin: str) -> str:
+        """Return `pin`, or its replacement if a registry sent one after an earlier task had stopped waiting."""
+        if not pin or name not in self._slow_answers:
+            return pin
+        outdated, newer = self._slow_answers[name]
+        return newer if pin == outdated else pin
+
+    def _forget_past_outages(self) -> None:
+        self._outages = {
+            registry: (end_s, reason) for registry, (end_s, reason) in self._outages.items() if end_s > time.monotonic()
+        }
+
     async def _ask(self, name: str, auth: RegistryAuth | None, local: str, answered: asyncio.Event) -> str | Exception:
         """Ask the registry which image `name` refers to, and return an immutable reference or the exception.
 
@@ -159,7 +182,7 @@ class TagResolver:
 
         def on_answer() -> None:
             if not deadline.expired():
-                deadline.reschedule(None)
+                deadline.reschedule(None)  # a download may follow, to which the timeout does not apply
             answered.set()
 
         try:

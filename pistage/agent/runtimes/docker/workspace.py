@@ -1,7 +1,9 @@
 """Chooses the container through which the agent reads and writes a task's workspace.
 
-A task's only container serves the workspace while no process of a step runs there: before its first command, and after
-the leftovers of its last command were killed. Otherwise a helper container does, which runs no step.
+The agent transfers files only through a container in which no process of a step is running. If the task has a single
+container, the agent can use that container before the first step starts, and again after the last step, once it has
+killed the processes that the steps left behind ("leftovers"). Otherwise it starts a helper container, which mounts the
+workspace and runs no step.
 """
 
 from __future__ import annotations
@@ -44,8 +46,9 @@ def can_serve_workspace(task: Task) -> bool:
         return False
     if task.is_shared(context) or is_lone_script(task):
         return True
-    # The task has one step, which either needs no files, or is a command that may expect to be process 1. Such a step
-    # runs as the container's main process, so the container cannot outlive it, unless it needs the supervisor anyway.
+    # The task has a single step, which either needs no files or is a command that may expect to be process 1. That step
+    # normally runs as the container's main process, so the container ends with the step. The container outlives the
+    # step only if the step has to run under Pistage's supervisor.
     return any(step_needs_supervisor(step) for step in task.steps())
 
 
@@ -65,9 +68,10 @@ def step_needs_supervisor(step: Step) -> bool:
 
 
 class WorkspaceAccess:
-    """Provides a running container with the workspace: `own`, the task's only one, or that of `start_helper`.
+    """Provides a running container in which the workspace is mounted.
 
-    Once the helper has started, it serves every later access.
+    `own` is the task's only container, or None if the task has no container that can serve the workspace. When `own`
+    cannot be used, `start_helper` starts a helper container, which then serves every later access.
     """
 
     def __init__(self, engine: Engine, own: SharedContainer | None, start_helper: Callable[[], Awaitable[str]]) -> None:
@@ -117,7 +121,7 @@ class WorkspaceAccess:
         return ""
 
     async def _clear(self, container: str) -> bool:
-        """Kill the processes that steps have left, or else the whole container. Return whether it is still usable."""
+        """Kill the processes that steps have left. If that fails, kill the whole container and return False."""
         if self._may_have_leftovers:
             with suppress(ExecutionError, TimeoutError), translated_errors():
                 async with asyncio.timeout(_KILL_LEFTOVERS_S):

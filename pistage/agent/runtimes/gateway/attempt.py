@@ -35,9 +35,10 @@ from pistage.wire import Assign
 MIRROR_PORT: Final = 1009
 _CONFIGURATION: Final = "/etc/docker/certs.d"
 _ADDRESS: Final = f"http://127.0.0.1:{MIRROR_PORT}"
-#: Sets the shell variable `$mirror` to the gateway's entry for `hosts.toml`. Its capabilities depend on the version:
-#: without `referrers`, Docker 29 sends those requests to the real registry, but Docker 28 rejects that word. The list
-#: cannot be omitted, because the gateway would then get every push, and Docker 28 does not say for which registry.
+#: Sets the shell variable `$mirror` to the gateway's entry for `hosts.toml`. The entry's list of capabilities depends
+#: on the Docker version. Docker 29 needs the capability `referrers`, or it sends requests for referrers to the real
+#: registry. Docker 28 rejects that capability. Omitting the whole list is no solution: the gateway would then get every
+#: push, and Docker 28 does not say which registry a push is meant for.
 _SET_MIRROR: Final = f"""
 [ -s .version ] || dockerd --version >.version
 case $(cat .version) in "Docker version 28."*) more= ;; *) more=', "referrers"' ;; esac
@@ -54,7 +55,8 @@ StartInEngine = Callable[[Sequence[str]], Awaitable[ShellPipes]]
 class AttemptGateway:
     """Connects a private engine to the agent. `serve` must be running while the other methods are used.
 
-    The engine contacts the registries in `insecure` directly, because its flags for them do not apply with a mirror.
+    The engine contacts the registries in `insecure` directly, because the engine's flags that allow an insecure
+    registry have no effect if that registry has a mirror.
     `unrunnable` is the reason, if any, why the runtime cannot start containers from unpushed images.
     """
 
@@ -163,21 +165,27 @@ class AttemptGateway:
         engine contact that registry directly.
         """
         mirrors = self._store.settings.registry_mirrors.items()
+        # Keep the settings in which a registry's URL names that same registry, as in `host:5000 = http://host:5000`.
         servers = {host: url for host, url in mirrors if URL(url).raw_authority == host}
         self._hosts |= {*servers, *self._pushes.registries}
         direct = shlex.join([BUILD_REGISTRY, *self._insecure])
         script = f"mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} || exit{_SET_MIRROR}mkdir -p {direct}"
         for host in sorted(self._hosts):
-            text = f'server = "{servers.get(host, "")}"'
+            text = self._hosts_toml(host, server=servers.get(host, ""))
             file = shlex.quote(f"{host}/hosts.toml")
-            if self._mirror.policy is PullPolicy.NEVER:  # the engine must not pull from `server`
-                text += '\ncapabilities = ["push"]'
-            if host in self._pushes.registries:
-                text += f'\n[host."{_ADDRESS}{PUSH_PATH}/{host}"]\ncapabilities = ["push"]'
             script += f" && mkdir -p {shlex.quote(host)}"
             # `$$` names a temporary file, so that the engine never reads a partial one.
             script += f""" && printf '%s\\n' {shlex.quote(text)} "$mirror" >$$ && mv $$ {file}"""
         return script
+
+    def _hosts_toml(self, host: str, *, server: str) -> str:
+        """Return a registry's `hosts.toml`, except for the entry for pulls, which the script appends from `$mirror`."""
+        text = f'server = "{server}"'
+        if self._mirror.policy is PullPolicy.NEVER:  # the engine must not pull from `server`
+            text += '\ncapabilities = ["push"]'
+        if host in self._pushes.registries:
+            text += f'\n[host."{_ADDRESS}{PUSH_PATH}/{host}"]\ncapabilities = ["push"]'
+        return text
 
     async def begin_step(self, step_id: str, options: BuildOptions | None) -> None:
         """Prepare for a step, which is a build if it has `options`. Call `end_step` even after an ExecutionError.
@@ -208,7 +216,7 @@ class AttemptGateway:
         if not (self._unrunnable and self._assign.needs_runnable_image):
             return
         *_, last_build = (one for one in self._assign.task.steps() if one.build and one.skip_reason is None)
-        if step_id == last_build.id:  # it sets the task's outputs
+        if step_id == last_build.id:  # later tasks get the image of the last build, through the task's outputs
             raise refused(f"a later task runs the image of this build, but {self._unrunnable}")
 
     def _share_logins(self) -> None:
@@ -221,19 +229,22 @@ class AttemptGateway:
     def explain(self, options: BuildOptions | None) -> str:
         """Describe a registry outage during a step that has just failed, or return "" if there was none.
 
-        For a build, which has `options`, any outage counts, and rejected pulls and failed pushes become warnings. A
-        script may expect a pull to fail, so there an outage counts only if the registry has answered with an HTTP
-        status. Failures of the layer cache's image are ignored.
+        `options` is None unless the step is a build. For a build, any outage counts, and rejected pulls and failed
+        pushes become warnings. A script may expect a pull to fail, so for a script an outage counts only if the
+        registry has answered with an HTTP status. Failures of the layer cache's image are ignored.
         """
+        is_build = options is not None
         cache = parse_reference(options.cache_image) if options and options.cache_image else None
         for verb, failures in (("pulled", self._mirror.final_failures()), ("pushed", self._pushes.failures)):
             for reference, error in failures.items():
-                if reference != cache:
-                    reason = f"image {reference} could not be {verb}: {error}"
-                    if error.is_outage and (options or error.status):
-                        return reason
-                    if options and (error.status or verb == "pushed"):
-                        self._warn(reason)
+                if reference == cache:
+                    continue
+                reason = f"image {reference} could not be {verb}: {error}"
+                registry_has_answered = bool(error.status)
+                if error.is_outage and (is_build or registry_has_answered):
+                    return reason
+                if is_build and (registry_has_answered or verb == "pushed"):
+                    self._warn(reason)
         return ""
 
     async def push(self, options: BuildOptions) -> None:

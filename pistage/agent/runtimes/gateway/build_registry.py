@@ -43,7 +43,8 @@ class BuildRegistry:
     def __init__(self, blobs: ServedBlobs, open_image: Callable[[str], Awaitable[bool]]) -> None:
         self._blobs = blobs
         self._open_image = open_image
-        #: The digest of each tag. A push can move only a tag that is listed, and "" stands for no image.
+        #: The digest of each tag. A push can set only a tag that is already listed here. To allow the first push of a
+        #: tag, list the tag with an empty digest.
         self.tags: dict[str, str] = {}
         #: The last error, keyed by the repository and by whether the request was an upload.
         self.errors: dict[tuple[str, bool], Exception] = {}
@@ -51,7 +52,11 @@ class BuildRegistry:
     async def handle(
         self, request: web.BaseRequest, mirror: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]] | None = None
     ) -> web.StreamResponse:
-        """Answer a request. With `mirror`, answer only for stored images, and pass other requests to it."""
+        """Answer a pull or a push. A request that the registry cannot answer gets the status 404.
+
+        If the handler `mirror` is given, answer only requests for built images that the masters store, and pass all
+        other requests on to `mirror`.
+        """
         route = _ROUTE.fullmatch(request.path)
         response = web.StreamResponse(status=404)
         repository, kind, wanted = route.groups() if route else ("", "", "")
@@ -69,8 +74,9 @@ class BuildRegistry:
             elif request.method == "PUT" and route:
                 await self._receive(request, response, request.query.get("digest", wanted))
         except (ExecutionError, RegistryError, OSError) as error:
+            is_upload = request.method == "PUT"
             if not isinstance(error, ConnectionError):
-                self.errors[repository, request.method == "PUT"] = error
+                self.errors[repository, is_upload] = error
             if response.prepared and request.transport is not None:
                 request.transport.abort()
         return response
@@ -104,7 +110,9 @@ class BuildRegistry:
             await self._blobs.local.copy(digest, response.write)
 
     async def _receive(self, request: web.BaseRequest, response: web.StreamResponse, name: str) -> None:
-        digest = await self._blobs.receive(partial(copy_body, request), name if re.fullmatch(DIGEST, name) else "")
+        """Store an uploaded manifest or blob. `name` is either the digest that the upload must have, or a tag."""
+        expected_digest = name if re.fullmatch(DIGEST, name) else ""
+        digest = await self._blobs.receive(partial(copy_body, request), expected_digest)
         if name in self.tags:
             self.tags[name] = digest
         response.set_status(201)

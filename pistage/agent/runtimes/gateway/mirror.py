@@ -3,6 +3,10 @@
 An image from a registry is served unchanged, through the agent's cache and with its stored logins. An image that exists
 only on the agent, or whose registry is unavailable, comes from the runtime's store. After a 404, the engine asks the
 registry itself.
+
+The "runtime" is what runs the agent's containers, such as the machine's Docker. Its copy of an image is called the "own
+copy", and is "exported" to be served. A "pin" is an immutable reference to an image: `name@digest`, or a bare image id
+if no registry is known to have the image.
 """
 
 from __future__ import annotations
@@ -50,6 +54,7 @@ _ANSWER_S: Final = 20.0  # engines wait 30 s for the headers of a response
 _FAILURES_MAX: Final = 256  # further ones are not recorded
 _REPOSITORIES_MAX: Final = 64  # cached clients with their tokens; the oldest is dropped
 _SIZES_MAX: Final = 4096  # remembered sizes of blobs; a forgotten one costs a request
+_USE_OWN_COPY: Final = b""  # returned instead of a manifest if the runtime's own copy of the image must be served
 
 
 class RegistryMirror:
@@ -97,7 +102,8 @@ class RegistryMirror:
     def final_failures(self) -> dict[ImageReference, RegistryError]:
         """Return `failures` without the repositories that the engine has reached itself.
 
-        An engine that requests a digest after it was denied a tag has resolved that tag elsewhere.
+        If the mirror has failed to serve a tag, and the engine then asks for a digest in the same repository, the
+        engine must have looked up the tag at the registry itself.
         """
         by_tag = {_repository_of(one) for one in self.failures if one.tag}
         by_digest = {_repository_of(one) for one in self.failures if not one.tag}
@@ -172,7 +178,8 @@ class RegistryMirror:
         response.content_length = size
         layer = ImageLayer(digest=reference.digest, size=size, diff_id="")
         if request.method == "GET":
-            # Verify first: a redirect must not let the engine read a server that only the agent can reach.
+            # Download the blob and verify its digest before passing any of it on. Otherwise a registry could redirect
+            # to a server that only the agent can reach, and the engine would get that server's response.
             await self._download(reference, repository, layer, partial(_send_headers, request, response))
         return partial(repository.send, layer)
 
@@ -226,7 +233,7 @@ class RegistryMirror:
             content = await self._fetch_manifest(reference, reference.digest)
         else:
             content = await self._resolve(reference)
-            if not content:
+            if content == _USE_OWN_COPY:
                 return await self._answer_with_export(name, local, response)
         manifest = read_document(ImageManifest, "its manifest", content)
         if manifest.manifests is None and manifest.config is None:
@@ -258,14 +265,10 @@ class RegistryMirror:
         await write(index)
 
     async def _resolve(self, reference: ImageReference) -> bytes:
-        """Return the manifest that a tag has under the pull policy, or b"" if the runtime's own copy must be used.
+        """Return the manifest that a tag has under the pull policy, or `_USE_OWN_COPY`.
 
-        A pin is an immutable reference to an image: `name@digest`, or a bare image id if no registry is known to have
-        the image. The registry's manifest is preferred, except in two cases:
-
-        - The runtime's copy has no digest, so no registry is known to have it.
-        - The tag resolves to the runtime's copy, which can be exported. That copy is used if the tag's lookup failed,
-          with `pull: never`, and as `_manifest_or_export` describes.
+        The registry's manifest is preferred, unless no registry is known to have the runtime's own copy, or one of the
+        rules of `_choose_manifest_or_own_copy` applies.
         """
         name = _familiar(reference)
         find_auth = partial(self._logins.login_for, name, None)
@@ -273,7 +276,21 @@ class RegistryMirror:
         if own_pin and not digest_in(own_pin):
             own_pin = (await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)).pin
             if not digest_in(own_pin):
-                return b""
+                return _USE_OWN_COPY
+        return await self._choose_manifest_or_own_copy(reference, name, own_pin, find_auth)
+
+    async def _choose_manifest_or_own_copy(
+        self,
+        reference: ImageReference,
+        name: str,
+        own_pin: str,
+        find_auth: Callable[[], Awaitable[RegistryAuth | None]],
+    ) -> bytes:
+        """Resolve the tag `name`, and return its manifest or `_USE_OWN_COPY`. `own_pin` is "" if there is no own copy.
+
+        The own copy is an option only if the tag resolves to it and it can be exported. It is then used if the tag's
+        lookup failed, if the policy is `pull: never`, or in the cases that `_manifest_or_export` describes.
+        """
         found = await self._tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
         is_exportable = bool(own_pin) and found.pin == own_pin and bool(await self._own.find_exportable(name))
         if found.problem and is_exportable:
@@ -281,11 +298,11 @@ class RegistryMirror:
             retried = await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
             if retried.problem:
                 self._warn_outdated(name, retried.problem)
-            return b""
+            return _USE_OWN_COPY
         if found.problem:
             self._warn_outdated(name, found.problem)
         if self.policy is PullPolicy.NEVER and is_exportable:
-            return b""
+            return _USE_OWN_COPY
         may_export = is_exportable and self.policy is not PullPolicy.ALWAYS
         return await self._manifest_or_export(reference, found.pin, may_export=may_export)
 
@@ -293,9 +310,10 @@ class RegistryMirror:
         self._warn(f"image {name} may be outdated: the task uses the local copy, because {problem}")
 
     async def _manifest_or_export(self, reference: ImageReference, pin: str, *, may_export: bool) -> bytes:
-        """Fetch the manifest of a resolved tag, or return b"" if the runtime's own copy must be exported instead.
+        """Fetch the manifest of a resolved tag.
 
-        That requires `may_export`, and happens if the fetch fails, or for a single-platform image with `pull: missing`.
+        With `may_export`, return `_USE_OWN_COPY` instead if the fetch fails, or if the image is for a single platform
+        and the policy is `pull: missing`.
         """
         tolerated_errors = _FAILURES if may_export else ()
         with suppress(*tolerated_errors):
@@ -306,7 +324,7 @@ class RegistryMirror:
             if not prefers_export:
                 self._store.digests.put(_familiar(reference), digest_of(content))
                 return content
-        return b""
+        return _USE_OWN_COPY
 
     async def find_local(self, name: str) -> str:
         """Return `name@digest` for the runtime's copy, or else for the manifest that was last served, or else ""."""
@@ -405,7 +423,10 @@ def _timeout_error(reference: ImageReference) -> RegistryError:
 
 
 class _ClientGoneError(Exception):
-    """The engine has closed the connection. An OSError would make the download from the registry resume."""
+    """The engine has closed the connection.
+
+    This is not an OSError, because the registry client would take that for its own failure and resume the download.
+    """
 
 
 class _Typed(Model):

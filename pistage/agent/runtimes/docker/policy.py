@@ -73,7 +73,8 @@ _RENDER_NODE = re.compile(r"/dev/dri/renderD\d{1,4}")
 #: A GPU's index (`0`) or UUID (`GPU-…`), optionally after the prefix of a Container Device Interface (CDI) name.
 _GPU_ID = re.compile(rf"(?:{re.escape(CDI_GPU_PREFIX)})?(?:[0-9]{{1,3}}|GPU-[0-9a-fA-F-]{{8,64}})")
 _SHM_OPTIONS = "rw,nosuid,nodev,noexec,mode=1777,size="
-#: The only allowed value of `Volumes`: an anonymous volume at the supervisor's directory.
+#: The only allowed value of `Volumes`: an anonymous volume at the directory of the supervisor, which is the program of
+#: Pistage that starts steps inside a container.
 _SUPERVISOR_VOLUME: dict[str, Any] = {supervisor.PATH.rpartition("/")[0]: {}}
 _LOG_DRIVERS = frozenset({"local", "json-file"})
 
@@ -116,7 +117,8 @@ class ContainerSpec(Frozen):
     log_driver: str = "local"
     shm_bytes: int = 0
     has_secret_files: bool = False
-    has_supervisor_volume: bool = False  # kaniko snapshots and deletes the root file system, but skips mounts
+    # A volume protects the supervisor from kaniko, which snapshots and deletes the root file system but skips mounts.
+    has_supervisor_volume: bool = False
     stop_timeout_s: int | None = None  # None selects the engine's default
 
     def render(self) -> dict[str, Any]:
@@ -142,8 +144,8 @@ class ContainerSpec(Frozen):
         if self.health is not None:
             # Without a command, the image's health check is used. Podman needs it to be repeated in the request.
             test = {"Test": ["CMD-SHELL", self.health.command]} if self.health.command else {}
-            interval = round(self.health.interval_s * 1e9)
-            body["Healthcheck"] = {**self.image_check, **test, "Interval": interval, "Retries": self.health.retries}
+            interval_ns = round(self.health.interval_s * 1e9)
+            body["Healthcheck"] = {**self.image_check, **test, "Interval": interval_ns, "Retries": self.health.retries}
         if self.has_supervisor_volume:
             body["Volumes"] = _SUPERVISOR_VOLUME
         if self.stop_timeout_s is not None:
@@ -201,32 +203,49 @@ def refuse_unless_allowed(body: Mapping[str, Any], *, vetted_binds: Sequence[str
     bind policy has approved for mounting.
     """
     host = body.get("HostConfig", {})
+    _check_keys(body, host)
+    _check_networks(body, host)
+    for mount in host.get("Mounts", ()):
+        _check_mount(mount, vetted_binds)
+    _check_tmpfs(host)
+    _check_devices(host)
+    if host.get("LogConfig", {}).get("Type", "local") not in _LOG_DRIVERS:
+        raise refused("only the log drivers local and json-file are allowed")
+
+
+def _check_keys(body: Mapping[str, Any], host: Mapping[str, Any]) -> None:
     forbidden = [key for key in body if key not in _TOP_LEVEL]
     forbidden += [key for key in host if key not in _HOST_CONFIG]
     if body.get("Volumes", _SUPERVISOR_VOLUME) != _SUPERVISOR_VOLUME:
         forbidden.append("Volumes")
     if forbidden:
         raise refused(f"a container may not be given {', '.join(sorted(forbidden))}")
+
+
+def _check_networks(body: Mapping[str, Any], host: Mapping[str, Any]) -> None:
     names = list(body.get("NetworkingConfig", {}).get("EndpointsConfig", {}))
     # The mode "none" is allowed for a container without networks. Any other mode must be an allowed network's name.
     if names or host.get("NetworkMode", _NO_NETWORK) != _NO_NETWORK:
         names.append(host["NetworkMode"])
     for name in names:
         _check_network_name(name)
-    for mount in host.get("Mounts", ()):
-        _check_mount(mount, vetted_binds)
+
+
+def _check_tmpfs(host: Mapping[str, Any]) -> None:
     for path, options in host.get("Tmpfs", {}).items():
         if path != SECRETS or not re.fullmatch(rf"{_SHM_OPTIONS}[0-9]+", options):
             raise refused(f"a container may not be given Tmpfs other than {SECRETS}")
+
+
+def _check_devices(host: Mapping[str, Any]) -> None:
     for request in host.get("DeviceRequests", ()):
         if not _is_gpu_request(request):
             raise refused("devices other than GPUs cannot be requested")
     for device in host.get("Devices", ()):
         path = str(device.get("PathOnHost"))
-        if path != device.get("PathInContainer") or not (path == KFD or _RENDER_NODE.fullmatch(path)):
+        is_amd_gpu = path == KFD or _RENDER_NODE.fullmatch(path)
+        if path != device.get("PathInContainer") or not is_amd_gpu:
             raise refused("devices other than GPUs cannot be requested")
-    if host.get("LogConfig", {}).get("Type", "local") not in _LOG_DRIVERS:
-        raise refused("only the log drivers local and json-file are allowed")
 
 
 def _is_gpu_request(request: Mapping[str, Any]) -> bool:

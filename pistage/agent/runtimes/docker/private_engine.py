@@ -37,7 +37,10 @@ _ALMOST_PRIVILEGED: Final = {
 
 
 def socket_mounts(assign: Assign, context: Context, attempt_id: str | None) -> list[VolumeMount]:
-    """Return the volume with the socket of the engine of `attempt_id`, if the container `context` may use it."""
+    """Return the mount that gives the container `context` a private engine's socket, or [] if it may not use one.
+
+    `attempt_id` is the attempt that owns the engine, or None if there is no engine.
+    """
     mount = VolumeMount(source=f"pistage-{attempt_id}-{ENGINE}", target=SHARED, is_read_only=True)
     return [mount] if attempt_id and reaches_engine(assign.task, context) else []
 
@@ -68,13 +71,17 @@ class DockerEngineContainer:
         resources.layers.resume(assign, notebook)
 
     async def create_volumes(self, labels: Mapping[str, str]) -> None:
-        """Create the engine's volumes. Those that end with the attempt get its `labels`."""
+        """Create the engine's two volumes: one for its socket, and one for its data.
+
+        Both get the attempt's `labels` and end with the attempt, unless the data volume is a lasting layer cache.
+        """
         objects = self._resources.objects
         await objects.make_volume(self.name, "local", labels)
+        data_labels = labels
         if layer_cache := await self._resources.layers.acquire(self._assign, self._notes):
             self._data = self._resources.layer_volume(layer_cache)
-            labels = {"pistage.layers": self._resources.agent_id}
-        await objects.make_volume(self._data, "local", labels)
+            data_labels = {"pistage.layers": self._resources.agent_id}
+        await objects.make_volume(self._data, "local", data_labels)
 
     def mounts_of(self, context: Context) -> list[VolumeMount]:
         """Return the engine's volumes that the container `context` mounts."""
@@ -83,7 +90,10 @@ class DockerEngineContainer:
         return socket_mounts(self._assign, context, self._assign.attempt_id)
 
     def with_rights(self, name: str, body: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Add privileges or the engine's network to the creation request for the container `name`, if it gets them."""
+        """Return the creation request `body` for the container `name`, with the rights that `policy` does not allow.
+
+        The engine's own container becomes privileged. A container that may use the engine joins the engine's network.
+        """
         task = self._assign.task
         host = body["HostConfig"]
         if name == self.name:
@@ -102,6 +112,7 @@ class DockerEngineContainer:
             except EngineError as error:
                 if _LACKS_CAPABILITY not in error.message:
                     raise
+                # Remove the container, so that starting the service creates it again with `_ALMOST_PRIVILEGED`.
                 self._resources.has_all_capabilities = False
                 await self._resources.engine.remove(self.name)
             self._service = ExecService(as_service(self.context), self.name, self._shared, image, self._notes)

@@ -58,11 +58,11 @@ class OwnImages:
         self._save()
 
     def has_pulled(self, name: str, image_id: str) -> bool:
-        return image_id in self._pulled and name in self._pulled[image_id][0]
+        return image_id in self._pulled and name in self._names_of(image_id)
 
     def note_use(self, image_id: str) -> None:
         if image_id in self._pulled:
-            self._pulled[image_id] = (self._pulled[image_id][0], time.time_ns())
+            self._pulled[image_id] = (self._names_of(image_id), time.time_ns())
             if time.time_ns() - self._saved_ns > _SAVE_EVERY_NS:
                 self._save()
 
@@ -76,7 +76,13 @@ class OwnImages:
             if one not in used
         ]
 
+    def _names_of(self, image_id: str) -> set[str]:
+        """Return the names under which the agent has pulled an image."""
+        names, _used_ns = self._pulled[image_id]
+        return names
+
     async def _fetch_used_ids(self, needed: NeededImages) -> set[str]:
+        """Return the ids of the images that a container uses, that an `IMAGES_LABEL` lists, or that are `needed`."""
         containers = await self._engine.listed("containers", ())
         holders = (*containers, *await self._engine.listed("volumes", [IMAGES_LABEL]))
         names = set[str]()
@@ -100,15 +106,14 @@ class OwnImages:
         with translated_errors():
             if image_id in await self._fetch_used_ids(needed) or image_id not in self._pulled:
                 return False
-            names = self._pulled[image_id][0]
+            names = self._names_of(image_id)
             for name in names:
-                if await self._fetch_id(name) == image_id and not await self._engine.remove_image(name):
+                still_names_image = await self._fetch_id(name) == image_id  # a tag may have moved to a newer image
+                if still_names_image and not await self._engine.remove_image(name):
                     return False
                 on_removed()
             remaining = await self._engine.image(image_id) or {}
-            # A digest in a repository that the agent did not pull from is someone else's name for the image.
-            other_repositories = _repositories_of(remaining.get("RepoDigests") or ()) - _repositories_of(names)
-            is_named = bool(other_repositories) or bool(remaining.get("RepoTags"))
+            is_named = _has_other_name(remaining, names)
             # If the image is left without a name, because its tag has moved to a newer image, remove it by id.
             if remaining and not is_named and not await self._engine.remove_image(image_id):
                 return False
@@ -123,7 +128,7 @@ class OwnImages:
             draft.replace(self._file)
             self._saved_ns = time.time_ns()
         except OSError as error:
-            self._saved_ns = 0
+            self._saved_ns = 0  # makes the next `note_use` save again
             log.warning("cannot write %s; will retry: %s", self._file, error.strerror)
 
 
@@ -142,6 +147,15 @@ def images_directory(about: Mapping[str, Any]) -> Path:
     with suppress(OSError, ValueError, KeyError, TypeError):
         return Path(tomllib.loads(_CONTAINERD_CONFIG.read_text(encoding="utf-8"))["root"])
     return _CONTAINERD_ROOT
+
+
+def _has_other_name(image: Mapping[str, Any], removed_names: Iterable[str]) -> bool:
+    """Return whether someone else has named the image, given its description after `removed_names` were removed.
+
+    Any remaining tag counts, and so does a digest in a repository that the agent did not pull from.
+    """
+    other_repositories = _repositories_of(image.get("RepoDigests") or ()) - _repositories_of(removed_names)
+    return bool(other_repositories) or bool(image.get("RepoTags"))
 
 
 def _repositories_of(names: Iterable[str]) -> set[tuple[str, str]]:

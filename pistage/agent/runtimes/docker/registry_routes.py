@@ -1,7 +1,8 @@
-"""Decides from an engine's description whether the agent reaches a registry in the same way as the engine.
+"""Decides whether the agent reaches an image registry in the same way as the container engine (Docker or Podman).
 
-Only then is the registry's answer to the agent also the answer that the engine would get. The routes can differ because
-of a mirror, a proxy, or a loopback address on another machine. If the facts are incomplete, they count as different.
+The agent may ask a registry itself, for example for the digest of a tag. That answer is valid for the engine only if
+both talk to the same server. Their routes can differ because of a mirror, a proxy, or a loopback address on another
+machine. If the engine's description leaves any doubt, the routes count as different.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ class RegistryRoutes(Frozen):
         """Return whether the engine may ask a mirror, or another registry than the one in `name`."""
         registry = parse_reference(name).registry
         if self.facts.is_podman:
-            is_short = not name.startswith(f"{registry}/")  # aliases and search registries resolve such a name
+            # Podman resolves a short name such as "alpine" through its aliases and search registries.
+            is_short = not name.startswith(f"{registry}/")
             return is_short or self._may_be_remapped(registry)
         config = self.facts.info.get("RegistryConfig")
         if not config:
@@ -63,14 +65,18 @@ class RegistryRoutes(Frozen):
         if self.facts.registries is None:
             return True
         for prefix, entry in self.facts.registries.items():
-            if isinstance(entry, Mapping) and _covers(prefix, registry):  # the key `search` has a list
+            # Each value is a mapping with the settings of a prefix, except for the list under the key "search".
+            if isinstance(entry, Mapping) and _covers(prefix, registry):
                 is_replaced = entry.get("Location") not in {prefix, ""}
                 if is_replaced or entry.get("Mirrors") or entry.get("Blocked"):
                     return True
         return False
 
     def _may_have_hosts_files(self) -> bool:
-        """Return whether a hosts.toml may exist. The containerd image store reads mirrors there, and reports none."""
+        """Return whether the engine may have a hosts.toml file for some registry.
+
+        The containerd image store reads mirrors from these files, but the engine's description does not list them.
+        """
         sees_files = self._is_here() and os.access(self.facts.info.get("DockerRootDir") or "", os.F_OK)
         if not sees_files:
             return True
@@ -78,8 +84,10 @@ class RegistryRoutes(Frozen):
         directory = of_user / "docker/certs.d" if self._is_rootless() else _CERTS_D
         try:
             return any((host / "hosts.toml").exists() for host in directory.iterdir())
-        except OSError as error:
-            return not isinstance(error, FileNotFoundError)
+        except FileNotFoundError:
+            return False
+        except OSError:
+            return True
 
     def _shares_loopback(self) -> bool:
         has_own_network = self._is_rootless() and not self.facts.is_podman
@@ -103,8 +111,9 @@ class RegistryRoutes(Frozen):
 
 def _covers(prefix: str, registry: str) -> bool:
     """Return whether a prefix of registries.conf, such as `*.example.org` or `example.org/team`, may match."""
-    pattern = prefix.partition("/")[0].lower()
-    return fnmatchcase(registry, pattern) or fnmatchcase(registry.rpartition(":")[0], pattern)
+    host_pattern = prefix.partition("/")[0].lower()
+    host_before_port = registry.rpartition(":")[0]
+    return fnmatchcase(registry, host_pattern) or fnmatchcase(host_before_port, host_pattern)
 
 
 def _entries_of(no_proxy: str) -> set[str]:

@@ -175,14 +175,9 @@ class EngineImages:
         """
         require_image(name)
         async with self._locks.setdefault(name, asyncio.Lock()):
-            at, image = self._known.get(name, (0.0, {}))
-            if not image or time.monotonic() - at > _KNOWN_FOR_S:
-                if present := await self._engine.image(name):
-                    image = present
-                else:
-                    if not auth and find_login is not None:
-                        auth = await find_login()
-                    image = await self._pull(name, auth)
+            image = self._cached_description(name)
+            if not image:
+                image = await self._find_or_pull(name, auth, find_login)
                 self._known[name] = (time.monotonic(), image)
             if self._own is not None:
                 self._own.note_use(str(image.get("Id")))
@@ -196,6 +191,20 @@ class EngineImages:
         """Clear the whole cache. Call this after removing an image, since it may be cached under several names."""
         self._known.clear()
 
+    def _cached_description(self, name: str) -> dict[str, Any] | None:
+        """Return the cached description of an image, or None if there is none or it has expired."""
+        if name not in self._known:
+            return None
+        looked_up_at, image = self._known[name]
+        return None if time.monotonic() - looked_up_at > _KNOWN_FOR_S else image
+
+    async def _find_or_pull(self, name: str, auth: RegistryAuth | None, find_login: FindLogin | None) -> dict[str, Any]:
+        if present := await self._engine.image(name):
+            return present
+        if not auth and find_login is not None:
+            auth = await find_login()
+        return await self._pull(name, auth)
+
     async def _pull(self, name: str, auth: RegistryAuth | None) -> dict[str, Any]:
         if _IMAGE_ID.fullmatch(name):
             raise ExecutionError(FailureClass.PULL, f"the local image {name} is not in the engine: build or load it")
@@ -203,6 +212,7 @@ class EngineImages:
         progress = self.progress_of(name)
         progress.begin()
         try:
+            # An image that the engine already had from someone else must not be recorded as pulled by the agent.
             foreign = () if self._own is None else await self._own.fetch_foreign_ids()
             await self._engine.pull(name, auth, timeout_s=self._timeout_s, on_line=partial(note_pull_line, progress))
             image = await self._engine.image(name)

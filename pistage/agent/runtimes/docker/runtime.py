@@ -58,7 +58,7 @@ class DockerRuntime(DockerResources):
         self.offer = RuntimeOffer()
         self._own_labels = settings.labels
         self._facts = EngineFacts()
-        self._absences_seen = 0
+        self._absences_seen = 0  # how often the engine had been unreachable when `_adopt` last ran
         self._gpus: Sequence[Gpu] = ()
         self._pulls: WeakValueDictionary[str, AttemptPulls] = WeakValueDictionary()  # by attempt id
         self.engine.on_described = self._adopt
@@ -94,15 +94,7 @@ class DockerRuntime(DockerResources):
     def _adopt(self, facts: EngineFacts) -> None:
         """Derive everything that depends on the engine from its latest description."""
         engine = self.engine
-        before = self._facts
-        has_changed = facts.version != before.version or facts.lacks != before.lacks
-        was_unreachable = engine.absence_count != self._absences_seen
-        if has_changed or was_unreachable:  # what was learned about the engine may no longer be true
-            self.has_init = True  # assumed again, until the engine turns out to have no init program
-            self.images.forget_all()
-            log.info("engine=%s version=%s", engine.address, facts.version.get("Version"))
-            for lack in facts.lacks:
-                log.warning("%s", lack)
+        self._reset_if_engine_changed(facts)
         self._facts = facts
         self._about = facts.info
         self._absences_seen = engine.absence_count
@@ -128,6 +120,21 @@ class DockerRuntime(DockerResources):
             refuses=() if facts.can_limit else (Trait.LIMITS,),
         )
 
+    def _reset_if_engine_changed(self, facts: EngineFacts) -> None:
+        """Forget what was learned about the engine if it has changed or was unreachable, and log its description.
+
+        `facts.lacks` has a warning for each feature that the engine is missing.
+        """
+        before = self._facts
+        has_changed = facts.version != before.version or facts.lacks != before.lacks
+        was_unreachable = self.engine.absence_count != self._absences_seen
+        if has_changed or was_unreachable:
+            self.has_init = True  # assumed again, until the engine turns out to have no init program
+            self.images.forget_all()
+            log.info("engine=%s version=%s", self.engine.address, facts.version.get("Version"))
+            for lack in facts.lacks:
+                log.warning("%s", lack)
+
     def _show_warning(self, labels: Mapping[str, str], text: str) -> None:
         """Pass an engine's warning to the attempt that `labels` name, if it is still running."""
         pulls = self._pulls.get(labels.get("pistage.attempt", ""))
@@ -141,9 +148,10 @@ class DockerRuntime(DockerResources):
         await self.engine.close()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        """Name the attempt's limits that the engine does not enforce.
+        """Return a warning that names the attempt's limits that the engine does not enforce, or () if it enforces all.
 
-        That includes CPU and memory if the task was assigned before the masters learned of a change of the engine.
+        The masters normally send no task with a CPU or memory limit to an engine that cannot enforce it. Such a task
+        can still arrive if the engine has just changed, and the masters did not know that yet.
         """
         wanted = [one.resources for one in assign.task.containers]
         has_memory = any(one.memory_bytes for one in wanted)
@@ -264,8 +272,9 @@ def _machine_of(info: Mapping[str, Any]) -> MachineSize | None:
 
 def _name_gpus(found: Sequence[Gpu], info: Mapping[str, Any]) -> None:
     """Set the name by which each GPU is requested from the engine, given the engine's `/info`."""
-    # An engine without an "nvidia" runtime may still support GPUs through NVIDIA's hook, but it does not report
-    # that. It does report CDI (Container Device Interface) devices and accepts them by name, so use those names.
+    # An engine with an "nvidia" runtime accepts a GPU's own id. Other engines may accept the id too, through NVIDIA's
+    # hook, but `/info` does not show that. It does list their CDI (Container Device Interface) devices, so use the CDI
+    # names there.
     has_runtime = "nvidia" in (info.get("Runtimes") or {})
     described = {str(one.get("ID")) for one in info.get("DiscoveredDevices") or ()}
     for gpu in found:

@@ -123,7 +123,7 @@ class DockerRuntime(DockerResources):
     def _reset_if_engine_changed(self, facts: EngineFacts) -> None:
         """Forget what was learned about the engine if it has changed or was unreachable, and log its description.
 
-        `facts.lacks` has a warning for each feature that the engine is missing.
+        `facts.lacks` holds a warning if there are resource limits that the engine cannot enforce.
         """
         before = self._facts
         has_changed = facts.version != before.version or facts.lacks != before.lacks

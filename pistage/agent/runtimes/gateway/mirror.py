@@ -33,7 +33,7 @@ from pistage.agent.runtimes.common.registry.image_files import ScopedBlobs, Send
 from pistage.agent.runtimes.common.registry.logins import AttemptLogins, mask_password
 from pistage.agent.runtimes.common.registry.references import ImageReference, parse_reference
 from pistage.agent.runtimes.common.registry.repository import ImageRepository, with_retries
-from pistage.agent.runtimes.common.registry.tags import TagResolver
+from pistage.agent.runtimes.common.registry.tags import FindAuth, TagResolver
 from pistage.agent.runtimes.gateway.store import INDEX_TYPE, MANIFEST_TYPE, GatewayStore
 from pistage.core.plans.builds import BUILT_REPOSITORY, built_digest, built_owner
 from pistage.core.plans.plan import RegistryAuth
@@ -284,7 +284,7 @@ class RegistryMirror:
         reference: ImageReference,
         name: str,
         own_pin: str,
-        find_auth: Callable[[], Awaitable[RegistryAuth | None]],
+        find_auth: FindAuth,
     ) -> bytes:
         """Resolve the tag `name`, and return its manifest or `_USE_OWN_COPY`. `own_pin` is "" if there is no own copy.
 

@@ -38,6 +38,7 @@ class DockerPackages:
         self._engine = engine
         self._agent_id = agent_id
         self.settings = settings
+        # `shelf` tracks which attempts use each set of packages, and calls `removed` to evict a set.
         self.shelf = Packages(settings.data_dir / "packages", self.removed)
 
     def volume_of(self, key: str) -> str:
@@ -143,7 +144,10 @@ class DockerPrograms:
         """Install the packages that a script requires into a cache volume, using a separate container.
 
         That container gets no variables, mounts or commands from the pipeline file, because other runs reuse the
-        installed packages. The installer runs under the supervisor, because the URL of an index may contain a password.
+        installed packages.
+
+        The URL of a package index may contain a password. The installer's command is therefore not part of the
+        container's configuration. It is sent to Pistage's step supervisor, which is the container's main process.
         """
         source = programs.source_of(self._packages.settings, program)
         words = programs.install_argv(
@@ -164,12 +168,12 @@ class DockerPrograms:
             resources=context.resources,
         )
         command = StepCommand(key="install", script=None, env={"HOME": "/tmp", **env}, workdir="/", has_secrets=True)
-        vetted = [mount.source for mount in mounts if mount.is_bind]
+        approved_bind_sources = [mount.source for mount in mounts if mount.is_bind]
         # The next attempt that installs this package set uses the same container name. Remove the container here, while
         # the set is still locked. Closing an attempt does not remove it.
         name = self._packages.installer_of(key)
         try:
-            container = await self._create(name, spec, context.auth, vetted)
+            container = await self._create(name, spec, context.auth, approved_bind_sources)
             assert container is not None, "the name is free: an earlier container was removed, and the key is locked"
             await programs.install(program, partial(self._run, container, command, words))
         finally:
@@ -178,6 +182,8 @@ class DockerPrograms:
     async def _run(self, container: str, command: StepCommand, words: Sequence[str], sink: Sink) -> Exit:
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
         await retry_during_shortage(lambda: self._engine.start(container))
-        running = SupervisedCommand(DockerContainer(self._engine, container), command.key, os.urandom(12).hex())
+        nonce = os.urandom(12).hex()
+        running = SupervisedCommand(DockerContainer(self._engine, container), command.key, nonce)
+        # `ended` finds that the container does not know the command yet, and calls `relaunch` to start it.
         running.relaunch = partial(running.start, words, command.env, workdir=command.workdir)
         return await running.ended(sink)

@@ -81,11 +81,15 @@ class Services:
 
     async def complaints(self) -> Sequence[str]:
         """Return a message for each service that has failed since it became ready."""
-        found = [
-            await (self.kept[name].complaint() if name in self.kept else self._complaint(name, service))
-            for name, service in self._services.items()
-        ]
-        return [complaint for complaint in found if complaint is not None]
+        found = []
+        for name, service in self._services.items():
+            if name in self.kept:
+                complaint = await self.kept[name].complaint()
+            else:
+                complaint = await self._complaint_since_ready(name, service)
+            if complaint is not None:
+                found.append(complaint)
+        return found
 
     async def routes(self) -> list[tuple[ServicePort, str]]:
         """Return every service port, paired with the IP address of its service."""
@@ -175,7 +179,7 @@ class Services:
             state = await self._state(name)
             if is_removed(state):
                 raise ExecutionError(FailureClass.LOST, f"service {service.name} {_REMOVED}")
-            if (complaint := await self._complaint(name, service, state, is_starting=True)) is not None:
+            if (complaint := await self._complaint_while_starting(name, service, state)) is not None:
                 raise ExecutionError(FailureClass.FAILURE, complaint)
             # A running container without any health check is ready. If the pipeline has one, wait for its result.
             health = (state.get("Health") or {}).get("Status") or "none"
@@ -183,30 +187,35 @@ class Services:
                 return
             await asyncio.sleep(_POLL_S)
 
-    async def _complaint(
-        self, name: str, service: Service, state: Mapping[str, Any] | None = None, *, is_starting: bool = False
-    ) -> str | None:
-        """Return a message if a service container has failed, or None otherwise.
+    async def _complaint_while_starting(self, name: str, service: Service, state: Mapping[str, Any]) -> str | None:
+        """Return a message if a service that is not ready yet has failed, or None otherwise.
 
-        The message includes the service's last output. Set `is_starting` if the service is not ready yet, which changes
-        two rules. First, exit code 0 then counts as a failure. Second, an "unhealthy" status then counts only once the
-        time of the pipeline's health check is up. Without such a check, the service has until the timeout to become
-        ready. `state` is the container's state, if the caller has already fetched it.
+        Any exit is a failure, even with code 0. The status "unhealthy" is a failure only once the time of the
+        pipeline's health check is up. If the pipeline has no check, the service has until the timeout to become ready.
         """
-        state = await self._state(name) if state is None else state
-        health = state.get("Health") or {}
+        if state.get("Status") != "running":
+            return await self._describe_exit(name, service, state)
+        if _is_unhealthy(state) and self._is_overdue(name, service):
+            return service_failure(service, "is not healthy", await self._last_lines(name), _health_check_output(state))
+        return None
+
+    async def _complaint_since_ready(self, name: str, service: Service) -> str | None:
+        """Return a message if a service has failed since it became ready, or None otherwise."""
+        state = await self._state(name)
         if is_removed(state):
             return f"service {service.name} {_REMOVED}"
         if state.get("Status") != "running":
-            code = state.get("ExitCode")
-            if code == 0 and not is_starting:
+            if state.get("ExitCode") == 0:
                 return None
-            memory = ", killed for using too much memory" if state.get("OOMKilled") else ""
-            return service_failure(service, f"ended with exit code {code}{memory}", await self._last_lines(name))
-        if health.get("Status") == "unhealthy" and (not is_starting or self._is_overdue(name, service)):
-            printed = await self._last_lines(name) if is_starting else b""
-            return service_failure(service, "is not healthy", printed, _health_check_output(state))
+            return await self._describe_exit(name, service, state)
+        if _is_unhealthy(state):
+            return service_failure(service, "is not healthy", b"", _health_check_output(state))
         return None
+
+    async def _describe_exit(self, name: str, service: Service, state: Mapping[str, Any]) -> str:
+        code = state.get("ExitCode")
+        memory = ", killed for using too much memory" if state.get("OOMKilled") else ""
+        return service_failure(service, f"ended with exit code {code}{memory}", await self._last_lines(name))
 
     async def _state(self, name: str) -> Mapping[str, Any]:
         known: dict[str, Any] = await self._engine.inspect(name) or {}
@@ -239,6 +248,12 @@ def archive_of_links(service: Service) -> bytes:
             link.linkname = target
             tar.addfile(link)
     return packed.getvalue()
+
+
+def _is_unhealthy(state: Mapping[str, Any]) -> bool:
+    health = state.get("Health") or {}
+    status: str | None = health.get("Status")
+    return status == "unhealthy"
 
 
 def _health_check_output(state: Mapping[str, Any]) -> bytes:

@@ -1,4 +1,8 @@
-"""Runs several steps in one container: the supervisor keeps it alive, and starts each command through the channel."""
+"""Runs several steps in one container.
+
+The container's main process is Pistage's step supervisor, which keeps the container alive and starts each command. The
+agent talks to the supervisor over one connection, the "channel".
+"""
 
 from __future__ import annotations
 
@@ -46,13 +50,15 @@ class SharedContainer:
 
     The container is created when it is first needed: `image` returns the engine's description of its image, and
     `create` creates it. The supervisor then creates `workdirs`, and makes them and the existing directories `own`
-    writable for the steps' `users`.
+    writable for the steps' `users`. The callback `marked` adds the prefix `=` to each of these directories that only
+    one user needs to write to.
 
-    A container that `starts_early` gets its directories only after the checkout. `started` therefore promises only
-    that the container runs, and `opened` that it also has its directories.
+    A container that `starts_early` gets its directories only after the checkout. The method `started` therefore
+    promises only that the container runs. The method `opened` promises that it also has its directories.
 
-    Each command gets a random nonce, which is journaled before it starts. A restarted agent uses the nonce to reattach
-    to the command. It must never run a command twice, or continue in a replacement of a container that has run one.
+    Each command gets a random nonce, which is saved in the journal (`notebook`) before the command starts. A restarted
+    agent uses the nonce to reattach to the command, so that no command runs twice. If the container has disappeared
+    after it ran a command, the attempt is lost, because a new container would lack that command's changes.
     """
 
     def __init__(
@@ -67,7 +73,7 @@ class SharedContainer:
         workdirs: Sequence[str],
         own: Sequence[str],
         users: Sequence[str],
-        marked: Callable[[Sequence[str]], Awaitable[list[str]]] | None = None,  # see `marked_if_private`
+        marked: Callable[[Sequence[str]], Awaitable[list[str]]] | None = None,
         keys: Collection[str] | None = None,
         archives: Sequence[bytes] = (),  # unpacked before it starts
         timed: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext,  # measures its start
@@ -98,7 +104,8 @@ class SharedContainer:
     async def start(self, command: StepCommand) -> RunningCommand:
         """Start a command in the container, or reattach to it if the journal shows that it was already started."""
         nonce = self._notes.read(_EXEC + command.key)
-        if nonce is None:  # a new command. Open the container outside `try`, which handles only one that existed.
+        if nonce is None:  # the command is new
+            # This call is outside `try`, so that a failure to create the container is not reported as its loss.
             await self.opened()
         try:
             if nonce is None:
@@ -177,7 +184,7 @@ class SharedContainer:
         workdirs = await self._with_marks(self._workdirs)
         owned = await self._with_marks(self._owned_directories)
         owner = owner_of(user or self._image_config.get("User") for user in self._users)
-        # The supervisor's syntax is: init [--main KEY] OWNER DIRECTORY... -- OWN...
+        # The supervisor's syntax is: init [--main KEY] OWNER WORKDIR... -- OWNED_DIRECTORY...
         arguments = [owner, *workdirs, "--", *owned]
         if self._starts_early and not self._has_run_commands():  # `opened` creates the directories
             self._directories_request = order(SupervisorOrder.DIRECTORIES, *arguments)
@@ -189,7 +196,8 @@ class SharedContainer:
             image="", entrypoint=(supervisor.PATH, "init"), command=arguments, user="0", workdir="/"
         )
         container = await self._create(spec)
-        if container is None or self._notes.is_inherited:  # None means that a container with this name exists
+        # `_create` returns None if the container already exists. `is_inherited` means that the agent has restarted.
+        if container is None or self._notes.is_inherited:
             container = await self._reattach_container(container)
         else:
             await self._start_container(container)
@@ -202,9 +210,14 @@ class SharedContainer:
         """Return whether the journal shows a command of this container, or its port forwarder."""
         if self._notes.read(f"{_EXEC}ports-{self._context_id}") is not None:
             return True
-        # The prefix of a command's key is the same for all of its retries: "3" for "3-retry1".
-        prefixes = (key.removeprefix(_EXEC).partition("-")[0] for key, _ in self._notes.notes(_EXEC))
-        return any(self._keys is None or prefix in self._keys for prefix in prefixes)
+        return any(self._runs_here(key.removeprefix(_EXEC)) for key, _ in self._notes.notes(_EXEC))
+
+    def _runs_here(self, command_key: str) -> bool:
+        """Return whether the command with this key belongs to this container."""
+        if self._keys is None:
+            return True
+        first_try_key, _, _ = command_key.partition("-")  # "3" for "3-retry1"
+        return first_try_key in self._keys
 
     async def _start_container(self, container: str) -> None:
         await self._install_supervisor(container, *self._archives)
@@ -212,7 +225,10 @@ class SharedContainer:
         check_workspace_mount(self._notes)
 
     async def _install_supervisor(self, container: str, *others: bytes, is_ready: bool = False) -> None:
-        """Unpack the supervisor and the archives `others` in the container. `is_ready` adds the marker for "ready"."""
+        """Unpack the supervisor and the archives `others` in the container.
+
+        `is_ready` adds the marker file that the supervisor normally writes once the container is ready for commands.
+        """
         archive = supervisor.archive(self._engine.architecture, is_ready=is_ready)
         await self._engine.unpack(container, without_padding(*others, archive))
         self._notes.write(_SUPERVISOR + self._name, supervisor.version())
@@ -275,7 +291,8 @@ def is_supervised_container(known: Mapping[str, Any]) -> bool:
     if argv[:2] == [supervisor.PATH, "init"]:
         return True
     # Older versions used a shell as the main process: /bin/sh -c SCRIPT pistage.
-    return argv[0] == "/bin/sh" and argv[3:4] == ["pistage"]
+    word_after_script = argv[3:4]
+    return argv[0] == "/bin/sh" and word_after_script == ["pistage"]
 
 
 def _removed_error() -> ExecutionError:

@@ -29,7 +29,11 @@ _DOWNLOAD_TIMEOUT_S: Final = 60.0
 
 
 class SharedPaths:
-    """Verifies each source of a bind mount once, by comparing a sample of its content in a temporary container."""
+    """Verifies each source of a bind mount once.
+
+    It picks one file in the source as a sample, and mounts the source in a temporary container. The sample must have
+    the same modification time in that container as on the host.
+    """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -75,8 +79,9 @@ class SharedPaths:
     async def _compare(self, container: str, sample: Path, inside: Path) -> str:
         """Return how the file `inside` the container differs from `sample`, or "" if it does not.
 
-        Only modification times are compared. The sample may change meanwhile, and tar has only whole seconds, so any
-        time between the sample's times before and after the download matches, with a second of tolerance.
+        Only modification times are compared. The sample may change during the download, so its time is read before
+        and after. The time in the container must lie between the two, give or take a second, because tar stores only
+        whole seconds.
         """
         await self._engine.unpack(container, supervisor.archive(self._engine.architecture))
         await retry_during_shortage(lambda: self._engine.start(container))
@@ -100,7 +105,11 @@ async def _first_mtime(archive: StreamReader) -> float:
 
 @contextmanager
 def _sample_of(source: Path) -> Iterator[Path]:
-    """Yield the oldest file in `source`, which is least likely to change, or else a directory or a temporary file."""
+    """Yield the path to compare, which is `source` itself if that is a file.
+
+    In a directory, choose the oldest file, which is least likely to change. Without files, choose the oldest
+    subdirectory. Without those too, create a temporary file.
+    """
     if not source.is_dir():
         yield source
     elif oldest := min(_candidates_in(source), default=None):

@@ -22,8 +22,9 @@ _FILES = {STDOUT: "out", STDERR: "err"}
 async def read_stopped(engine: Engine, container: str, key: str, nonce: str, sink: Sink) -> dict[int, TrailerScanner]:
     """Copy the saved stdout and stderr of the command `key` from a stopped container to `sink`.
 
-    Return a `TrailerScanner` for each stream. The scanner holds the command's exit status, if the stream recorded a
-    status. Raise `EngineError` if the container or an output file is gone.
+    The output of a finished command ends with a "trailer", which has the command's random `nonce` and its exit status.
+    Return a `TrailerScanner` for each stream, which holds that status if the stream had a trailer. Raise `EngineError`
+    if the container or an output file is gone.
 
     Use this on a running container only as a last resort. The engine cannot kill a container during the transfer, and
     the transfer may stall while `sink` waits for a master. See also `can_redirect_downloads`.

@@ -24,7 +24,11 @@ _READ_S: Final = 120.0
 
 
 class StepFiles:
-    """Reads a container's small files through its channel, or else downloads them from the engine if that is safe."""
+    """Fetches small files from a container, in one of two ways.
+
+    To "read" a file is to ask Pistage's supervisor in the container for it, over a connection called the channel. To
+    "download" a file is to use the engine's archive API.
+    """
 
     def __init__(self, engine: Engine, container: str) -> None:
         self._engine = engine

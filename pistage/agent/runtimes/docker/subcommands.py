@@ -1,4 +1,7 @@
-"""Runs the supervisor's subcommands in a Docker container, through the container's channel."""
+"""Runs subcommands of Pistage's step supervisor in a Docker container.
+
+All subcommands in a container share one `docker exec` connection, the "channel". Each occupies a numbered slot in it.
+"""
 
 from __future__ import annotations
 
@@ -96,9 +99,10 @@ async def _is_paused(engine: Engine, container: str) -> bool:
 async def _connect(engine: Engine, container: str) -> ShellExec:
     """Start the exec that carries the channel, and wait for as long as the container is paused.
 
-    An error of a container that is not paused is retried once, because a pause may have ended just after the error.
+    The engine rejects an exec in a paused container. If the container turns out not to be paused, the pause may have
+    just ended, so the exec is tried once more before the error is raised.
     """
-    refusals = 0  # consecutive errors while the container was not paused
+    is_last_try = False
     while True:
         try:
             async with asyncio.timeout(_CONNECT_S):
@@ -106,10 +110,11 @@ async def _connect(engine: Engine, container: str) -> ShellExec:
         except TimeoutError:
             raise ChannelError("the engine did not start an exec in time") from None
         except EngineError:
-            refusals = 0 if await _is_paused(engine, container) else refusals + 1
-            if refusals > 1:
+            is_paused = await _is_paused(engine, container)
+            if is_last_try and not is_paused:
                 raise
-        await asyncio.sleep(0 if refusals else _PAUSED_POLL_S)
+            is_last_try = not is_paused
+        await asyncio.sleep(_PAUSED_POLL_S if is_paused else 0)
 
 
 async def _start(channel: SupervisorChannel, words: Sequence[str], user: str) -> ChannelProcess:
@@ -117,9 +122,9 @@ async def _start(channel: SupervisorChannel, words: Sequence[str], user: str) ->
     process = channel.start((supervisor.PATH, *words), "" if is_root else complete_user(user))
     async with AsyncExitStack() as on_failure:
         on_failure.push_async_callback(process.close)
-        error = await process.started()
+        error = await process.started()  # 0 on success, otherwise an errno value or `UNKNOWN_USER`
         if not error:
-            on_failure.pop_all()
+            on_failure.pop_all()  # leaves the process open for the caller
             return process
     if error == errno.ENOENT:
         raise _removed()

@@ -24,7 +24,7 @@ from pistage.errors import PistageError
 from pistage.value import replace
 from pistage.wire import Assign, new_id
 
-#: The RBAC permissions that an agent needs in its namespace, as (API group, resource, `verbs`).
+#: The RBAC permissions that an agent needs in its namespace, as (API group, resource, `verbs`). "" is the core group.
 RIGHTS: Final = (
     ("", "pods", ("create", "delete", "get", "list", "watch")),
     ("", "pods/exec", ("create", "get")),
@@ -37,6 +37,7 @@ RIGHTS: Final = (
     ("batch", "jobs", ("create", "delete", "get", "patch")),
 )
 _REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
+_STEP_CONTAINER: Final = "c1"  # the name of the step's container in the sample pods
 
 
 class ClusterFinding(NamedTuple):
@@ -92,18 +93,8 @@ async def _admissions(
     owner = specs.ObjectOwner(
         agent_id=agent_id, job="pistage-doctor", uid=agent_id, program="pistage-doctor", program_uid=new_id()
     )
-    body = SequenceBlock(children=(Step(id="1", name="1", context="c1", script="true"),))
-    task = Task(name="doctor", body=body, contexts=(Context(id="c1", image="alpine:3"),))
-    assign = Assign(
-        attempt_id=new_id(),
-        fence=1,
-        run_id=new_id(),
-        run_number=1,
-        run_name="doctor",
-        number=1,
-        cluster_id="",
-        task=task,
-    )
+    assign = _sample_assignment()
+    task = assign.task
     job = owner_job.job_of(f"pistage-{agent_id.lower()}", agent_id, settings.kubernetes_abandon_after)
     yield await _admission("the agent's Job", api.create("jobs", job, is_dry=True))
     create = partial(PodAdmission(api, settings).create, owner=owner, is_dry=True)
@@ -120,8 +111,24 @@ async def _admissions(
     elif is_admitted:
         with_docker = with_engine(replace(assign, task=replace(task, has_docker=True)), settings.engine_image)
         yield await _admission("a pod with a private engine", create(with_docker, template.pod))
-    for (key, _), part in template.parts.items():
+    for (key, _), part in template.parts.items():  # the template's extra pod settings for each label's key and value
         yield await _admission(f"a pod for the label {key}", create(assign, merged(template.pod, part)))
+
+
+def _sample_assignment() -> Assign:
+    """Return the assignment of a task with one trivial step, from which the dry runs build their pods."""
+    body = SequenceBlock(children=(Step(id="1", name="1", context=_STEP_CONTAINER, script="true"),))
+    task = Task(name="doctor", body=body, contexts=(Context(id=_STEP_CONTAINER, image="alpine:3"),))
+    return Assign(
+        attempt_id=new_id(),
+        fence=1,
+        run_id=new_id(),
+        run_number=1,
+        run_name="doctor",
+        number=1,
+        cluster_id="",
+        task=task,
+    )
 
 
 async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterFinding:
@@ -140,9 +147,10 @@ async def _admission(name: str, dry_run: Awaitable[Manifest | None]) -> ClusterF
             f"{text} with {shared[0]}",
             "steps cannot run with that setting: exempt Pistage's pods from the webhook that adds it",
         )
-    if user := security_of(admitted, "c1").get("runAsUser"):
+    if user := security_of(admitted, _STEP_CONTAINER).get("runAsUser"):
         text += f", as user {user}"
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
+    # Pistage's own containers all run its supervisor program, so any other container was added by someone else.
     others = [one["name"] for one in containers if specs.PROGRAM not in one.get("command", ())]
     if others:
         text += f", with other containers: {', '.join(others)}"

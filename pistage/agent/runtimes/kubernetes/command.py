@@ -1,4 +1,9 @@
-"""Starts commands in a pod's container, and finds out why one has ended without a result."""
+"""Starts commands in a pod's container, and finds out why a command has ended without a result.
+
+The "supervisor" is Pistage's program in the container. It runs commands and records their output, so that they survive
+a broken connection. The agent sends it encoded requests ("orders") over a connection ("link"). A command's `key` is its
+id within the attempt.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +32,12 @@ _PROBE: Final = "oom-"  # key prefix of the commands that ask for OOM kills
 
 
 class PodSupervisor(SupervisedContainer):
-    """The supervisor of a pod's container. Operations are repeated until none of the pod's processes can be running."""
+    """The supervisor of a pod's container.
 
-    broken = KubernetesGoneError
+    If the connection breaks, `persist` repeats the operation. It gives up only when the pod has certainly stopped.
+    """
+
+    broken = KubernetesGoneError  # the error that `persist` treats as a broken connection
 
     def __init__(self, pod: RunningPod, container: str) -> None:
         self._pod = pod
@@ -52,6 +60,10 @@ class PodSupervisor(SupervisedContainer):
         await self.persist(partial(super().carry_out, *orders))
 
     async def launch(self, key: str, about: Sequence[object], before: bytes, gate: LaunchGate) -> SupervisorLink:
+        """Start a command, and return the connection that was used.
+
+        `about` holds the arguments of the START order, and `before` holds encoded orders that must be executed first.
+        """
         start = order(SupervisorOrder.START, *about)
 
         async def send(link: SupervisorLink) -> None:
@@ -62,7 +74,7 @@ class PodSupervisor(SupervisedContainer):
 
         async def connect() -> SupervisorLink:
             link = await self.connect()
-            return await link.kept_after(send(link))
+            return await link.kept_after(send(link))  # closes the link if `send` fails
 
         await self._pod.refuse_if_ending()
         return await self.persist(connect)
@@ -73,7 +85,6 @@ class PodSupervisor(SupervisedContainer):
         `last` is the supervisor's final answer. UNKNOWN means that it has no record of the command, and GONE that the
         command's runner has exited. The frame's data, if any, says why the container runs no more commands.
         """
-        kind = last.kind
         why = last.data.decode(errors="replace")
         has_begun = last.kind is not SupervisorAnswer.UNKNOWN
         if why == RESTARTED and await self._pod.was_oom(self._container):
@@ -81,11 +92,11 @@ class PodSupervisor(SupervisedContainer):
                 return OOM_EXIT
             reason = "its whole container was killed for using too much memory, and cannot run further commands"
             raise ExecutionError(FailureClass.OOM, reason)
-        if kind is SupervisorAnswer.GONE and await self._has_met_oom_kill(command):
+        if last.kind is SupervisorAnswer.GONE and await self._has_met_oom_kill(command):
             return OOM_EXIT
         if why:
             reason = ENDS.get(why, "its container has ended")
-        elif kind is SupervisorAnswer.GONE:
+        elif last.kind is SupervisorAnswer.GONE:
             reason = "its supervisor ended without a result: it was killed, or the disk of its node is full"
         else:
             reason = f"a step has removed the contents of {SPOOLS}"
@@ -94,8 +105,9 @@ class PodSupervisor(SupervisedContainer):
     async def _has_met_oom_kill(self, command: SupervisedCommand) -> bool:
         """Return whether the kernel has killed a process or the whole container since the command started.
 
-        This runs a probe command in the container. The supervisor of a restarted container may have answered before it
-        noticed the restart, but it has noticed by the time that it gets another command.
+        This runs another command, the "probe", in the container. The probe also reveals a container that was killed
+        and restarted. The supervisor's earlier answer may not have mentioned that restart yet, but its answer to a new
+        command always does.
         """
         if command.key.startswith(_PROBE):  # a failed probe is not probed in turn
             return False

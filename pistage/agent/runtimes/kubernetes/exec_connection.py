@@ -3,11 +3,16 @@
 The connection may break at any time, and that implies nothing about the state of a step.
 
 An exec runs a program in a container over a WebSocket. The first byte of each message is the number of its stream:
-stdin, stdout, stderr or the exit status. The program is either `attend`, the supervisor's request loop, or a channel,
-which multiplexes many such programs over one exec, each in a slot.
+stdin, stdout, stderr or the exit status.
 
-A link exchanges requests and framed responses with `attend`. `turn_into` switches it for good to a "verb", which is a
-subcommand such as `list` or `shell`, with unframed output.
+The "supervisor" is Pistage's program in the container, and `attend` is its subcommand that answers requests. An exec
+runs either one `attend`, or a "channel", which carries several `attend` processes over the same WebSocket.
+
+A link exchanges requests and framed responses with one `attend`. `turn_into` permanently switches the link to a "verb",
+which is another subcommand, such as `list` or `shell`. The output of a verb has no frames.
+
+The pod's "lease" is the time until which its commands may run without hearing from the agent. To renew the lease, a
+link sends a ping, receives the pod's clock as the reply, and sends back a new expiry time.
 """
 
 from __future__ import annotations
@@ -38,6 +43,7 @@ _MESSAGE_BYTES: Final = 256 * limits.KIB
 _STDIN: Final = b"\0"
 _STATUS: Final = 3  # the stream that carries the exec's exit status
 _STDERR_BYTES: Final = 4_096
+_CLOCK_DIGITS_MAX: Final = 10
 _SMALL_WRITE_BYTES: Final = 4_096  # a larger write to standard input gets the long timeout
 
 
@@ -90,8 +96,10 @@ class PodExec:
         """Ask the process to exit, because its node may never notice that the connection has closed."""
         with suppress(KubernetesGoneError, TimeoutError):
             async with asyncio.timeout(1.0):
-                if not self._is_writing:  # otherwise the request would become a part of an interrupted one
-                    await self.write_in(order(SupervisorOrder.QUIT, ""))  # also ends a channel, as an invalid frame
+                # After an unfinished write, the process would read QUIT as the rest of the unfinished request.
+                if not self._is_writing:
+                    # A channel does not know QUIT, but it exits too, because to a channel this is invalid input.
+                    await self.write_in(order(SupervisorOrder.QUIT, ""))
         await self._namespace.api.hang_up(self.socket)
 
 
@@ -116,7 +124,7 @@ class PodLink(SupervisorLink):
         self._pending_pings: deque[float] = deque()  # send times of unanswered pings
         self._last_ping_at = 0.0
         self._is_verb = False
-        self._stderr = b""  # stderr that has overtaken a response
+        self._stderr = b""  # what arrived on stderr while a response was awaited
         self.is_channel_silent = False  # a wait has timed out, and the whole channel received nothing meanwhile
         self._has_ended = False
 
@@ -135,16 +143,22 @@ class PodLink(SupervisorLink):
 
     @asynccontextmanager
     async def _within(self, most_s: float) -> AsyncIterator[None]:
-        """Limit a wait to `most_s`. If it times out, record whether the channel has been silent too."""
+        """Limit a wait to `most_s`. If it times out, record whether the whole channel has been silent too.
+
+        A working channel answers a ping during the wait, even if this link's process is slow. So a channel that has
+        received nothing at all is broken.
+        """
         channel = self.streams.channel if isinstance(self.streams, ChannelProcess) else None
-        before = None if channel is None else channel.received_bytes
+        received_before = None if channel is None else channel.received_bytes
         try:
             async with self._lease.patience(most_s) as wait:
                 yield
-        finally:  # a working channel answers a ping during the wait, even if this slot is slow
-            self.is_channel_silent |= wait.expired() and channel is not None and channel.received_bytes == before
+        finally:
+            if wait.expired() and channel is not None and channel.received_bytes == received_before:
+                self.is_channel_silent = True
 
     async def carry_out(self, *orders: bytes) -> None:
+        """Send `orders` followed by a ping. The reply to the ping shows that the orders have been executed."""
         await self._ping(*orders)
         while self._pending_pings:
             await self.next()
@@ -162,27 +176,40 @@ class PodLink(SupervisorLink):
         """
         found = await super().next()
         match found.kind:
-            # CLOCK answers a ping with the node's uptime. Anything but a short number is ignored.
-            case SupervisorAnswer.CLOCK if self._pending_pings and found.data.isdigit() and len(found.data) <= 10:
-                asked_at = self._pending_pings.popleft()
-                if not self._is_verb:
-                    until = self._lease.renew(int(found.data), asked_at=asked_at)
-                    if until is not None:
-                        await self.write_in(order(SupervisorOrder.LEASE, until))
+            case SupervisorAnswer.CLOCK if self._pending_pings and _is_valid_clock(found.data):
+                await self._take_ping_reply(clock=int(found.data))
             case SupervisorAnswer.OVER:
                 self._on_over(found.data.decode(errors="replace"))
         return found
 
-    async def _fill(self) -> None:
-        """Receive more output. If no reply is expected, wait only until the next ping is due, or send that ping."""
-        expects_reply = bool(self._pending_pings) or self._is_verb
-        left_s = self._last_ping_at + self._lease.interval_s - asyncio.get_running_loop().time()
-        if not expects_reply and left_s <= 0:
-            await self._ping()
+    async def _take_ping_reply(self, clock: int) -> None:
+        """Mark the oldest ping as answered, and renew the pod's lease. `clock` is the uptime of the pod's node."""
+        asked_at = self._pending_pings.popleft()
+        if self._is_verb:  # a verb accepts no more requests
             return
+        until = self._lease.renew(clock, asked_at=asked_at)
+        if until is not None:
+            await self.write_in(order(SupervisorOrder.LEASE, until))
+
+    async def _fill(self) -> None:
+        """Receive more output for `next`, or send a ping if the link is idle and a ping is due."""
+        expects_reply = bool(self._pending_pings) or self._is_verb
+        until_ping_s = self._last_ping_at + self._lease.interval_s - asyncio.get_running_loop().time()
+        if expects_reply:
+            await self._buffer_output(broken_after_s=SILENCE_S)
+        elif until_ping_s <= 0:
+            await self._ping()
+        else:
+            await self._buffer_output(broken_after_s=_VERB_SILENCE_S, return_after_s=until_ping_s)
+
+    async def _buffer_output(self, *, broken_after_s: float, return_after_s: float | None = None) -> None:
+        """Receive one piece of output and buffer it.
+
+        If nothing arrives, raise `KubernetesGoneError` after `broken_after_s`, or return after `return_after_s`.
+        """
         with suppress(TimeoutError):
-            async with asyncio.timeout(None if expects_reply else left_s):
-                stream, data = await self.receive(SILENCE_S if expects_reply else _VERB_SILENCE_S)
+            async with asyncio.timeout(return_after_s):
+                stream, data = await self.receive(broken_after_s)
             if stream == STDOUT:
                 self._frames.feed(data)
             else:
@@ -201,13 +228,17 @@ class PodLink(SupervisorLink):
         return SupervisorCommandOutput(STDERR, self._stderr) if self._stderr else await self.receive()
 
     async def read(self) -> bytes:
-        """Return the next output. An error message on stderr is the last."""
+        """Return the verb's next output, or b"" at the end. The output ends after the first message on stderr."""
         if not self._has_ended:
             with suppress(KubernetesGoneError):
                 stream, data = await self.read_out()
                 self._has_ended = stream != STDOUT
                 return data
         return b""
+
+
+def _is_valid_clock(data: bytes) -> bool:
+    return data.isdigit() and len(data) <= _CLOCK_DIGITS_MAX
 
 
 def _status_in(text: bytes) -> str:

@@ -23,11 +23,12 @@ ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 _FILE_BYTES_MAX: Final = 16 * 1024**2
 
 
+#: Bytes that a kubeconfig writes in Base64.
 _Base64 = Annotated[bytes, BeforeValidator(lambda given: b64decode(given) if isinstance(given, str | bytes) else given)]
 
 
 class _Entry(Model, rename="kebab"):
-    pass
+    """A part of a kubeconfig. The field `client_key` is read from the key `client-key`."""
 
 
 class ServerEntry(_Entry):
@@ -120,9 +121,8 @@ def read_yaml(file: Path, what: str, *, only_first: bool = False) -> dict[str, A
         raise PistageError(Code.USAGE, error.message, hint=error.hint) from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         mark = getattr(error, "problem_mark", None)
-        raise PistageError(
-            Code.USAGE, f"{what} {file} is not valid YAML{(f', line {mark.line + 1}' if mark else '')}"
-        ) from None
+        where = f", line {mark.line + 1}" if mark else ""  # PyYAML counts lines from 0
+        raise PistageError(Code.USAGE, f"{what} {file} is not valid YAML{where}") from None
     if len(documents) > 1:
         raise PistageError(Code.USAGE, f"{what} {file} has several documents", hint="keep one")
     found = documents[0] if documents else {}
@@ -142,7 +142,7 @@ class _Loader(getattr(yaml, "CSafeLoader", yaml.SafeLoader)):  # type: ignore[mi
     """A YAML loader that matches kubectl: it uses LibYAML, which accepts tabs, and reads dates and `=` as strings."""
 
 
-for _kind in ("timestamp", "value"):
+for _kind in ("timestamp", "value"):  # YAML's names for the types of a date and of a lone `=`
     _Loader.add_constructor(f"tag:yaml.org,2002:{_kind}", _Loader.construct_scalar)
 
 
@@ -171,7 +171,11 @@ def _of_files(files: Sequence[Path], settings: AgentConfig) -> ApiAccess:
 
 
 def _named(documents: Sequence[tuple[Path, dict[str, Any]]], kind: str, name: object) -> dict[str, Any]:
-    """Return the named kubeconfig entry, with its relative paths resolved against its file's directory."""
+    """Return the first entry called `name`, with its relative paths resolved against its file's directory.
+
+    `kind` is "context", "user" or "cluster". A kubeconfig lists them as in `users: [{name: ada, user: {token: …}}]`,
+    and the result is the inner mapping, here `{token: …}`.
+    """
     for file, document in documents:
         listed = document.get(f"{kind}s")
         if not isinstance(listed, list):
@@ -181,7 +185,8 @@ def _named(documents: Sequence[tuple[Path, dict[str, Any]]], kind: str, name: ob
                 entry = one.get(kind) or {}
                 if isinstance(entry, dict):
                     return _resolved(entry, file.absolute().parent)
-    raise _usage_error(f"the kubeconfig {documents[0][0]} has no {kind} {name!r}")
+    first_file, _ = documents[0]
+    raise _usage_error(f"the kubeconfig {first_file} has no {kind} {name!r}")
 
 
 def _resolved(entry: dict[str, Any], directory: Path) -> dict[str, Any]:
@@ -189,7 +194,7 @@ def _resolved(entry: dict[str, Any], directory: Path) -> dict[str, Any]:
     entry = {key: value for key, value in entry.items() if value not in ("", None)}
     entry |= {key: directory / str(entry[key]) for key in _PATH_KEYS if key in entry}
     plugin = entry.get("exec")
-    if isinstance(plugin, dict) and "/" in str(plugin.get("command")):
+    if isinstance(plugin, dict) and "/" in str(plugin.get("command")):  # a bare name is looked up in PATH instead
         entry["exec"] = plugin | {"command": str(directory / str(plugin["command"]))}
     return entry
 

@@ -40,6 +40,7 @@ from pistage.agent.runtimes.supervisor.trailer import TrailerReader
 from pistage.core.plans.plan import FailureClass, Service
 from pistage.core.plans.users import numbers_of
 
+_ROOT_UID: Final = 0
 _USER_HINT_TIMEOUT_S: Final = 30.0
 #: Matches failure messages that suggest a wrong user, such as "Operation not permitted".
 _ABOUT_USERS: Final = re.compile(r"permi(ssion|tted)|denied|owner|root|user", re.IGNORECASE)
@@ -76,7 +77,7 @@ class PodService(SupervisedService):
         if self._service.user:
             return None
         uid = self._pod.container(self._container.name).user
-        return None if uid == 0 else uid
+        return None if uid == _ROOT_UID else uid
 
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
         """Start the service. If it fails and its image may expect another user, add a hint to the error."""
@@ -97,7 +98,8 @@ class PodService(SupervisedService):
             async with asyncio.timeout(_USER_HINT_TIMEOUT_S):
                 user = await self._expected_user()
                 uid_and_gid = numbers_of(user)
-                if uid_and_gid and uid_and_gid[0] not in {0, self._imposed_user}:
+                expected_uid = uid_and_gid[0] if uid_and_gid else None
+                if expected_uid not in {None, _ROOT_UID, self._imposed_user}:
                     return f'{ran}, but its image expects another user: give the service `user: "{user}"`'
         return f"{ran}: if its image needs another user, set the service's `user` to that id"
 

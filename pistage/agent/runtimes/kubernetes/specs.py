@@ -8,7 +8,8 @@ the fields that Pistage needs. The template's only container, the "model", is th
 
 Volumes are named `KIND-OWNER`. For example, `workspace-all` is shared, `output-s0` belongs to the first service's
 container, and `claim-0` is the first claim that the task mounts. A task's "own" claims are those that the agent creates
-for its run. Their names start with `pistage-`, which the names of external claims may not.
+for its run. Their names start with `pistage-`, which the names of external claims may not. A "seeder" is an init
+container that fills a new claim with the files that an image has at the mount path, as Docker does for a new volume.
 """
 
 from __future__ import annotations
@@ -201,33 +202,10 @@ def containers_of(task: Task, settings: AgentConfig) -> list[PodContainer]:
 
     A container whose steps are all skipped is omitted, so that its image is not pulled.
     """
-    steps = [step for step in task.steps() if step.skip_reason is None]
-    if not steps:  # all are skipped, but a pod needs at least one container
-        steps = list(task.steps())[:1]
-    is_restricted = settings.kubernetes_security == "restricted"
-    found = []
-    contexts_by_id = {step.context: task.context_of(step) for step in steps}
-    for context in contexts_by_id.values():
-        users = [step.user for step in steps if step.context == context.id]
-        user = next((one for one in users if one), None)
-        switches = user is not None and not is_restricted
-        found.append(
-            PodContainer(
-                name=context.id,
-                image=context.image,
-                auth=context.auth,
-                context=context,
-                user=None if switches else user,
-                switches=switches,
-            )
-        )
-    for at, one in enumerate(task.services):
-        # Only root can create a service's `links`, which replace paths in its image with symbolic links.
-        switches = bool(one.user or one.links) and not is_restricted
-        user = None if switches else one.user
-        found.append(
-            PodContainer(name=f"s{at}", image=one.image, auth=one.auth, user=user, switches=switches, service=one)
-        )
+    may_use_root = settings.kubernetes_security != "restricted"
+    found = _step_containers(task, may_use_root=may_use_root)
+    for number, service in enumerate(task.services):
+        found.append(_service_container(f"s{number}", service, may_use_root=may_use_root))
     engine = engine_of(task)
     if engine is not None:
         found.append(PodContainer(name=ENGINE, image=engine.image, auth=None, context=engine))
@@ -341,6 +319,38 @@ def pod_of(
     return {"metadata": merged(base["metadata"], _pod_metadata(assign, owner)), "spec": merged(spec, ours)}
 
 
+def _step_containers(task: Task, *, may_use_root: bool) -> list[PodContainer]:
+    steps = [step for step in task.steps() if step.skip_reason is None]
+    if not steps:  # all are skipped, but a pod needs at least one container
+        steps = list(task.steps())[:1]
+    found = []
+    contexts_by_id = {step.context: task.context_of(step) for step in steps}
+    for context in contexts_by_id.values():
+        users = [step.user for step in steps if step.context == context.id]
+        user = next((one for one in users if one), None)
+        switches = user is not None and may_use_root
+        found.append(
+            PodContainer(
+                name=context.id,
+                image=context.image,
+                auth=context.auth,
+                context=context,
+                user=None if switches else user,
+                switches=switches,
+            )
+        )
+    return found
+
+
+def _service_container(name: str, service: Service, *, may_use_root: bool) -> PodContainer:
+    # Only root can create a service's `links`, which replace paths in its image with symbolic links.
+    switches = bool(service.user or service.links) and may_use_root
+    user = None if switches else service.user
+    return PodContainer(
+        name=name, image=service.image, auth=service.auth, user=user, switches=switches, service=service
+    )
+
+
 def _pod_metadata(assign: Assign, owner: ObjectOwner) -> Manifest:
     labels = {"cluster": assign.cluster_id, "run": assign.run_id, "attempt": assign.attempt_id}
     annotations = {f"{LABEL}run": f"{assign.run_name}#{assign.run_number}", f"{LABEL}task": assign.task.name}
@@ -402,10 +412,12 @@ def _seeders(
 
 
 def _seeder(container: Manifest, own_volumes: set[str]) -> Manifest | None:
-    """Return the init container that copies the files of a container's image into the empty ones of `own_volumes`.
+    """Return the seeder for `container`, which copies the image's files into the run's volumes that are still empty.
 
-    Return None if the container mounts none of them, or is the private engine. The init container and `container` share
-    their `resources` and `securityContext` objects, so that adapting one to a namespace adapts the other.
+    `own_volumes` names the run's volumes. Return None if the container mounts none of them, or is the private engine.
+
+    The seeder refers to the same `resources` and `securityContext` dictionaries as `container`. If the agent later
+    changes those to satisfy the namespace's rules, the change therefore applies to both containers.
     """
     mounted = (one for one in container["volumeMounts"] if one["name"] in own_volumes)
     # Escape `$`, because Kubernetes expands $(NAME) in a container's command.
@@ -536,7 +548,7 @@ def _volumes(mounted: set[str], sources: dict[str, Manifest], containers: Sequen
         kind = name.partition("-")[0]
         if sizes.get(name):
             volumes.append({"name": name, "emptyDir": {"medium": "Memory", "sizeLimit": str(sizes[name])}})
-        elif kind in kinds:  # not the claims or the supervisor, which the caller adds, or the lease
+        elif kind in kinds:  # skips the lease, added above, and the claims and the supervisor, which the caller adds
             volumes.append(sources.get(kind, kinds[kind]) | {"name": name})
     return volumes
 
@@ -565,11 +577,7 @@ def _resources(
     # Assign requests to the containers that have limits first. A LimitRange gives the others a small default limit, and
     # would reject a request above it.
     for container in sorted(containers, key=_limited_first):
-        own = container.asked.resources
-        asked = {"cpu": f"{own.cpus_milli}m" if own.cpus_milli else None, "memory": own.memory_bytes}
-        asked[settings.kubernetes_gpu_resource] = own.gpus
-        bounds = dict(of_template.get("limits") or {})
-        bounds |= {name: str(amount) for name, amount in asked.items() if amount}
+        bounds = _limits_of(container, of_template, settings)
         requests = dict(of_template.get("requests") or {})
         for name, rest in left.items():
             # Request all that is left of the reservation, but at least the template's request and at most the limit.
@@ -579,6 +587,16 @@ def _resources(
             requests[name] = f"{math.floor(share * 1000)}m" if name == "cpu" else str(math.floor(share))
         found[container.name] = of_template | {"requests": requests, "limits": bounds}
     return found
+
+
+def _limits_of(container: PodContainer, of_template: Manifest, settings: AgentConfig) -> Manifest:
+    """Return a container's resource limits: those that the pipeline sets, and otherwise those of the template."""
+    own = container.asked.resources
+    asked = {"cpu": f"{own.cpus_milli}m" if own.cpus_milli else None, "memory": own.memory_bytes}
+    asked[settings.kubernetes_gpu_resource] = own.gpus
+    bounds: Manifest = dict(of_template.get("limits") or {})
+    bounds |= {name: str(amount) for name, amount in asked.items() if amount}
+    return bounds
 
 
 def _limited_first(container: PodContainer) -> tuple[bool, bool]:

@@ -90,7 +90,8 @@ def parse_pod_template(document: Mapping[str, Any]) -> PodTemplate:
             raise ValueError(
                 f"the label {key} appears twice, but an agent has one value for each label: use different names"
             )
-        parts[key, value if equals else "true"] = _checked(part, f"labels.{label}")
+        label_value = value if equals else "true"  # a bare `gpu` means `gpu=true`
+        parts[key, label_value] = _checked(part, f"labels.{label}")
     return PodTemplate(pod=_checked(document.get("pod"), "pod"), parts=parts)
 
 
@@ -132,16 +133,26 @@ def _checked(part: Any, where: str) -> Manifest:
         raise ValueError(f"{where} has a value that is not valid in JSON, such as a date: quote it") from None
     if not isinstance(part, dict):
         raise ValueError(f"{where} is not a mapping")
-    for path, kind in _SHAPES.items():
-        above, _, key = path.rpartition(".")
-        parent = part.get(above, {}) if above else part  # a mapping, because `_SHAPES` lists parents first
-        if key in parent and not isinstance(parent[key], kind):
-            raise ValueError(f"{where}.{path} is not a {('mapping' if kind is dict else 'list')}")
+    _refuse_wrong_types(part, where)
     spec = part.get("spec", {})
     _refuse_others(part, f"{where}.", {"metadata", "spec"})
     _refuse_others(part.get("metadata", {}), f"{where}.metadata.", {"labels", "annotations"})
     if not all(isinstance(one, dict) and "name" in one for one in spec.get("volumes", ())):
         raise ValueError(f"{where}.spec.volumes has an entry without a name")
+    _refuse_agent_settings(spec, where)
+    return part
+
+
+def _refuse_wrong_types(part: Manifest, where: str) -> None:
+    for path, kind in _SHAPES.items():
+        above, _, key = path.rpartition(".")
+        parent = part.get(above, {}) if above else part  # a mapping, because `_SHAPES` lists parents first
+        if key in parent and not isinstance(parent[key], kind):
+            raise ValueError(f"{where}.{path} is not a {('mapping' if kind is dict else 'list')}")
+
+
+def _refuse_agent_settings(spec: Manifest, where: str) -> None:
+    """Refuse what only the agent may define: containers other than `BASE`, and the fields that it depends on."""
     ours = [key for key in _OURS_IN_POD if key in spec]
     for container in spec.get("containers", ()):
         if not isinstance(container, dict) or container.get("name") != BASE:
@@ -149,7 +160,6 @@ def _checked(part: Any, where: str) -> Manifest:
         ours += [f"containers.{key}" for key in _OURS_IN_CONTAINER if key in container]
     if ours:
         raise ValueError(f"{where}.spec.{ours[0]} is set by the agent")
-    return part
 
 
 def _refuse_others(mapping: Mapping[str, Any], where: str, known: set[str]) -> None:

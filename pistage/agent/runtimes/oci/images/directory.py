@@ -1,13 +1,15 @@
 """The on-disk layout of the image store. Several processes of one user may share it, and it survives kill -9.
 
     layers/KEY/       a layer's files
-    layers/KEY.json   its record, written last and removed first; the mtime is the time of last use
+    layers/KEY.json   the layer's record, written last and removed first; the mtime is the time of last use
     names/HASH.json   the image that a name referred to when it was pulled
     holders/HASH      a symlink to an agent's holds directory, which has a file for each attempt
-    work/NAME/        a layer being unpacked while it is locked, and garbage otherwise
+    work/NAME/        if a process has locked this directory, a layer being unpacked; otherwise garbage
 
-A hold protects the layers that an attempt uses from eviction. Nothing is synced to disk while a step waits. Instead, a
-layer's record names the boot in which it was created, and is invalid after a reboot unless the layer was synced.
+A "hold" protects the layers that an attempt uses from eviction.
+
+Syncing a new layer to disk would delay the step that waits for it, so layers are synced later. Until then, the layer's
+record holds the id of the current boot. After a reboot the id differs, and the layer counts as missing.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ _LOCK_WAIT_MAX_S = 60.0
 _LOCK_AGAIN_S = 0.002
 # Beyond this, a layer's oldest source is dropped; a pull from that registry downloads it again.
 _SOURCES_MAX: Final = 16
+_SYNCED: Final = ""  # the value of `LayerRecord.unsynced_boot` once the layer is safely on disk
 
 
 class LayerRecord(Model):
@@ -41,14 +44,14 @@ class LayerRecord(Model):
 
     `sources` lists the registries that have sent the whole layer, each as `ORIGIN DIGEST`. `hides_all` means that the
     layer is opaque: it hides all layers below it. `unsynced_boot` is the id of the boot in which the layer was
-    unpacked, or "" once it has been synced to disk.
+    unpacked, or `_SYNCED`.
     """
 
     diff_id: str
     disk_bytes: int
     hides_all: bool
     sources: tuple[str, ...]
-    unsynced_boot: str = ""
+    unsynced_boot: str = _SYNCED
     made_at: float = 0.0
 
 
@@ -150,7 +153,7 @@ class ImageDirectory:
         async with self.locked():
             place.mkdir()
             fd = os.open(place, os.O_RDONLY)
-            try_lock(fd)
+            try_lock(fd)  # until `fd` is closed, this lock tells `rubbish` that the directory is in use
         try:
             (place / "files").mkdir()
             yield place / "files"
@@ -168,7 +171,8 @@ class ImageDirectory:
         with (self._holds / holder).open("a", encoding="utf-8") as file:
             file.write(f"\n{_Hold(name=name, contents=contents, is_given=is_given).model_dump_json()}")
         now_ns = time.time_ns()
-        # Lower layers are evicted last, because other images may share them.
+        # Each layer gets a time of use that is 1 ns older than that of the layer below it. The lower layers, which
+        # other images may share, are therefore evicted last.
         for height, layer in enumerate(contents.layers):
             with suppress(FileNotFoundError):
                 os.utime(self.layers / f"{key_of(layer)}.json", ns=(now_ns, now_ns - height))
@@ -204,7 +208,10 @@ class ImageDirectory:
             kept_bytes += disk_bytes
             if kept_bytes > bytes_max or used_ns < used_since * 1e9:
                 self._discard(key)
-        # Forget the names of images that have lost a layer.
+        self._forget_incomplete_images()
+
+    def _forget_incomplete_images(self) -> None:
+        """Delete the name records of images that have lost a layer."""
         keys = {entry.name for entry in _listed(self.layers)}
         for file in _listed(self._names):
             named = _load(NameRecord, file)
@@ -251,7 +258,7 @@ class ImageDirectory:
         records = {file.stem: self._record(file.stem) for file in self.layers.glob("*.json")}
         made_at = {}
         for key, record in records.items():
-            if record and record.unsynced_boot and record.made_at < made_before:
+            if record and record.unsynced_boot != _SYNCED and record.made_at < made_before:
                 made_at[key] = record.made_at
         return made_at
 
@@ -265,13 +272,16 @@ class ImageDirectory:
             if (record := self._record(key)) is not None and record.made_at == made_at:
                 file = self.layers / f"{key}.json"
                 used_ns = file.stat().st_mtime_ns
-                self._save(file, record.model_copy(update={"unsynced_boot": ""}))
+                self._save(file, record.model_copy(update={"unsynced_boot": _SYNCED}))
                 os.utime(file, ns=(used_ns, used_ns))
 
     def _record(self, key: str) -> LayerRecord | None:
         record = _load(LayerRecord, self.layers / f"{key}.json")
-        is_complete = record is not None and record.unsynced_boot in {"", self._boot} and (self.layers / key).is_dir()
-        return record if is_complete else None
+        if record is None:
+            return None
+        if record.unsynced_boot not in {_SYNCED, self._boot}:  # a reboot may have lost some of its files
+            return None
+        return record if (self.layers / key).is_dir() else None
 
     def _held_keys(self) -> set[str]:
         held: set[str] = set()

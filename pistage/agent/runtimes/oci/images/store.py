@@ -7,9 +7,12 @@ A layer is stored under the digest of its tar, computed locally, so one image ca
 does not get a cached layer just by referring to it. The image's registry must have sent the whole layer before, and
 must confirm that it would send it for the current credentials. Otherwise the layer is downloaded again.
 
-A "holder" is the id of an attempt. To "hold" an image protects it from eviction for that attempt, and an image is
-"given" to the attempt once it is also authorized to use it. A "packed" image comes from an image archive or was built
-on this agent, so it needs no registry.
+Terms used here:
+
+- A "holder" is the id of an attempt. An image that the attempt "holds" is protected from eviction.
+- An image is "given" to an attempt if the attempt holds the image and is also authorized to use it.
+- A "packed" image comes from an image archive in the agent's settings, or was built on this agent.
+- A "pinned" reference names an image by its digest, such as `alpine@sha256:…`.
 """
 
 from __future__ import annotations
@@ -78,6 +81,7 @@ _ALLOWANCE_BYTES = 256 * limits.MIB
 _LAYERS_AT_ONCE: Final = 4
 _GRANTS_MAX: Final = 4096  # beyond this, the oldest is dropped and its credentials are checked again
 _TIDY_EVERY_S: Final = 600.0
+_REMOVALS_AT_ONCE: Final = 100
 #: By this age the kernel has usually written a layer to disk, so syncing is cheap.
 _SYNC_AFTER_S: Final = 60.0
 
@@ -122,7 +126,8 @@ class ImageStore:
         # One lock for each image that is being pulled, and one for each layer and source that it is fetched from.
         self._locks: WeakValueDictionary[Hashable, asyncio.Lock] = WeakValueDictionary()
         self._pulls: WeakValueDictionary[ImageReference, PullProgress] = WeakValueDictionary()
-        self._grants: dict[bytes, None] = {}  # the results of `_grant_of`, as a set that keeps the oldest first
+        # Which credentials have pulled which image, as hashes from `_grant_of`. The dict is a set in order of age.
+        self._grants: dict[bytes, None] = {}
         self._has_changed = asyncio.Event()
         self._known_digests = KnownDigests()
         self.tags = TagResolver(self, settings.pull)
@@ -183,7 +188,7 @@ class ImageStore:
         try:
             async with asyncio.timeout(self._settings.pull_timeout) as deadline:
                 if (image := await self._without_registry(holder, reference)) is None:
-                    if not auth and find_login is not None:
+                    if not auth and find_login is not None:  # look for credentials only if a registry is needed
                         auth = await find_login()
                     login = auth if auth and auth.username else None  # without a user name, the pull is anonymous
                     async with self._lock_of(reference):
@@ -374,8 +379,8 @@ class ImageStore:
         return bool(rubbish)
 
     async def _remove(self, rubbish: list[Path]) -> None:
-        for first in range(0, len(rubbish), 100):
-            await self.privileges.remove(*rubbish[first : first + 100])
+        for first in range(0, len(rubbish), _REMOVALS_AT_ONCE):
+            await self.privileges.remove(*rubbish[first : first + _REMOVALS_AT_ONCE])
 
     async def _tidy_periodically(self) -> None:
         while True:
@@ -396,9 +401,10 @@ class ImageStore:
         packed = await self._find_packed(reference)
         if packed is not None:
             contents, source = packed
-            # Only an archive from the agent's settings, whose origin is "", is trusted to use cached layers unchecked.
-            cached = None if source.origin else await self._grant_and_hold(holder, reference, contents)
-            return cached or await self._fetch(holder, reference, contents, source)
+            # An image archive is trusted, so its image gets cached layers without the checks in `_fetch_layer`.
+            if _is_image_archive(source) and (cached := await self._grant_and_hold(holder, reference, contents)):
+                return cached
+            return await self._fetch(holder, reference, contents, source)
         record = self._record_of(reference)
         if record and record.is_public:
             return await self._grant_and_hold(holder, reference, record.contents)
@@ -407,8 +413,7 @@ class ImageStore:
     async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
         """Return the cached image if it is public or `auth` has pulled it before. Otherwise pull it."""
         record = self._record_of(reference)
-        is_allowed = record and (record.is_public or _grant_of(reference, record.contents, auth) in self._grants)
-        if record and is_allowed:
+        if record and self._may_use_cached(reference, record, auth):
             image = await self._grant_and_hold(holder, reference, record.contents)
             if image is not None:
                 return image
@@ -418,10 +423,17 @@ class ImageStore:
         image = await self._fetch(holder, reference, contents, repository)
         async with self._directory.locked():
             self._directory.put_image(reference, NameRecord(contents=contents, is_public=auth is None))
-        self._grants[_grant_of(reference, contents, auth)] = None
-        if len(self._grants) > _GRANTS_MAX:
-            del self._grants[next(iter(self._grants))]
+        self._remember_grant(_grant_of(reference, contents, auth))
         return image
+
+    def _may_use_cached(self, reference: ImageReference, record: NameRecord, auth: RegistryAuth | None) -> bool:
+        return record.is_public or _grant_of(reference, record.contents, auth) in self._grants
+
+    def _remember_grant(self, grant: bytes) -> None:
+        self._grants[grant] = None
+        if len(self._grants) > _GRANTS_MAX:
+            oldest = next(iter(self._grants))
+            del self._grants[oldest]
 
     async def _grant_and_hold(
         self, holder: str, reference: ImageReference, contents: ImageContents
@@ -467,8 +479,8 @@ class ImageStore:
         if sum(layer.size for layer in layers) > left_bytes:
             raise too_large
         progress = self.progress_of(reference)
-        # An image archive has no origin. A built image has one, but does not come from a registry either.
-        progress.begin(is_from_registry=bool(source.origin) and not built_digest(str(reference)))
+        is_packed = _is_image_archive(source) or bool(built_digest(str(reference)))
+        progress.begin(is_from_registry=not is_packed)
         progress.sizes.update({layer.diff_id: layer.size for layer in layers})
 
         async def fetch(layer: ImageLayer) -> None:
@@ -501,8 +513,7 @@ class ImageStore:
         known = self._directory.layer(layer)
         sender = f"{source.origin} {layer.digest}"  # how a layer's record notes who has sent it
         if known is not None:
-            is_image_archive = not source.origin
-            is_from_source = is_image_archive or sender in known.sources
+            is_from_source = _is_image_archive(source) or sender in known.sources
             if is_from_source and await source.offers(layer):
                 progress.sizes.pop(layer.diff_id, None)  # it is not downloaded, so the progress does not count it
                 return known.disk_bytes
@@ -546,6 +557,11 @@ class HeldImages(Frozen, kw_only=False):
 
     def forget(self, name: str) -> None:
         """Do nothing, because the store has no in-memory cache: it reads its directory every time."""
+
+
+def _is_image_archive(source: LayerSource) -> bool:
+    """Return whether `source` is an image archive. Only registries and built images have an `origin`."""
+    return not source.origin
 
 
 def _tag_of(reference: ImageReference) -> ImageReference:

@@ -1,5 +1,8 @@
 """Answers the pushes of one private engine.
 
+A private engine is a container engine that serves a single attempt. It sends its pushes to the gateway, an HTTP server
+in the agent that acts as a registry.
+
 The agent receives what a `build` step pushes, and uploads it with its own registry client once the build has ended. Any
 other push that arrives is redirected to its registry, where the engine uses its own network and login.
 """
@@ -32,7 +35,8 @@ from pistage.wire import Assign
 PUSH_PATH: Final = "/push"
 #: The groups are the repository, then a manifest's tag or digest, then a blob's digest. An upload has only the first.
 _ROUTE: Final = re.compile(rf"/v2/(.+)/(?:manifests/([^/]+)|blobs/({DIGEST})|blobs/uploads/)")
-_RECEIVED: Final = "push:"  # journal key prefix; the value is the digest that awaits upload under a tag, or ""
+_RECEIVED: Final = "push:"  # journal key prefix; the value is the digest that awaits upload under a tag
+_NOTHING_TO_UPLOAD: Final = ""  # replaces that digest once the image is uploaded or discarded
 _ANSWER_S: Final = 10.0
 
 
@@ -65,18 +69,23 @@ class RegistryPushes:
         return {one.registry for one in self._expected}
 
     async def expect(self, options: BuildOptions, direct: Container[str] = ()) -> None:
-        """Receive the images of a build, except those for `direct` registries. Raises ExecutionError on failure."""
+        """Prepare to receive the images that a build will push. Raises ExecutionError on failure.
+
+        The engine pushes by itself to a registry inside the attempt, and to a `direct` registry that is not on the
+        agent's loopback. It also does so in an untrusted run, which must stay within its containers' network rules.
+        """
         for reference in map(parse_reference, options.pushed_names):
             registry = reference.registry
             if await self._is_nested(registry):
                 continue
-            if registry in direct and not loopback_port(registry):
+            is_on_loopback = loopback_port(registry) != 0
+            if registry in direct and not is_on_loopback:
                 continue
-            if self._is_trusted:  # other runs stay within the network rules of their containers
+            if self._is_trusted:
                 repository = self._registries.destination(reference, options.logins.get(registry))
-                is_reachable = loopback_port(registry) or await self._is_reachable(registry, repository)
+                is_reachable = is_on_loopback or await self._is_reachable(registry, repository)
                 self._expected[reference] = repository if is_reachable else None
-            elif loopback_port(registry):
+            elif is_on_loopback:
                 raise refused(f"an untrusted run cannot use the registry {registry} on the agent's loopback")
 
     def forget(self, options: BuildOptions) -> None:
@@ -87,8 +96,9 @@ class RegistryPushes:
     async def substitute(self, options: BuildOptions, documents: Mapping[str, bytes]) -> bool:
         """Make `upload` push another image with the same layers under a build's tags.
 
-        `documents` are that image's documents by digest, starting with the image's own. Return False, and change
-        nothing, if the gateway has not received one of the tags because the engine pushed it directly.
+        `documents` are the other image's index, manifests and configurations, by digest. The first is the top-level
+        document, to which the tags will point. Return False, and change nothing, if the gateway has not received one of
+        the tags because the engine pushed that tag directly.
         """
         keys = [_key_of(parse_reference(tag)) for tag in options.tags]
         if not all(map(self._notes.read, keys)):
@@ -109,7 +119,7 @@ class RegistryPushes:
                 is_rejected = isinstance(error, RegistryError) and error.status and not error.is_outage
                 reason = f"image {name} could not be pushed: {mask_password(str(error), auth)}"
                 raise ExecutionError(FailureClass.FAILURE if is_rejected else FailureClass.PULL, reason) from None
-            self._notes.write(_key_of(reference), "")
+            self._notes.write(_key_of(reference), _NOTHING_TO_UPLOAD)
 
     async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
         try:
@@ -128,25 +138,20 @@ class RegistryPushes:
         """
         if request.method == "GET":  # BuildKit's cache import tries this host too, and then the mirror
             return web.Response(status=404)
-        found = re.fullmatch(rf"{PUSH_PATH}/([^/]+)(/.*)", request.rel_url.raw_path)
-        if found:  # `/push/REGISTRY/v2/...`
-            registry, path = unquote(found[1]), found[2]
-        else:  # after a redirect, the engine resolves the registry's relative upload URL against the gateway
-            registry, path = self._redirected, request.rel_url.raw_path
+        registry, path = self._registry_and_path_of(request)
         route = _ROUTE.fullmatch(path)
+        # A path that matches no route is redirected below. "unknown" is a placeholder that makes its reference valid.
         name, manifest, blob = route.groups("") if route else ("unknown", "", "")
-        place = replace(parse_reference(f"{registry}/{name}"), tag="")
-        tagged = replace(place, tag=manifest)
-        repository = next((one for at, one in self._expected.items() if replace(at, tag="") == place), None)
+        place = replace(parse_reference(f"{registry}/{name}"), tag="")  # the repository, such as `ghcr.io/acme/app`
+        tagged = replace(place, tag=manifest)  # the same with the manifest's tag, such as `ghcr.io/acme/app:1.0`
+        repository = self._expected_repository(place)
         if route is None or repository is None:
             return self._redirect(tagged, path, request.rel_url.raw_query_string)
         if request.method == "POST":
             return web.Response(status=202, headers={"Location": request.path})
         if request.method != "PUT":
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_ANSWER_S):
-                    if blob and await repository.offers(ImageLayer(digest=blob, size=0, diff_id="")):
-                        return web.Response()
+            if blob and await _has_blob(repository, blob):
+                return web.Response()
             return web.Response(status=404)
         is_tag = manifest != "" and ":" not in manifest  # a digest contains a colon
         if is_tag and tagged not in self._expected:
@@ -156,14 +161,30 @@ class RegistryPushes:
             self._notes.write(_key_of(tagged), digest)
         return web.Response(status=201, headers={"Docker-Content-Digest": digest})
 
+    def _registry_and_path_of(self, request: web.BaseRequest) -> tuple[str, str]:
+        """Return the registry that a request is meant for, and the request's path in that registry."""
+        found = re.fullmatch(rf"{PUSH_PATH}/([^/]+)(/.*)", request.rel_url.raw_path)
+        if found:  # `/push/REGISTRY/v2/...`
+            return unquote(found[1]), found[2]
+        # After a redirect, the registry may give the engine a relative upload URL. The engine sends that path to the
+        # gateway, without the prefix `/push/REGISTRY`.
+        return self._redirected, request.rel_url.raw_path
+
+    def _expected_repository(self, untagged: ImageReference) -> ImageRepository | None:
+        """Return the client for a repository that a running build pushes to, or None if the engine must push there."""
+        for reference, repository in self._expected.items():
+            if replace(reference, tag="") == untagged:
+                return repository
+        return None
+
     def _redirect(self, reference: ImageReference, path: str, query: str) -> web.Response:
-        if self._notes.read(_key_of(reference)):  # left by a failed build
-            self._notes.write(_key_of(reference), "")
+        if self._notes.read(_key_of(reference)):  # a failed build has left an image under this tag
+            self._notes.write(_key_of(reference), _NOTHING_TO_UPLOAD)
         if error := self._unreachable.get(reference.registry):
             self.failures[replace(reference, tag="")] = error
         origin = self._registries.destination(reference, None).origin.rstrip("/")
         self._redirected = reference.registry
-        # The engine adds `ns=REGISTRY` only for a mirror.
+        # Drop `ns=REGISTRY`. The engine has added it only because it takes the gateway for a mirror.
         query = "&".join(one for one in query.split("&") if not one.startswith("ns="))
         location = f"{origin}{path}?{query}" if query else f"{origin}{path}"
         return web.Response(status=307, headers={"Location": location})
@@ -180,6 +201,14 @@ class RegistryPushes:
             if not error.status:
                 self._unreachable[registry] = error
         return registry not in self._unreachable
+
+
+async def _has_blob(repository: ImageRepository, digest: str) -> bool:
+    """Return whether the registry confirms in time that it has a blob."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_ANSWER_S):
+            return await repository.offers(ImageLayer(digest=digest, size=0, diff_id=""))
+    return False
 
 
 def _key_of(reference: ImageReference) -> str:

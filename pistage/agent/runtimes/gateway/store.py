@@ -1,4 +1,7 @@
-"""Copies images between a runtime's own store and the files that the gateway serves."""
+"""Copies images between a runtime's own store and the files that the gateway serves.
+
+The gateway is the agent's HTTP server that acts as a registry for an attempt's private container engine.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +32,7 @@ from pistage.value import asdict
 
 INDEX_TYPE, MANIFEST_TYPE = MANIFEST_TYPES[:2]
 _COMPRESSIONS: Final = {b"\x1f\x8b\x08": "+gzip", b"\x28\xb5\x2f": "+zstd"}  # by the first bytes of a layer
+_MAGIC_BYTES: Final = 3  # the length of those keys
 
 
 class RuntimeImages(Protocol):
@@ -70,7 +74,7 @@ class GatewayStore:
     async def export(self, name: str, image_id: str, blobs: ScopedBlobs) -> bytes:
         """Copy an image from the runtime's store into `blobs` unless it is there, and return an index that lists it.
 
-        Only an index makes an engine check the platform.
+        The result is an index, not a plain manifest, because an engine checks the platform only for an index's entries.
         """
         key = f"{blobs.origin} {image_id}"
         async with self.lock_of(key):
@@ -81,13 +85,15 @@ class GatewayStore:
                     digest = await _convert(image, archive, blobs)
                     self.digests.put(key, digest)
         platform = asdict(read_document(ImagePlatform, "its configuration", await blobs.read(image.id)))
-        entry = {**_descriptor(MANIFEST_TYPE, digest, blobs), "platform": {k: v for k, v in platform.items() if v}}
+        non_empty_fields = {field: value for field, value in platform.items() if value}
+        entry = {**_descriptor(MANIFEST_TYPE, digest, blobs), "platform": non_empty_fields}
         return _document(INDEX_TYPE, manifests=[entry])
 
     async def adopt(self, name: str, tags: Sequence[str] = ()) -> None:
         """Give the runtime a built image whose blobs are on the agent. Raises RegistryError if it cannot run it."""
         digest = built_digest(name)
         blobs = self.files.built_by(built_owner(name))
+        # The result is not needed. The call raises an error if the image is not built for this machine's platform.
         await resolve_manifest(await blobs.read(digest), self.files.platform(), blobs.read)
         async with self.lock_of(name):
             if (image := await blobs.find_image(digest)) is None:
@@ -105,14 +111,19 @@ async def _convert(image: ImageContents, archive: ImageArchive, blobs: ScopedBlo
 
 async def _store_layer(send: SendBlob, blobs: ScopedBlobs) -> dict[str, Any]:
     """Store the layer that `send` writes, and return its descriptor. The first three bytes reveal its compression."""
-    start = bytearray()
+    first_bytes = bytearray()
 
-    async def watch(write: WriteChunk, chunk: bytes) -> None:
-        start.extend(chunk[: 3 - len(start)])
-        await write(chunk)
+    async def send_and_keep_first_bytes(write: WriteChunk) -> None:
+        async def pass_on(chunk: bytes) -> None:
+            missing_count = _MAGIC_BYTES - len(first_bytes)
+            first_bytes.extend(chunk[:missing_count])
+            await write(chunk)
 
-    digest = await blobs.store(lambda write: send(partial(watch, write)))
-    return _descriptor(f"application/vnd.oci.image.layer.v1.tar{_COMPRESSIONS.get(bytes(start), '')}", digest, blobs)
+        await send(pass_on)
+
+    digest = await blobs.store(send_and_keep_first_bytes)
+    compression = _COMPRESSIONS.get(bytes(first_bytes), "")
+    return _descriptor(f"application/vnd.oci.image.layer.v1.tar{compression}", digest, blobs)
 
 
 def _descriptor(media_type: str, digest: str, blobs: ScopedBlobs) -> dict[str, Any]:

@@ -1,7 +1,8 @@
 """Carries connections from a container's loopback ports to servers in the agent, with the supervisor's `tunnel`.
 
-All connections share the supervisor's stdin and stdout as a stream of frames, and each has a number. In each direction,
-a connection may have only one chunk that is not yet acknowledged, so that a slow connection does not block the others.
+The supervisor is Pistage's helper program inside the container. All connections share its stdin and stdout as a stream
+of frames. Each connection (or "link") has a number. In each direction, a connection may have only one chunk that is not
+yet acknowledged, so that a slow connection does not block the others.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ _OPEN: Final = b"O"  # a client has connected to the port in the value
 _DATA: Final = b"D"  # the value is the size of the chunk that follows; 0 means that the client has closed
 _ACK: Final = b"A"  # the peer may send the connection's next chunk
 _CLOSE: Final = b"C"  # the agent frees the connection's number
-_LINKS_MAX, _CHUNK_BYTES_MAX = 64, 524_288  # as in tunnel.c
+_UNUSED: Final = 0  # sent as the number or value of a frame whose kind has no use for that field
+_LINKS_MAX: Final = 64  # as in tunnel.c
+_CHUNK_BYTES_MAX: Final = 524_288  # as in tunnel.c
 
 #: Creates the protocol that serves one connection.
 ServeConnection = Callable[[], asyncio.Protocol]
@@ -44,7 +47,7 @@ class PortTunnel:
     async def listen(self, port: int) -> bool:
         """Open a port in the container, and return False if it is in use. `run` must be running."""
         self._listening[port] = asyncio.get_running_loop().create_future()
-        self._send(_LISTEN, 0, port)
+        self._send(_LISTEN, number=_UNUSED, value=port)
         return await asyncio.shield(self._listening[port])
 
     async def run(self) -> None:
@@ -60,7 +63,7 @@ class PortTunnel:
         while True:
             kind, number, value = _HEAD.unpack(await self._read(_HEAD.size))
             link = self._links.get(number)  # frames for a connection may still arrive after it was closed
-            if kind == _OPEN and link is None and number < _LINKS_MAX and value in self._servers:
+            if kind == _OPEN and self._may_open(number, port=value):
                 self._links[number] = _Link()
                 group.create_task(self._relay(number, self._servers[value]))
             elif kind == _DATA and value <= _CHUNK_BYTES_MAX:
@@ -70,10 +73,17 @@ class PortTunnel:
             elif kind == _ACK:
                 if link is not None:
                     link.acknowledged.set()
-            elif kind == _LISTEN and value in self._listening and not self._listening[value].done():
-                self._listening[value].set_result(bool(number))
+            elif kind == _LISTEN and self._awaits_listen_response(port=value):
+                has_succeeded = bool(number)
+                self._listening[value].set_result(has_succeeded)
             else:
                 raise EOFError  # a protocol violation ends the tunnel
+
+    def _may_open(self, number: int, *, port: int) -> bool:
+        return number not in self._links and number < _LINKS_MAX and port in self._servers
+
+    def _awaits_listen_response(self, *, port: int) -> bool:
+        return port in self._listening and not self._listening[port].done()
 
     async def _relay(self, number: int, serve: ServeConnection) -> None:
         """Connect one connection to its server through a socket pair, and send the server's responses as frames."""
@@ -90,13 +100,13 @@ class PortTunnel:
                         self._send(_DATA, number, len(chunk), chunk)
                         await link.acknowledged.wait()
         del self._links[number]
-        self._send(_CLOSE, number, 0)
+        self._send(_CLOSE, number, _UNUSED)
 
     async def _pass_requests(self, number: int, link: _Link, server: socket.socket) -> None:
         with suppress(OSError):  # the server may respond and close before it has read the whole request
             while chunk := await link.chunks.get():
                 await asyncio.get_running_loop().sock_sendall(server, chunk)
-                self._send(_ACK, number, 0)
+                self._send(_ACK, number, _UNUSED)
             server.shutdown(socket.SHUT_WR)
 
     def _send(self, kind: bytes, number: int, value: int, chunk: bytes = b"") -> None:
@@ -118,5 +128,6 @@ class PortTunnel:
 
 class _Link:
     def __init__(self) -> None:
-        self.chunks: asyncio.Queue[bytes] = asyncio.Queue(1)  # a second one before the ACK ends the tunnel
+        # The client's chunks; b"" means that it has closed. A chunk that finds the queue full ends the tunnel.
+        self.chunks: asyncio.Queue[bytes] = asyncio.Queue(1)
         self.acknowledged = asyncio.Event()

@@ -2,6 +2,8 @@
 
 Admission control only fills in fields that a pod omits. The agent learns those values from a dry run of a pod that
 omits the fields.
+
+A `KubernetesError` with `is_passing` is temporary. It says nothing about the rules, so it is always re-raised.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ class PodAdmission:
         secrets = [{"name": name} for name in logins]
         learn = partial(self._learn, assign, template, owner, secrets)
         rules = await self._recent_rules(template, learn)
-        is_fresh = False
+        has_relearned = False
         while True:
             pod = self._pod(assign, template, owner, rules)
             try:
@@ -79,14 +81,16 @@ class PodAdmission:
                 if error.is_passing:
                     raise
                 # The rules may be outdated. Learn them again, once, and retry if they have changed.
-                fresh = rules if is_fresh else await learn()
-                if is_fresh or fresh == rules:
-                    raise _explained(error, rules, has_engine=assign.task.needs_engine) from None
-                rules = fresh
-                is_fresh = True
-                self.forget()
+                if not has_relearned and (current_rules := await learn()) != rules:
+                    rules = current_rules
+                    has_relearned = True
+                    self.forget()
+                    continue
+                raise _explained(error, rules, has_engine=assign.task.needs_engine) from None
             else:
-                if rules.refusal:  # the pod was accepted with ids, so the namespace requires them
+                # The dry run without ids was rejected, but this pod with ids was accepted. The rejection therefore
+                # comes from the namespace, not from this task, and the rules can be cached after all.
+                if rules.refusal:
                     self._keep(template, rules)
                 return made
 
@@ -111,13 +115,13 @@ class PodAdmission:
         self, template: Manifest, learn: Callable[[], Awaitable[_NamespaceRules]]
     ) -> _NamespaceRules:
         key = json.dumps(template)
-        clock = asyncio.get_running_loop().time
         gone_before = self._gone
         async with self._learning:
-            # Fail at once if the server was unreachable for the caller ahead. Otherwise each would time out in turn.
+            # If another caller failed to reach the server while this one waited for the lock, fail at once. Otherwise
+            # all waiting callers would run into the same timeout, one after another.
             if self._gone is not gone_before:
                 raise KubernetesGoneError(str(self._gone))
-            self._known = {one: (expiry, kept) for one, (expiry, kept) in self._known.items() if expiry > clock()}
+            self._drop_expired()
             if key in self._known:
                 _, cached = self._known[key]
                 return cached
@@ -129,6 +133,10 @@ class PodAdmission:
             if not rules.refusal:  # a rejection may be specific to this task, so it is not cached
                 self._keep(template, rules)
             return rules
+
+    def _drop_expired(self) -> None:
+        clock = asyncio.get_running_loop().time
+        self._known = {key: (expiry, rules) for key, (expiry, rules) in self._known.items() if expiry > clock()}
 
     def _keep(self, template: Manifest, rules: _NamespaceRules) -> None:
         self._known.setdefault(json.dumps(template), (asyncio.get_running_loop().time() + _KEEP_S, rules))
@@ -148,11 +156,7 @@ class PodAdmission:
             rules = _NamespaceRules(ranges=None)
         if "kubernetes_user" in self._settings.model_fields_set:
             return rules
-        # Build a pod without ids. The zeros are placeholders, and are removed from the containers at once.
-        pod = copy.deepcopy(self._pod(assign, template, owner, replace(rules, assigned=dict.fromkeys(specs.IDS, 0))))
-        for container in pod["spec"]["containers"]:
-            for name in specs.IDS:
-                container["securityContext"].pop(name, None)
+        pod = self._pod_without_ids(assign, template, owner, rules)
         if secrets:
             pod["spec"]["imagePullSecrets"] = await self._other_pull_secrets(pod) + secrets
         try:
@@ -167,7 +171,21 @@ class PodAdmission:
         added = got.keys() - sent.keys()
         return replace(rules, assigned={name: got[name] for name in specs.IDS if name in added})
 
+    def _pod_without_ids(
+        self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules
+    ) -> Manifest:
+        """Return the attempt's pod without user and group ids, so that a dry run shows which ids admission assigns."""
+        # The agent omits its default for each id that the namespace assigns, so pretend that it assigns all of them.
+        # The zeros are only placeholders.
+        all_assigned = replace(rules, assigned=dict.fromkeys(specs.IDS, 0))
+        pod = copy.deepcopy(self._pod(assign, template, owner, all_assigned))
+        for container in pod["spec"]["containers"]:
+            for name in specs.IDS:
+                container["securityContext"].pop(name, None)
+        return pod
+
     def _pod(self, assign: Assign, template: Manifest, owner: specs.ObjectOwner, rules: _NamespaceRules) -> Manifest:
+        """Return the attempt's pod, with its containers' CPU and memory raised to the LimitRanges' minimums."""
         pod = specs.pod_of(assign, self._settings, template, owner, assigned=rules.assigned)
         (template_container,) = template.get("spec", {}).get("containers") or [{}]
         template_resources = template_container.get("resources") or {}
@@ -175,15 +193,17 @@ class PodAdmission:
         reserved = assign.task.resources
         sizes = [one["resources"] for one in pod["spec"]["containers"]]
         for name, amount in (("cpu", reserved.cpus_milli), ("memory", reserved.memory_bytes)):
-            range_in(rules.ranges or (), name).fit(sizes, is_reserved=bool(amount) or name in template_requests)
+            is_reserved = bool(amount) or name in template_requests  # the task or the template chose the request
+            range_in(rules.ranges or (), name).fit(sizes, is_reserved=is_reserved)  # changes `pod` in place
         return pod
 
 
 def _explained(error: KubernetesError, rules: _NamespaceRules, *, has_engine: bool) -> KubernetesError:
     """Return the rejection of a pod with hints about its likely cause."""
     message = error.message
-    # The agent fell back to `kubernetes_user` after an earlier rejection, which may be the real cause.
-    if rules.refusal not in message:
+    # If the dry run without ids was rejected, the agent fell back to the setting `kubernetes_user`. That first
+    # rejection may be the real cause, so show it too.
+    if rules.refusal and rules.refusal not in message:
         message += f"; and without a user id: {rules.refusal}"
     if " per Container " in message or " per Pod " in message:  # the wording of a LimitRange violation
         message += (

@@ -66,7 +66,8 @@ class KubernetesApi:
         await asyncio.gather(*map(self.hang_up, list(self._execs)))
         await self._session.close()
         for _ in range(_CLOSE_POLLS_MAX):
-            if all(one.fileno() < 0 for one in self._sockets):
+            are_all_closed = all(one.fileno() < 0 for one in self._sockets)
+            if are_all_closed:
                 break
             await asyncio.sleep(0.01)
 
@@ -221,14 +222,15 @@ class KubernetesApi:
         return connection
 
     def _new_socket(self, address: aiohttp.AddrInfoType) -> socket.socket:
-        made = socket.socket(*address[:3])
+        family, socket_type, protocol, *_ = address
+        made = socket.socket(family, socket_type, protocol)
         self._sockets.add(made)
         return made
 
     def _http(self) -> aiohttp.ClientSession:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                # unlimited, because each exec holds a connection.
+                # `limit=0` allows any number of connections, because each exec holds one.
                 connector=aiohttp.TCPConnector(limit=0, socket_factory=self._new_socket),
                 timeout=aiohttp.ClientTimeout(),
                 headers={"User-Agent": f"pistage/{__version__}"},
@@ -251,16 +253,16 @@ class KubernetesApi:
         with suppress(ValueError):
             self._ahead_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp() - time.time()
         status = response.status
-        if status < HTTPStatus.MULTIPLE_CHOICES:
+        if status < HTTPStatus.MULTIPLE_CHOICES:  # below 300, so a success
             return
         answer = await response.read()
         try:
             refusal = _refusal(status, _manifest_in(answer))
-        except KubernetesGoneError:
+        except KubernetesGoneError:  # the body is not a JSON object, so its text becomes the message
             refusal = _refusal(status, {"message": answer[:_MESSAGE_CHARS_MAX].decode(errors="replace").strip()})
         if status == HTTPStatus.UNAUTHORIZED:
             self._credentials.note_refused(credentials)
-            raise _RetryError(refusal, 0.0)
+            raise _RetryError(refusal, after_s=0.0)  # the next try reloads the credentials
         is_busy = status == HTTPStatus.TOO_MANY_REQUESTS or status >= HTTPStatus.INTERNAL_SERVER_ERROR
         if is_busy or refusal.reason == "Conflict":  # for example, when two pods update a quota at once
             gone = KubernetesGoneError(f"HTTP {status}: {refusal.message}")
@@ -269,6 +271,8 @@ class KubernetesApi:
 
 
 class _RetryError(Exception):
+    """A request may be tried again after `after_s` seconds. `failure` is the error to raise if no try is left."""
+
     def __init__(self, failure: KubernetesError | KubernetesGoneError, after_s: float) -> None:
         self.failure = failure
         self.after_s = after_s

@@ -25,6 +25,7 @@ _FILES_READ_EVERY_S: Final = 60.0
 _PLUGIN_TIMEOUT_S: Final = 60.0
 _EARLY_S: Final = 10.0  # refresh a plugin's credential this long before it expires
 _STDERR_EXCERPT_CHARS: Final = 300
+_ALREADY_EXPIRED: Final = 0.0  # a Unix time in the past
 
 
 class RequestCredentials(Frozen):
@@ -41,7 +42,7 @@ class ApiCredentials:
         self._access = access
         self._lock = asyncio.Lock()
         self._known: RequestCredentials | None = None
-        self._until = 0.0  # expiry of the cached credentials, in Unix time
+        self._until = _ALREADY_EXPIRED  # expiry of the cached credentials, in Unix time
         self._tls_inputs: tuple[bytes, ...] = ()  # the CA, certificate and key of the cached TLS context
 
     async def current(self) -> RequestCredentials:
@@ -57,7 +58,7 @@ class ApiCredentials:
     def note_refused(self, presented: RequestCredentials) -> None:
         """Force a reload after the server rejected these credentials with a 401."""
         if presented is self._known:
-            self._until = 0.0
+            self._until = _ALREADY_EXPIRED
 
     async def _load(self) -> RequestCredentials:
         server = self._access.server
@@ -71,9 +72,9 @@ class ApiCredentials:
         if user.plugin is not None and not (token or certificate):
             status = await _run_plugin(user.plugin, server, authority)
             token = status.get("token")
-            certificate, key = (status.get(name, "").encode() for name in ("clientCertificateData", "clientKeyData"))
-            ends = status.get("expirationTimestamp")
-            until = datetime.fromisoformat(ends).timestamp() - _EARLY_S if ends else float("inf")
+            certificate = status.get("clientCertificateData", "").encode()
+            key = status.get("clientKeyData", "").encode()
+            until = _refresh_time_of(status)
         if token and not (token.isascii() and token.isprintable()):
             raise ValueError("the token is not one line of ASCII")
         # Reuse the TLS context for as long as possible, because pooled connections are tied to it.
@@ -91,6 +92,14 @@ def _content(data: bytes | None, file: Path | None) -> bytes:
     if data:
         return data
     return b"" if file is None else file.read_bytes()
+
+
+def _refresh_time_of(plugin_status: Mapping[str, str]) -> float:
+    """Return when to run a credential plugin again, in Unix time. A credential without an expiry lasts forever."""
+    expiration = plugin_status.get("expirationTimestamp")
+    if not expiration:
+        return float("inf")
+    return datetime.fromisoformat(expiration).timestamp() - _EARLY_S
 
 
 def _tls(server: ServerEntry, authority: bytes, certificate: bytes, key: bytes) -> ssl.SSLContext:

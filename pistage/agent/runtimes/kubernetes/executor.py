@@ -1,7 +1,9 @@
 """Runs an attempt in a Kubernetes pod, and manages the pod's lifecycle.
 
-The pod has one container for each service, and one for each "context", in which steps run. The latter is named by the
-context's id. The attempt's notes in the agent's journal let a restarted agent continue with the same pod.
+The pod has one container for each service, and one for each "context". A context is a container in which steps run,
+and its id is the container's name. The agent starts commands through the supervisor, a small program in each container.
+
+The attempt's notes in the agent's journal let a restarted agent continue with the same pod.
 """
 
 from __future__ import annotations
@@ -189,8 +191,7 @@ class KubernetesExecutor:
         await self.wait_for_place(None)
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
-        service_containers = [one.name for one in self._containers.values() if one.context is None]
-        await self._write_bundle(service_containers[index])
+        await self._write_bundle(self._service_containers()[index].name)
         await self._services()[index].start(command, follow)
 
     def private_engine(self) -> PodEngine:
@@ -215,8 +216,12 @@ class KubernetesExecutor:
                 await PodSupervisor(self._pod(), container).carry_out(*bundle_orders(self.provisions))
                 self._notes.write(_BUNDLE + container, True)
 
+    def _service_containers(self) -> list[specs.PodContainer]:
+        """Return the containers of the task's services, which are the containers that run no steps."""
+        return [container for container in self._containers.values() if container.context is None]
+
     def _services(self) -> list[PodService]:
-        containers = [one for one in self._containers.values() if one.context is None]
+        containers = self._service_containers()
         return [
             PodService(self._pod(), container, service, self._images, self._notes)
             for container, service in zip(containers, self._assign.task.services, strict=True)
@@ -230,8 +235,8 @@ class KubernetesExecutor:
             return running
         command, before = await self._prepared(container, context, command)
         # A script or an explicit entrypoint needs no defaults from the image, which saves a request to its registry.
-        is_complete = command.script is not None or command.entrypoint is not None
-        image = ImageConfiguration(digest="") if is_complete else await self._image(container)
+        needs_image_defaults = command.script is None and command.entrypoint is None
+        image = await self._image(container) if needs_image_defaults else ImageConfiguration(digest="")
         await running.start(
             container_argv(command, image.entrypoint, image.command),
             {**command.env, **script_variables(command)},
@@ -279,8 +284,9 @@ class KubernetesExecutor:
         if container.name in self._with_directories:
             return []
         steps = self._assign.task.steps_in(context)
-        # If the container has a fixed user (`switches` is false), the directories need no explicit owner.
-        owner = owner_of([await self._user(container, step.user) for step in steps]) if container.switches else ""
+        owner = ""  # if the container has a fixed user, the directories need no explicit owner
+        if container.switches:  # the container can switch to each step's user
+            owner = owner_of([await self._user(container, step.user) for step in steps])
         return directory_orders(self._assign.task, context, owner, own_volumes(self._assign, context))
 
     async def _image(self, container: specs.PodContainer) -> ImageConfiguration:
@@ -358,10 +364,11 @@ class KubernetesExecutor:
         The container itself stays, because Kubernetes cannot remove one container from a pod.
         """
         task = self._assign.task
-        # A container gets its directories with its first command. After an agent restart, any may have run one.
-        is_used = context.id in self._with_directories or self._notes.is_inherited
-        # With a single container and no artifacts this is unnecessary, because the pod is about to be deleted.
-        if is_used and (len(task.contexts) > 1 or task.artifacts):
+        # A container gets its directories with its first command. After an agent restart, `_with_directories` may be
+        # incomplete, so every container counts as used.
+        may_have_run_commands = context.id in self._with_directories or self._notes.is_inherited
+        is_pod_about_to_be_deleted = len(task.contexts) <= 1 and not task.artifacts
+        if may_have_run_commands and not is_pod_about_to_be_deleted:
             self._kills.append(self._namespace.begin(self._kill_leftovers(context.id)))
 
     async def _kill_leftovers(self, container: str) -> None:

@@ -56,7 +56,7 @@ class NodeSource:
 
 
 class PodLogins(AttemptLogins):
-    """The logins for the images of a pod, including that of the scratch registry."""
+    """The registry logins for a pod's images. An image that a step built is pulled from the scratch registry."""
 
     def __init__(self, assign: Assign, fetch_login: FetchLogin, settings: AgentConfig) -> None:
         super().__init__(assign, fetch_login)
@@ -113,7 +113,11 @@ def as_pulled(image: str, image_id: str) -> str:
     """
     asked = parse_reference(image)
     pulled = _PULLED.fullmatch(image_id)
-    # A node that has the same image from several repositories may report any of them.
-    if pulled is None or pulled[1] != str(replace(asked, tag="", digest="")):
+    if pulled is None:
         return image
-    return str(replace(asked, digest=pulled[2]))
+    pulled_repository, pulled_digest = pulled.group(1, 2)
+    asked_repository = str(replace(asked, tag="", digest=""))
+    # A node that has the same image from several repositories may report any of them.
+    if pulled_repository != asked_repository:
+        return image
+    return str(replace(asked, digest=pulled_digest))

@@ -38,22 +38,36 @@ class ResourceRange(Frozen):
         `containers` holds each container's `resources`. Values that are too large are left for Kubernetes to reject.
         `is_reserved` means that the task or the pod template chose the requests, so they are not raised to the default.
         """
-        for one in containers:
-            request = self._read(one, "requests")
-            limit = self._read(one, "limits") or self.default_limit
-            default = min(self.default_request, limit) if limit else self.default_request
-            keeps_request = is_reserved and request != 0
-            self._request(one, max(request, self.least, 0 if keeps_request else default))
-        # The pod minimum also applies to the sum of the limits, in which containers without a limit count as 0.
-        limited = [one for one in containers if self._read(one, "limits")]
-        for group in (limited, containers):
-            for one in group:
-                missing = self.pod_least - sum(self._read(other, "requests") for other in group)
-                if missing > 0:
-                    self._request(one, self._read(one, "requests") + missing)
+        for resources in containers:
+            self._meet_container_minimum(resources, is_reserved=is_reserved)
+        # The pod minimum applies both to the sum of the limits and to the sum of the requests. A limit is never below
+        # its request, so the limits meet the minimum once the requests of the containers that have a limit do.
+        with_limit = [resources for resources in containers if self._read(resources, "limits")]
+        self._meet_pod_minimum(with_limit)
+        self._meet_pod_minimum(containers)
+
+    def _meet_container_minimum(self, resources: Manifest, *, is_reserved: bool) -> None:
+        """Increase a container's request to `least`, and also to the default unless the request was chosen."""
+        request = self._read(resources, "requests")
+        limit = self._read(resources, "limits") or self.default_limit
+        default = min(self.default_request, limit) if limit else self.default_request
+        is_request_chosen = is_reserved and request != 0
+        minimum = self.least if is_request_chosen else max(self.least, default)
+        self._request(resources, max(request, minimum))
+
+    def _meet_pod_minimum(self, containers: Sequence[Manifest]) -> None:
+        """Increase the requests of `containers`, starting with the first, until they add up to `pod_least`."""
+        for resources in containers:
+            missing = self.pod_least - sum(self._read(other, "requests") for other in containers)
+            if missing > 0:
+                self._request(resources, self._read(resources, "requests") + missing)
 
     def _request(self, resources: Manifest, request: int) -> None:
-        """Set a container's request, capped at `most`. Raise the limit to cover it, and the request to meet `ratio`."""
+        """Set a container's request, which is capped at `most`.
+
+        A limit below the request is increased to equal it. The request is increased if `ratio` requires that: with a
+        limit of 1000m and a ratio of 4, the request must be at least 250m.
+        """
         if self.most:
             request = min(request, self.most)
         if limit := self._read(resources, "limits") or self.default_limit:

@@ -51,13 +51,16 @@ class OwnerJob:
             if job is None:
                 raise KubernetesGoneError(f"the Job {self.name} is still being removed")
         else:
-            # A Job's deadline counts from its start, so the new deadline is its age plus `keep_s`.
-            began = (job.get("status") or {}).get("startTime") or job["metadata"]["creationTimestamp"]
-            age_s = max(0.0, self._api.now_s() - datetime.fromisoformat(began).timestamp())
-            later = {"spec": {"activeDeadlineSeconds": math.ceil(age_s + self._keep_s)}}
-            await self._api.call("PATCH", self._api.path_of("jobs", self.name), later)
+            await self._extend_deadline(job)
         if self.owner is None or self.owner.uid != job["metadata"]["uid"]:
             self.owner = await self._ensure_program(job["metadata"])
+
+    async def _extend_deadline(self, job: Manifest) -> None:
+        # A Job's deadline counts from its start, so the new deadline is its age plus `keep_s`.
+        began = (job.get("status") or {}).get("startTime") or job["metadata"]["creationTimestamp"]
+        age_s = max(0.0, self._api.now_s() - datetime.fromisoformat(began).timestamp())
+        later = {"spec": {"activeDeadlineSeconds": math.ceil(age_s + self._keep_s)}}
+        await self._api.call("PATCH", self._api.path_of("jobs", self.name), later)
 
     async def _ensure_program(self, job: Manifest) -> specs.ObjectOwner:
         """Create the ConfigMap that supplies pods with the step supervisor's binaries, if it is missing.

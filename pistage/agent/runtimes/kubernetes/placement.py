@@ -66,7 +66,7 @@ class PodPlacement:
         self._template = template
         self._name = specs.pod_name(assign)
         self._containers = specs.containers_of(assign.task, site.settings)
-        self._auths: list[tuple[str, RegistryAuth]] = []  # each login, after the registry or repository that it is for
+        self._auths: list[tuple[str, RegistryAuth]] = []  # pairs of a registry or repository, and its login
         self._made_logins: set[str] = set()  # the names of the image pull Secrets that have been created
         self._throttled: set[str] = set()  # containers whose image pull is throttled
         self._tell: ReportWaiting | None = None
@@ -166,11 +166,7 @@ class PodPlacement:
         if (owner := namespace.anchor.owner) is None:
             raise KubernetesGoneError("the agent has not created its owner Job yet")
         logins = self._login_names(len(self._auths))
-        for volume in assign.used_volumes or ():  # earlier tasks have used these volumes, so their claims must exist
-            name = specs.claims_of(assign, owner.agent_id)[volume]
-            found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
-            if not found or "deletionTimestamp" in found[0]["metadata"]:
-                raise MissingVolumeError(volume)
+        await self._raise_if_used_volume_is_gone(owner)
         for claim in specs.own_claims(assign, owner.agent_id):
             await self._ensure_claim(claim, owner)
         for name, (registry, auth) in zip(logins, self._auths, strict=True):
@@ -184,6 +180,14 @@ class PodPlacement:
         if made is None:
             raise KubernetesGoneError("its pod has disappeared")
         namespace.watch.note_created(made)
+
+    async def _raise_if_used_volume_is_gone(self, owner: specs.ObjectOwner) -> None:
+        """Raise `MissingVolumeError` if a volume that earlier tasks have used no longer has its claim."""
+        for volume in self._assign.used_volumes or ():
+            name = specs.claims_of(self._assign, owner.agent_id)[volume]
+            found = await self._api.listed(specs.CLAIMS, fieldSelector=f"metadata.name={name}")
+            if not found or "deletionTimestamp" in found[0]["metadata"]:
+                raise MissingVolumeError(volume)
 
     async def _ensure_claim(self, name: str, owner: specs.ObjectOwner) -> None:
         """Create a PersistentVolumeClaim unless it exists.
@@ -227,7 +231,8 @@ class PodPlacement:
     ) -> PodState:
         """Wait until all containers run, and report the reason for a delay at growing intervals.
 
-        The timeouts count from when the pod gets a node. `pull` holds a timer while the latest event is an image pull.
+        The timeouts count from when the pod gets a node. While the pod's latest event is an image pull, the stack
+        `pull` holds the context `timed(Phase.PULL)`, which measures how long the pull takes.
         """
         watched = self._namespace.watch.follow(self._name)
         now = asyncio.get_running_loop().time
@@ -238,28 +243,42 @@ class PodPlacement:
             state = watched.state
             assert state is not None, "it was created"
             self._raise_failure(state)
-            if all(one.name in state.containers and state.containers[one.name].is_running for one in self._containers):
+            if self._are_all_running(state):
                 return state
             if not state.node:  # not scheduled yet, so both timers restart
                 scheduled_at = events_read_at = now()
                 if state.unscheduled:
                     await self._report_waiting(f"no node can take its pod: {state.unscheduled}")
-            elif not state.containers and now() - scheduled_at > self._namespace.settings.kubernetes_lease:
-                raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
-            elif now() - scheduled_at > timeout_s:
-                reason = f"its pod did not start within the pull_timeout of {timeout_s:g} s: {self._last_reason}"
-                raise ExecutionError(FailureClass.PULL, reason)
-            elif now() - events_read_at >= backoff.delay_s:
-                reason, phase = await self._reason_in_events(state)
-                pull.close()
-                if phase is Phase.PULL:
-                    pull.enter_context(timed(phase))
-                await self._report_waiting(reason, is_stuck=phase is Phase.CAPACITY)
-                events_read_at = now()
-                backoff.increase()
+            else:
+                self._raise_if_overdue(state, waited_s=now() - scheduled_at, timeout_s=timeout_s)
+                if now() - events_read_at >= backoff.delay_s:
+                    await self._report_latest_event(state, pull, timed)
+                    events_read_at = now()
+                    backoff.increase()
             if state is watched.state:  # a new state that arrived during the awaits above is examined at once
                 wake_at = min(events_read_at + backoff.delay_s, scheduled_at + timeout_s)
                 await watched.wait(max(_RETRY_MIN_S, wake_at - now()))
+
+    def _are_all_running(self, state: PodState) -> bool:
+        return all(one.name in state.containers and state.containers[one.name].is_running for one in self._containers)
+
+    def _raise_if_overdue(self, state: PodState, *, waited_s: float, timeout_s: float) -> None:
+        """Raise `ExecutionError` if a pod that got its node `waited_s` ago has taken too long to start."""
+        if not state.containers and waited_s > self._namespace.settings.kubernetes_lease:
+            raise ExecutionError(FailureClass.LOST, f"the node {state.node} has not started its pod")
+        if waited_s > timeout_s:
+            reason = f"its pod did not start within the pull_timeout of {timeout_s:g} s: {self._last_reason}"
+            raise ExecutionError(FailureClass.PULL, reason)
+
+    async def _report_latest_event(
+        self, state: PodState, pull: ExitStack, timed: Callable[[Phase], AbstractContextManager[object]]
+    ) -> None:
+        """Report why the pod is not running yet. Stop the timer in `pull`, and start a new one during a pull."""
+        reason, phase = await self._reason_in_events(state)
+        pull.close()
+        if phase is Phase.PULL:
+            pull.enter_context(timed(phase))
+        await self._report_waiting(reason, is_stuck=phase is Phase.CAPACITY)
 
     def _raise_failure(self, state: PodState) -> None:
         """Raise `ExecutionError` if the pod's state shows that its containers will never all run."""
@@ -269,26 +288,30 @@ class PodPlacement:
         if state.blocker is not None:
             blocker_name, blocker_state = state.blocker
             if blocker_name.startswith(specs.SEEDER):
-                # This init container fills the volumes of a task's container, so its failure counts as that one's.
+                # A seeder is an init container that fills the volumes of one of the task's containers. Its name is a
+                # prefix plus that container's name. Treat its failure as a failure of that container.
                 states[blocker_name.removeprefix(specs.SEEDER)] = blocker_state
             else:
                 self._raise_if_blocked(blocker_name, blocker_state)
         for container in self._containers:
-            known = states.get(container.name, ContainerState())
-            if message := self._pull_error(container.name, known):
-                failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {message}")
-                raise self._logins.explained(failure)
-            if _lacks_user(known):
-                self._namespace.admission.forget()
-                raise ExecutionError(
-                    FailureClass.LOST, f"Kubernetes admission assigned no user id to its pod: {known.message}"
-                )
-            if known.ended or _cannot_start(known):
-                message = known.ending if known.ended else known.message
-                reason = f"the container of image {container.image} could not be started: {message}"
-                if known.exit_code == _NOT_PROCESS_1 and not known.message:
-                    reason += "; the pod must not have shareProcessNamespace or hostPID"
-                raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
+            self._raise_if_container_failed(container, states.get(container.name, ContainerState()))
+
+    def _raise_if_container_failed(self, container: specs.PodContainer, known: ContainerState) -> None:
+        """Raise `ExecutionError` if one of the task's own containers, whose state is `known`, will never run."""
+        if message := self._pull_error(container.name, known):
+            failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {message}")
+            raise self._logins.explained(failure)
+        if _lacks_user(known):
+            self._namespace.admission.forget()
+            raise ExecutionError(
+                FailureClass.LOST, f"Kubernetes admission assigned no user id to its pod: {known.message}"
+            )
+        if known.ended or _cannot_start(known):
+            message = known.ending if known.ended else known.message
+            reason = f"the container of image {container.image} could not be started: {message}"
+            if known.exit_code == _NOT_PROCESS_1 and not known.message:
+                reason += "; the pod must not have shareProcessNamespace or hostPID"
+            raise ExecutionError(FailureClass.OOM if known.is_oom else FailureClass.FAILURE, reason)
 
     def _raise_if_blocked(self, name: str, known: ContainerState) -> None:
         """Raise `ExecutionError` if the init container `name` will never let the pod start.
@@ -328,7 +351,9 @@ class PodPlacement:
         return name in self._throttled
 
     async def _reason_in_events(self, state: PodState) -> tuple[str, Phase]:
-        """Return a message that explains why the pod is not running yet, and the phase: `CAPACITY` for a problem.
+        """Return a message that explains why the pod is not running yet, and the phase that the pod is in.
+
+        The phase is `CAPACITY` if a problem blocks the pod, `PULL` during an image pull, and otherwise `CONTAINER`.
 
         The explanation comes from the pod's Kubernetes events, because the pod's status usually shows only that the pod
         is being created.
@@ -347,7 +372,7 @@ class PodPlacement:
             return starting, Phase.CONTAINER
         relevant = [one for one in events if _explains_delay(one)]
         last = max(reversed(relevant), key=_time_of, default={})  # of events with equal times, the one listed last
-        if last.get("reason", "Pulled") == "Pulled":  # neither a finished pull nor a lack of events explains anything
+        if "reason" not in last or last["reason"] == "Pulled":  # there is no event, or only a finished pull
             return starting, Phase.CONTAINER
         # An event names its container in a path such as "spec.containers{NAME}".
         name = last["involvedObject"].get("fieldPath", "").partition("{")[2].removesuffix("}")

@@ -30,7 +30,7 @@ async def try_runtime(settings: AgentConfig) -> tuple[str, tuple[str, ...]]:
         runtime = OciRuntime(own, logs_lacks=False, is_trial=True)
         background: asyncio.Future[asyncio.TaskGroup] = asyncio.get_running_loop().create_future()
         try:
-            async with running(_lend(background)):
+            async with running(_run_task_group(background)):
                 await runtime.open(await background)
                 return runtime.program, runtime.lacks
         finally:
@@ -72,12 +72,13 @@ def _scratch(settings: AgentConfig) -> Iterator[Path]:
 
     The file system matters, because not all of them can hold containers.
     """
-    near = next(path for path in (settings.data_dir, *settings.data_dir.absolute().parents) if os.access(path, os.F_OK))
-    with tempfile.TemporaryDirectory(prefix=".pistage-trial-", dir=near, ignore_cleanup_errors=True) as name:
+    candidates = (settings.data_dir, *settings.data_dir.absolute().parents)  # the data directory may not exist yet
+    nearest = next(path for path in candidates if os.access(path, os.F_OK))
+    with tempfile.TemporaryDirectory(prefix=".pistage-trial-", dir=nearest, ignore_cleanup_errors=True) as name:
         yield Path(name)
 
 
-async def _lend(lent: asyncio.Future[asyncio.TaskGroup]) -> None:
+async def _run_task_group(lent: asyncio.Future[asyncio.TaskGroup]) -> None:
     """Create a task group for the background tasks of the runtime that is being checked.
 
     The caller receives the group as the result of the future `lent`. The group stays open until this coroutine is

@@ -4,8 +4,8 @@ The step supervisor (run.c) saves the output to files, and ends each with a mark
 files are in the container's directory on the host, so they outlive both the agent and the container. The connection to
 the supervisor carries no output: it only signals new output and applies backpressure to the command.
 
-These files are called spools, the marker is the trailer, and the connection is a link. A command's `key` names the
-directory of its spools.
+These files are called spools, the marker is the trailer, and the connection is a link. A request to the supervisor is
+an order. A command's `key` names the directory of its spools.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from pistage.core import limits
 from pistage.core.plans.plan import FailureClass
 
 _FILES: Final = {STDOUT: "out", STDERR: "err"}
-_KILLED: Final = 137
+_SIGKILL_EXIT_CODE: Final = 137
 _SIGNAL_S: Final = 5.0
-_AGAIN_S: Final = 0.2
+_RETRY_S: Final = 0.2
 _TAIL_BYTES: Final = 4_096
 
 
@@ -46,7 +46,7 @@ class OciSupervisor(SupervisedContainer):
         self._machine = machine
         self.bundle = bundle
         self.home = bundle / "home"  # mounted in the container as the supervisor's directory
-        self._killed: set[str] = set()
+        self._killed: set[str] = set()  # keys of the commands that have already been sent a KILL
 
     @abstractmethod
     async def stop(self) -> None: ...
@@ -62,7 +62,7 @@ class OciSupervisor(SupervisedContainer):
     async def answers(self) -> bool:
         """Return whether the container's supervisor responds, waiting for it if it is still starting."""
         try:
-            await self.carry_out()
+            await self.carry_out()  # without orders, this only pings the supervisor
         except LinkBrokenError:
             return False
         return True
@@ -78,6 +78,11 @@ class OciSupervisor(SupervisedContainer):
         return os.path.lexists(self.home / key)
 
     async def launch(self, key: str, about: Sequence[object], before: bytes, gate: LaunchGate) -> SupervisorLink | None:
+        """Send the orders `before`, then start the command whose arguments for the supervisor are `about`.
+
+        Return the link on which the supervisor signals new output. Return None if the link broke but the command has
+        started anyway; `follow` then opens a new link.
+        """
         gate.begin()
         try:
             return await self._watch(before, order(SupervisorOrder.RUN, *about))
@@ -87,19 +92,20 @@ class OciSupervisor(SupervisedContainer):
         return None
 
     async def _watch(self, *orders: bytes) -> SupervisorLink:
+        """Send `orders` on a new link, and return the link once the supervisor confirms that the command has begun."""
         link = await self.connect()
         return await link.kept_after(link.ask(SupervisorAnswer.BEGUN, *orders))
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
         """Yield a command's output from the offsets of `reader`, until the link has closed and the spools are read.
 
-        The last frame is `GONE`, or `UNKNOWN` if a spool is missing.
+        The last frame is `GONE`, which means that all output has been read, or `UNKNOWN` if a spool is missing.
         """
         while link is None and self.is_there:
             try:
                 link = await self._watch(order(SupervisorOrder.WATCH, key))
             except LinkBrokenError:
-                await asyncio.sleep(_AGAIN_S)  # the container is at its process limit
+                await asyncio.sleep(_RETRY_S)  # the container is at its process limit
         with link or nullcontext(), ExitStack() as stack:
             spools = [
                 stack.enter_context(closing(_Spool(self.home / key, stream, offset)))
@@ -108,15 +114,16 @@ class OciSupervisor(SupervisedContainer):
             while True:
                 next_frames = (spool.next(reader) for spool in spools)
                 frames = [frame for frame in next_frames if frame]
-                if not frames and not link:
-                    break
-                for found in frames:
-                    yield found
-                    await asyncio.sleep(0)  # let other tasks run, in case the sink never blocks
-                if link and not frames:
+                if frames:
+                    for found in frames:
+                        yield found
+                        await asyncio.sleep(0)  # let other tasks run, in case the sink never blocks
+                elif link:
                     wakeup = await link.read()  # waits for new output
                     if not wakeup:
                         link = None  # the supervisor's process for this command has exited; read the spools once more
+                else:
+                    break
             has_spools = all(spool.is_open for spool in spools)
         yield SupervisorFrame(SupervisorAnswer.GONE if has_spools else SupervisorAnswer.UNKNOWN, b"")
 
@@ -139,7 +146,7 @@ class OciSupervisor(SupervisedContainer):
         if is_full(self.home):
             reason = "the agent's disk has no space for its log: free space in data_dir, or let the step print less"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
-        return Exit(code=_KILLED)
+        return Exit(code=_SIGKILL_EXIT_CODE)
 
     def last_words(self, command: SupervisedCommand, count: int) -> tuple[Exit | None, bytes]:
         """Return a command's exit status (None if there is none yet) and the end of its saved output.
@@ -197,7 +204,10 @@ class _Spool:
             self._read = max(self._read, os.fstat(file).st_size - _TAIL_BYTES)
         piece = os.pread(file, limits.FRAME_BYTES_MAX, self._read)
         self._read += len(piece)
-        return SupervisorFrame(SupervisorAnswer(str(self._stream)), piece) if piece else None
+        if not piece:
+            return None
+        kind = SupervisorAnswer(str(self._stream))  # "1" is STDOUT, and "2" is STDERR
+        return SupervisorFrame(kind, piece)
 
     def end(self, count: int) -> bytes:
         """Return the last `count` bytes of the file in which this output stream is saved."""

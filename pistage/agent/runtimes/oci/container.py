@@ -11,7 +11,6 @@ import json
 import os
 import stat
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -40,7 +39,7 @@ from pistage.value import replace
 #: The networks that a container joins, as pairs of a network name and the container's aliases in it.
 JoinedNetworks = Sequence[tuple[str, Sequence[str]]]
 _STOP_TIMEOUT_S: Final = 60.0
-_AGAIN_S: Final = 0.05
+_RETRY_S: Final = 0.05
 
 
 class OciContainer(OciSupervisor):
@@ -78,19 +77,19 @@ class OciContainer(OciSupervisor):
         if self.bundle.exists():
             await self.remove()
         await self._seed_volumes(image, wish.mounts)
-        member = (network_of or self).id
-        hostname = hashlib.sha256(member.encode()).hexdigest()[:12]
+        network_owner = (network_of or self).id
+        hostname = hashlib.sha256(network_owner.encode()).hexdigest()[:12]
         wish = replace(wish, env=image.configuration.env)
         if networks is not None:
             attach = self._machine.networks.attach
-            endpoint = await attach(member, attempt_id=self._attempt_id, hostname=hostname, networks=networks)
+            endpoint = await attach(network_owner, attempt_id=self._attempt_id, hostname=hostname, networks=networks)
             wish = replace(wish, endpoint=endpoint)
         specification = specification_of(wish, self._machine.host, name=self.id, hostname=hostname)
         try:
             if is_privileged:
                 specification = with_privileges(specification, self._machine.privileges.read_bounding_set())
             self._write_bundle(wish, json.dumps(specification))
-            _lay_out(self.bundle / "upper", image, wish.endpoint.files if wish.endpoint else ())
+            _add_standard_files(self.bundle / "upper", image, wish.endpoint.files if wish.endpoint else ())
             with listen(self.bundle) as listener:
                 self._child = self._machine.runc.run(self.id, self.bundle, image, wish.mounts, listener.fileno())
         except OSError as error:
@@ -103,7 +102,10 @@ class OciContainer(OciSupervisor):
             await self.carry_out(*orders)
 
     async def _seed_volumes(self, image: StoredImage, mounts: Sequence[DirectoryMount]) -> None:
-        """Copy the image's files into empty volumes. A container does that, so that links resolve within the image."""
+        """Fill each empty volume with the files that the image has at the volume's mount point, as Docker does.
+
+        A helper container makes the copy, so that symbolic links resolve within the image and not on the host.
+        """
         volumes = [one for one in mounts if one.is_volume and _may_have(image, one.target)]
         if not volumes:
             return
@@ -114,7 +116,7 @@ class OciContainer(OciSupervisor):
             paths: list[str] = []  # for each volume: the directory in the image, then the helper's mount of the volume
             for volume, helper_mount in zip(volumes, helper_mounts, strict=True):
                 paths += [volume.target, helper_mount.target]
-            await link.turn_into("seed", *paths)
+            await link.turn_into("seed", *paths)  # the supervisor's `seed` command prints "done" or an error
             message = b""
             while more := await link.read():
                 message += more
@@ -150,7 +152,7 @@ class OciContainer(OciSupervisor):
         if not is_root(user):
             reason = f"this agent cannot run as the user {user}: {'; '.join(privileges.lacks)}"
             raise ExecutionError(FailureClass.REFUSED, reason)
-        return b""
+        return b""  # no request is needed, because the supervisor already runs as root
 
     async def stop(self) -> None:
         """Kill all the container's processes and wait until they are gone, leaving its files in place.
@@ -161,6 +163,7 @@ class OciContainer(OciSupervisor):
         try:
             async with asyncio.timeout(_STOP_TIMEOUT_S), self._stop_lock:
                 if self.name == ENGINE and self._machine.host.groups is not None:
+                    # A private Docker engine may have paused containers, and cgroup v1 cannot kill a frozen process.
                     self._machine.host.groups.thaw(self.id)
                 if self._child is not None:
                     await runc.end_child(self._child)
@@ -170,7 +173,7 @@ class OciContainer(OciSupervisor):
                         await self._machine.runc.delete(self.id, is_running=self.is_there)
                     except ToolError as error:  # the container's own runc may be deleting it concurrently
                         message = str(error)
-                    await asyncio.sleep(_AGAIN_S)
+                    await asyncio.sleep(_RETRY_S)
         except OSError as error:
             reason = f"container {self.id} could not be stopped: {error.strerror or message}"
             raise ExecutionError(FailureClass.LOST, reason) from None
@@ -183,24 +186,27 @@ class OciContainer(OciSupervisor):
 
 
 def _may_have(image: StoredImage, path: str) -> bool:
-    """Return whether the image may contain `path`.
-
-    It may if a layer has the path, or if a symbolic link or an unsearchable directory on the way prevents a check.
-    """
-    for layer in image.layers:
-        place = image.directory / layer
-        with suppress(FileNotFoundError, NotADirectoryError):
-            for part in PurePosixPath(os.path.normpath(path)).parts[1:]:
-                if not os.access(place, os.X_OK):
-                    break
-                place = place / part
-                if stat.S_ISLNK(place.lstat().st_mode):  # `lstat` raises if this layer lacks the path
-                    break
-            return True
-    return False
+    """Return whether any layer of the image may contain the absolute `path`."""
+    return any(_layer_may_have(image.directory / layer, path) for layer in image.layers)
 
 
-def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> None:
+def _layer_may_have(layer: Path, path: str) -> bool:
+    """Return False only if the unpacked layer certainly lacks `path`."""
+    place = layer
+    for part in PurePosixPath(os.path.normpath(path)).parts[1:]:  # without the leading "/"
+        if not os.access(place, os.X_OK):
+            return True  # the agent cannot look into this directory
+        place = place / part
+        try:
+            is_link = stat.S_ISLNK(place.lstat().st_mode)
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+        if is_link:
+            return True  # the link can only be resolved inside the container
+    return True
+
+
+def _add_standard_files(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> None:
     """Create the files that Docker adds to every container, in the writable overlay directory `upper`.
 
     These include mount points such as /proc, which must not be symlinks. They also include /.dockerenv and /etc/mtab,
@@ -209,8 +215,8 @@ def _lay_out(upper: Path, image: StoredImage, files_of_etc: Iterable[str]) -> No
     for point in ("/proc", "/sys", "/dev", HOME):
         make_directory(upper / point.lstrip("/"))
     (upper / ".dockerenv").touch()
-    # Create /etc only if the image has none, or if root owns it. An overlay directory takes its owner and mode from the
-    # topmost layer, and the agent can only create it as the container's root.
+    # An /etc in `upper` would hide the owner and mode of the image's /etc. Whatever the agent creates belongs to the
+    # container's root. So create /etc only if the image has none, or if the image's /etc belongs to root as well.
     places = (image.directory / layer / "etc" for layer in image.layers)
     etc = next((place.lstat() for place in places if os.path.lexists(place)), None)
     container_root = (os.geteuid(), os.getegid())

@@ -66,17 +66,23 @@ class AttemptContainers:
         """
         container = self.named(name)
         async with self._start_locks.setdefault(name, asyncio.Lock()):
-            is_running = name in self._open
-            if not is_running and self._notes.is_inherited:  # it may have survived the agent's restart
-                is_running = await container.answers()
+            is_running = name in self._open or await self._has_survived_restart(container)
             if not is_running:
-                if self._notes.is_inherited and not self._notes.is_of_this_boot:
-                    raise ExecutionError(FailureClass.LOST, "the machine was restarted, which ended its containers")
-                if self.is_used(name):
-                    raise ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
+                self._refuse_if_lost(name)
                 await make(container)
             self._open.add(name)
         return container
+
+    async def _has_survived_restart(self, container: OciContainer) -> bool:
+        """Return whether an earlier agent process began this attempt, and its `container` is still running."""
+        return self._notes.is_inherited and await container.answers()
+
+    def _refuse_if_lost(self, name: str) -> None:
+        """Raise `ExecutionError` if the container `name`, which is not running, must not be created anew."""
+        if self._notes.is_inherited and not self._notes.is_of_this_boot:
+            raise ExecutionError(FailureClass.LOST, "the machine was restarted, which ended its containers")
+        if self.is_used(name):
+            raise ExecutionError(FailureClass.LOST, "its container was removed by something other than Pistage")
 
     def command(self, name: str, key: str) -> SupervisedCommand:
         """Return an object for starting or following the command with the id `key` in the container `name`.

@@ -230,7 +230,7 @@ class OciExecutor:
         owner = owner_of(step.user or image.user for step in steps)
         volumes = [*own_volumes(self._assign, context), *empty_volumes(self._machine, self._assign, context)]
         planned_workdirs = [step.workdir for step in steps]
-        # The workspace is marked in the same call as the working directories, and then split off again.
+        # One call marks the working directories and the workspace, which is the last item of the result.
         *workdirs, workspace = await self._marked_if_private(context, [*planned_workdirs, WORKSPACE])
         workdirs += tools_directories(step.tools for step in steps)
         orders = directory_orders(self._assign.task, context, owner, [*volumes, workspace], workdirs)
@@ -264,6 +264,7 @@ class OciExecutor:
     def _networks(self, context: Context) -> JoinedNetworks:
         """Return the name and aliases of each network that a container joins. Raises ExecutionError if unsupported."""
         plans = {network.name: network for network in self._assign.networks}
+        # A network's name on this machine, keyed by its name in the pipeline.
         names = {
             one.name: f"{RUN_RESOURCE_PREFIX}{self._assign.run_id}-{index}"
             for index, one in self._assign.numbered_networks
@@ -313,15 +314,19 @@ class OciExecutor:
             ):
                 options = OciContainerOptions(mounts=[one for one in mounts if _is_in_workspace(one.target)])
                 await container.start(await self._image(context), options, networks=None)
-            own = [one for one in own_volumes(self._assign, context) if _is_in_workspace(one)]
-            owner = owner_of(one.user or user for one in self._assign.task.steps_in(context))
-            own += await self._marked_if_private(context, [WORKSPACE])
-            # The format is `OWNER DIRECTORY… -- OWN…`, and the first list is empty here.
-            await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *own))
+            await self._create_workspace_directories(context, container, user)
 
         helper = self._containers.named(_FILES)
         prepare = partial(self._containers.opened, _FILES, make)
         return EndpointTree(helper, top=WORKSPACE, become=helper.become(user), prepare=prepare)
+
+    async def _create_workspace_directories(self, context: Context, container: OciContainer, default_user: str) -> None:
+        """Create the workspace and the directories of the volumes in it, for the users of the steps of `context`."""
+        directories = [path for path in own_volumes(self._assign, context) if _is_in_workspace(path)]
+        owner = owner_of(step.user or default_user for step in self._assign.task.steps_in(context))
+        directories += await self._marked_if_private(context, [WORKSPACE])
+        # The order takes working directories before "--" (none here), and all other directories after it.
+        await container.carry_out(order(SupervisorOrder.DIRECTORIES, owner, "--", *directories))
 
     async def workspace_directory(self) -> Path | None:
         return make_directory(self._machine.attempts / self._assign.attempt_id / WORKSPACE_DIRECTORY)

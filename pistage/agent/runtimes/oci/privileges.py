@@ -1,8 +1,8 @@
 """Provides root privileges for unpacking images, mounts, networks and runc, using a user namespace if rootless.
 
 An agent that runs as root needs nothing. An ordinary user gets one user and mount namespace per agent directory. In it,
-the user is root, and their ranges from /etc/subuid and /etc/subgid are mapped to the ids from 1 upward. The process
-that holds the namespace outlives the agent.
+the user is root, and their ranges from /etc/subuid and /etc/subgid are mapped to the ids from 1 upward. A process
+called the "holder" keeps the namespace alive, and outlives the agent.
 """
 
 from __future__ import annotations
@@ -172,12 +172,8 @@ async def _new_namespace(file: Path) -> tuple[NamespaceHolder, str]:
         if uids and gids and find_tool("newuidmap"):
             holder = await run_in_thread(NamespaceHolder.start, file, [*_UNSHARE, *holder_command(file)])
             try:
-                await call_tool(["newuidmap", str(holder.pid), *_map_of(os.geteuid(), uids)])
-                await call_tool(["newgidmap", str(holder.pid), *_map_of(os.getegid(), gids)])
-            except BaseException as error:
-                holder.stop()
-                if not isinstance(error, ToolError):
-                    raise
+                await _map_ids_or_stop(holder, uids, gids)
+            except ToolError as error:
                 why = f"its subordinate ids cannot be used ({error})"
             else:
                 return holder, ""
@@ -193,6 +189,18 @@ async def _new_namespace(file: Path) -> tuple[NamespaceHolder, str]:
     return holder, why
 
 
+async def _map_ids_or_stop(
+    holder: NamespaceHolder, uids: Sequence[tuple[int, int]], gids: Sequence[tuple[int, int]]
+) -> None:
+    """Map the subordinate id ranges into the holder's namespace. Stop the holder if that fails or is cancelled."""
+    try:
+        await call_tool(["newuidmap", str(holder.pid), *_map_of(os.geteuid(), uids)])
+        await call_tool(["newgidmap", str(holder.pid), *_map_of(os.getegid(), gids)])
+    except BaseException:
+        holder.stop()
+        raise
+
+
 def _ranges_in(name: str) -> list[tuple[int, int]]:
     names = [str(os.geteuid())]
     with contextlib.suppress(KeyError):
@@ -205,7 +213,7 @@ def _ranges_in(name: str) -> list[tuple[int, int]]:
 
 def _map_of(own: int, ranges: Sequence[tuple[int, int]]) -> list[str]:
     """Return the arguments for newuidmap: triples of first inner id, first outer id and count."""
-    numbers = [0, own, 1]
+    numbers = [0, own, 1]  # root inside the namespace is the agent's own id outside
     inside = 1
     for first, count in ranges:
         numbers += [inside, first, count]

@@ -28,12 +28,13 @@ from pistage.value import Frozen, field
 
 _LISTENER: Final = 3  # file descriptor of the listening socket, as in keep.c
 _ERRORS: Final = "errors"
-#: Each program records its containers under its own file name, which therefore tells who created one.
+#: runc and crun give a container's state file different names, so the name shows which of them created the container.
 _MAKERS: Final = {"state.json": "runc", "status": "crun"}
 _STOP_S: Final = 5.0
 _FIRST_POLL_S: Final = 0.01
 #: Matches a line of runc's log, such as `time="..." level=error msg="no such file"`, and captures the message.
 _MESSAGE: Final = re.compile(rb'^time=\S+ level=\w+ msg="((?:[^"\\\n]|\\.)*)".*$', re.MULTILINE)
+#: Parts of error messages that mean that the machine is short of a resource, so that the step is not to blame.
 _SHORTAGES: Final = ("no space left", "quota exceeded", "cannot allocate memory", "too many open", "temporarily")
 #: Signals to reset for runc, because Python or the agent's parent may have set them to be ignored.
 _IGNORED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGPIPE, signal.SIGTERM, signal.SIGXFSZ)
@@ -89,16 +90,21 @@ class Runc(Frozen):
     async def delete(self, name: str, *, is_running: bool = False) -> None:
         """Kill a container and remove its cgroups and state. Raise `ToolError` on failure.
 
-        Only the program that created a container can read its state. If that program was uninstalled, its foreground
-        process is told to end the container instead. Repeat the call until the container is gone.
+        Only the program that created a container, runc or crun, can read its state. If that program was uninstalled,
+        this method sends SIGTERM to the program's still running process, which then ends the container. Repeat the call
+        until the container is gone.
         """
         state = self.state / name
         maker = next((program for file, program in _MAKERS.items() if (state / file).exists()), None)
         is_own = maker in {None, Path(self.path).name}
         path = find_tool(self.path if is_own else str(maker))
         if path:
-            await self.privileges.call(path, *self.words[1:], "delete", "--force", name)
-            return
+            _, *state_options = self.words
+            await self.privileges.call(path, *state_options, "delete", "--force", name)
+        else:
+            await self._delete_without_program(name, maker, is_running=is_running)
+
+    async def _delete_without_program(self, name: str, maker: str | None, *, is_running: bool) -> None:
         pids = await run_in_thread(_foreground_pids, self.state, name)
         if pids:
             for pid in pids:
@@ -107,7 +113,7 @@ class Runc(Frozen):
         elif is_running:
             raise ToolError(f"it was started by {maker or self.path}, which is missing: install that program again")
         else:
-            await run_in_thread(remove_tree, state)
+            await run_in_thread(remove_tree, self.state / name)
 
 
 async def end_child(pid: int) -> None:

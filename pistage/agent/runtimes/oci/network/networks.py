@@ -29,8 +29,8 @@ from pistage.value import Frozen
 
 log = logging.getLogger(__name__)
 
-#: The target number of spare network namespaces, and the batch size for creating them. It starts at 1, and grows to
-#: this value by one for each container that is attached.
+#: The most spare network namespaces that the agent aims for, and creates in one batch. The agent starts with one spare,
+#: and aims for one more after each container that it attaches, up to this limit.
 _SPARES: Final = 8
 #: The interval for removing the namespaces of stopped containers in one batch, and for checking outbound access while
 #: containers exist.
@@ -111,7 +111,7 @@ class Networks:
             member = self._members.get(container) or await self._join(router, container, attempt_id, hostname, aliases)
         except (ToolError, OSError) as error:
             raise ExecutionError(FailureClass.LOST, f"the container's network could not be created: {error}") from None
-        highest_gid = min(self._privileges.gids, 2**31) - 1
+        highest_gid = min(self._privileges.gids, 2**31) - 1  # `gids` is a count; the sysctl accepts ids below 2**31
         return ContainerEndpoint(
             namespace=router.namespace_of(member.number),
             address=member.address,
@@ -297,7 +297,8 @@ class Networks:
     async def _make_spares(self, router: Router) -> None:
         """Create a batch of spare namespaces, taking free numbers of the subnet in rotation."""
         taken = {*self._spares, *self._ended, *(member.number for member in self._members)}
-        size = router.subnet.num_addresses - FIRST_NUMBER - 1  # the last address is the broadcast address
+        # Containers can use the numbers from `FIRST_NUMBER` on, except for the last one, the broadcast address.
+        size = router.subnet.num_addresses - FIRST_NUMBER - 1
         count = min(self._spares_wanted, size - len(taken))
         if count <= 0:
             if self._spares:
@@ -312,7 +313,8 @@ class Networks:
         try:
             await router.make(numbers)
         except BaseException:
-            self._ended |= dict.fromkeys(numbers, 0)  # so that partly created namespaces are removed
+            # Have the partly created namespaces removed. Each of them has joined 0 networks.
+            self._ended |= dict.fromkeys(numbers, 0)
             raise
         self._spares += numbers
 

@@ -3,10 +3,15 @@
 Each container is connected to it by a veth pair. The machine's own interfaces, routes and firewall are not changed.
 
 A container is identified by a number, which is its offset in the subnet and names its namespace and the router's end of
-its veth pair. A network is a routing table with its members' addresses, which is consulted for each member's packets.
-All other packets use the outbound table ("way out" in identifiers), in which the subnet is unreachable. Link-local
-addresses are unreachable too, because slirp4netns connects as the machine itself. That would bypass the hop limit with
-which a cloud's metadata service blocks containers.
+its veth pair. For example, container 300 has the namespace `300` and the interface `v300`.
+
+A network is a routing table that lists the addresses of its members. A packet from a container is first looked up in
+the tables of that container's networks. All other packets use the outbound table ("way out" in identifiers), in which
+the subnet is unreachable.
+
+Link-local addresses are unreachable in the outbound table too, to protect a cloud's metadata service. That service
+normally blocks containers with a hop limit. But outbound connections are made by slirp4netns, a process on the machine
+itself, so the hop limit would not stop them.
 """
 
 from __future__ import annotations
@@ -25,20 +30,19 @@ from pistage.agent.runtimes.oci.tools import ToolError, call_tool, find_tool
 from pistage.agent.shell_programs import load_shell_program, with_shell_variables
 from pistage.background import run_in_thread
 
-#: Address offsets in the subnet: the outbound gateway, the DNS forwarder, the router and the first container.
-#: slirp4netns determines the first two.
-_WAY_OUT = 2
-RESOLVER = 3
+# Address offsets in the subnet.
+_WAY_OUT = 2  # the outbound gateway, as slirp4netns determines
+RESOLVER = 3  # the DNS forwarder, as slirp4netns determines
 _ROUTER = 100
-FIRST_NUMBER = 256
+FIRST_NUMBER = 256  # the first container
 #: The id of the outbound routing table. The tables of networks have higher ids.
 OUTBOUND_TABLE: Final = 1000
 #: The largest MTU that slirp4netns accepts. Its overhead is per packet.
 _MTU: Final = 65_520
 _SETUP: Final = load_shell_program("runtimes/oci/network/router.sh")
-#: The script that starts slirp4netns. It watches the router's stdout and exits with the router. It is sandboxed with
-#: its own root directory and a seccomp filter. To set up that root it unmounts everything else. Its mounts are
-#: therefore made non-shared, or the unmounts would propagate to the machine.
+#: The script that starts slirp4netns. Descriptor 4 is the router's stdout, so that slirp4netns exits with the router.
+#: slirp4netns sandboxes itself with its own root directory and a seccomp filter, and unmounts everything else to set up
+#: that root. `unshare` keeps those unmounts from propagating to the machine.
 _SLIRP: Final = """
 ulimit -n "$(ulimit -Hn)"
 exec unshare --mount --propagation slave \
@@ -102,7 +106,8 @@ class Router:
             return None
         with contextlib.suppress(OSError, ValueError):
             owner = privileges.holder.pid if privileges.holder else "self"
-            if Path(f"/proc/{holder.pid}/ns/user").samefile(f"/proc/{owner}/ns/user"):
+            is_in_current_user_namespace = Path(f"/proc/{holder.pid}/ns/user").samefile(f"/proc/{owner}/ns/user")
+            if is_in_current_user_namespace:
                 return cls(holder, IPv4Network((directory / "subnet").read_text(encoding="ascii")), privileges)
         holder.stop()  # the old router is unusable, because new containers could not enter its namespaces
         return None

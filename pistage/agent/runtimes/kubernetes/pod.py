@@ -1,12 +1,18 @@
 """A running attempt pod: connects to its containers, renews its lease and confirms that it has stopped.
 
+Each container runs Pistage's supervisor, which starts the commands. A link is one connection to a supervisor. It has
+either its own exec (as in `kubectl exec`), or a slot in a channel, which is an exec that carries several links. The
+supervisor stops its commands when the pod's lease expires, so the agent must keep renewing the lease.
+
 An attempt is reported as lost only once none of its processes can be running. There are three proofs of that: a report
 from the supervisor, a report from the kubelet that the container has terminated, and the expiry of the lease. A pod's
 phase or its deletion proves nothing.
 
-A pod passes through three states. It is healthy until `_end` records a reason to stop it, which also ends the renewals
-of its lease. It is then stopping, until each container in `_busy` has one of those proofs. After that it is stopped.
-A link is one connection to the supervisor in a container. A channel is an exec that carries several links.
+A pod passes through three states:
+
+1. Healthy, until `_end` records a reason to stop it. That also ends the renewals of its lease.
+2. Stopping, until there is one of the three proofs for each container in `_busy`.
+3. Stopped.
 """
 
 from __future__ import annotations
@@ -36,6 +42,7 @@ ENDS: Final = {
     "expired": "its pod lost contact with the agent for longer than the lease, and stopped its steps",
     "stopped": "Kubernetes has stopped its pod",
 }
+_NO_ORDER: Final = b""  # sent to poll a supervisor without asking it to do anything
 _IDLE_S: Final = 300  # a channel exits after this time without input
 _RETRY_MIN_S: Final = 0.1
 _RETRY_MAX_S: Final = 2.0
@@ -62,7 +69,7 @@ class RunningPod:
         lease_s: float,
         outlasts_agents_lease: bool,
         used: Sequence[str] = (),
-        has_channel: bool = False,  # the supervisor of version 0.5 has none
+        has_channel: bool = False,  # False for a pod whose supervisor is from Pistage 0.5, which has no channels
     ) -> None:
         self._namespace = site
         self._loop = asyncio.get_running_loop()
@@ -71,7 +78,7 @@ class RunningPod:
         self._lease = PodLease(lease_s, agent_lease_left_s, self._loop.time)
         self._watched = site.watch.follow(name)
         self._busy = set(used)  # containers in which commands may be running
-        self._links: dict[PodLink, str] = {}  # with their containers
+        self._links: dict[PodLink, str] = {}  # maps each open link to the name of its container
         self._channels = OpenChannels(KubernetesGoneError, site.begin)
         self._has_channel = has_channel
         self._stop_reason = ""  # why the pod is being stopped; empty while it is healthy
@@ -136,7 +143,7 @@ class RunningPod:
             raise KubernetesGoneError(error.message) from None
 
     def drop(self, link: PodLink) -> None:
-        """Close a connection in the background, and also its channel if that may hang."""
+        """Close a connection in the background. If the connection's channel has gone silent, close the channel too."""
         if container := self._links.pop(link, None):
             link.streams.drop()
             if link.is_channel_silent:
@@ -170,11 +177,13 @@ class RunningPod:
         lease = self._lease
         tries = 0
         while (now := self._loop.time()) < lease.over_at:
-            left_s = lease.renewed_at + _LATE * lease.interval_s - now
+            heartbeat_due_at = lease.renewed_at + _LATE * lease.interval_s
+            left_s = heartbeat_due_at - now
             if left_s > 0:
                 await asyncio.sleep(min(left_s, lease.interval_s))
                 continue
             try:
+                # Any container can renew the lease, so each failure moves on to the next container.
                 async with asyncio.timeout_at(lease.over_at):
                     await self.try_once(self._containers[tries % len(self._containers)])
             except (KubernetesGoneError, ExecutionError, TimeoutError) as error:
@@ -196,11 +205,12 @@ class RunningPod:
             return
         if state.end:
             self._end(state.end)
-        for name in self._containers:  # ignore any other containers that admission added
+        for name in self._containers:  # ignore any other containers, such as those that an admission webhook added
             container = self.container(name)
-            if container.ended:
-                self._busy.discard(name)
-            if container.ended and not container.is_oom and not state.end:
+            if not container.ended:
+                continue
+            self._busy.discard(name)
+            if not container.is_oom and not state.end:
                 self._is_to_kill = True
                 self._end(f"its container {name} has ended ({container.ending})", expects_reason=True)
         self._check_stopped()
@@ -222,7 +232,10 @@ class RunningPod:
             self._stopped.set()
 
     def _end(self, reason: str, *, expects_reason: bool = False) -> None:
-        """Begin to stop the pod. Only the first reason counts."""
+        """Begin to stop the pod. Only the first reason counts.
+
+        Pass `expects_reason` if Kubernetes may have stopped the pod. `lose` then waits for Kubernetes to report why.
+        """
         if self._stop_reason:
             return
         self._stop_reason = reason
@@ -250,13 +263,19 @@ class RunningPod:
     async def _ask_for_end(self, container: str) -> None:
         """Poll a container's supervisor until its commands have ended. Order their kill if `_is_to_kill` is set."""
         while container in self._busy:
-            # After a plain deletion the kubelet reports the exit, so no exec is needed.
-            if self._is_to_kill or not self._is_deleted:
-                with suppress(KubernetesGoneError, ExecutionError), await self.open(container, is_urgent=True) as link:
-                    while container in self._busy:
-                        await link.carry_out(order(SupervisorOrder.KILL) if self._is_to_kill else b"")
-                        await asyncio.sleep(_RETRY_MIN_S)
+            # If the agent has deleted the pod and need not kill anything, the kubelet's report of the exit is enough.
+            is_left_to_kubelet = self._is_deleted and not self._is_to_kill
+            if not is_left_to_kubelet:
+                with suppress(KubernetesGoneError, ExecutionError):
+                    await self._poll_supervisor(container)
             await asyncio.sleep(_RETRY_MAX_S)
+
+    async def _poll_supervisor(self, container: str) -> None:
+        """Poll over one connection, until the container's commands have ended or the connection fails."""
+        with await self.open(container, is_urgent=True) as link:
+            while container in self._busy:
+                await link.carry_out(order(SupervisorOrder.KILL) if self._is_to_kill else _NO_ORDER)
+                await asyncio.sleep(_RETRY_MIN_S)
 
     async def lose(self, reason: str, *, is_cut_off: bool = False) -> ExecutionError:
         """Stop the pod after a failure, and return the error for the caller to raise.
@@ -268,6 +287,11 @@ class RunningPod:
             self._is_to_kill = True
         self._end(reason)
         await self._stopped.wait()
+        state = await self._learn_reason()
+        return self._error_for(state, is_cut_off=is_cut_off)
+
+    async def _learn_reason(self) -> PodState | None:
+        """Return the pod's final state. If Kubernetes has stopped the pod, use its explanation as the stop reason."""
         with suppress(TimeoutError):
             async with asyncio.timeout(_REASON_S):
                 while self._expects_reason and not self._is_explained():
@@ -276,6 +300,10 @@ class RunningPod:
         if state and state.end and self._expects_reason and not self._is_deleted:
             self._stop_reason = state.end
         self._expects_reason = False
+        return state
+
+    def _error_for(self, state: PodState | None, *, is_cut_off: bool) -> ExecutionError:
+        """Build the error for a stopped pod: `failure` if the task exceeded its own disk limit, otherwise `lost`."""
         if state and any(name in self._containers for name in state.over_disk_limit):
             reason = f"the task exceeded a disk limit: {state.end}; write less, or raise it in kubernetes_template"
             return ExecutionError(FailureClass.FAILURE, reason, is_cut_off=is_cut_off)
@@ -318,8 +346,8 @@ class RunningPod:
     async def was_oom(self, container: str) -> bool:
         """Return whether a container that has restarted was killed for running out of memory.
 
-        The agent may notice the restart before Kubernetes reports its reason, so this waits for the pod's status
-        as long as for any other answer of its node.
+        The agent may notice the restart before Kubernetes reports its reason. This method therefore waits for the
+        report until the pod's lease expires, and for at least `SILENCE_S`.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(max(SILENCE_S, self._lease.over_at - self._loop.time())):

@@ -15,6 +15,7 @@ from typing import Final
 
 from pistage.agent.runtimes.kubernetes.api.errors import KubernetesGoneError
 
+_TENTHS_PER_S: Final = 10
 _RENEWALS: Final = 6  # renewals per lease duration
 _RENEW_MIN_S: Final = 0.5
 _RENEW_MAX_S: Final = 30.0  # proxies close idle connections
@@ -28,8 +29,11 @@ class PodLease:
     Each renewal grants `length_s` seconds, but never more than `left_s` returns, which is the time left on the agent's
     own lease from the masters. All times are on the event loop's clock.
 
-    `heard_at` is when the pod last reported its clock, and `renewed_at` is when the agent asked for the report that
-    led to the last renewal. By `over_at`, the pod's commands have certainly stopped, unless the lease is renewed.
+    A renewal has three steps: the agent asks for the pod's clock, the pod reports it, and the agent sends a new expiry.
+
+    - `renewed_at` is when the last successful renewal began, which is when the agent asked.
+    - `heard_at` is when the pod last reported its clock.
+    - `over_at` is when the pod's commands have certainly stopped, unless the lease is renewed.
     """
 
     def __init__(self, length_s: float, left_s: Callable[[], float], now: Callable[[], float]) -> None:
@@ -60,7 +64,7 @@ class PodLease:
         grant_s = self._grant_s()
         self.renewed_at = max(self.renewed_at, asked_at)
         self.over_at = max(self.over_at, self._over_after(grant_s))
-        return clock + math.floor(10 * grant_s)
+        return clock + math.floor(_TENTHS_PER_S * grant_s)
 
     def _grant_s(self) -> float:
         return max(0.0, min(self._length_s, self._left_s()))

@@ -1,4 +1,8 @@
-"""The private engine in the kubernetes runtime, which runs in a privileged container of the attempt's pod."""
+"""An attempt's private Docker engine in the kubernetes runtime. It runs in a privileged container of the attempt's pod.
+
+The agent also runs subcommands of Pistage's supervisor program in that container. One of them is the long-running
+`tunnel`, which listens on ports in the container. The others print some text and exit.
+"""
 
 from __future__ import annotations
 
@@ -24,9 +28,14 @@ from pistage.core.plans.plan import FailureClass
 #: tunnel's connection broke, so that tunnel could still hold the ports.
 _TUNNEL: Final = """read -r old </run/tunnel && grep -q tunnel /proc/$old/cmdline && kill -9 $old
 echo $$ >/run/tunnel; exec "$0" tunnel"""
-#: Kubernetes may drop the last output of a process that exits, and a silent connection counts as broken. So the byte 1
-#: is a heartbeat, the byte 2 marks the end, and the shell stays until its input is closed.
+#: Runs any other subcommand, with three additions:
+#: - A background loop prints `_HEARTBEAT` every 20 seconds, because a silent connection counts as broken.
+#: - `_END_MARK` is printed after the subcommand has exited.
+#: - `read` then keeps the shell alive until its input is closed, because Kubernetes may drop the last output of a
+#:   process that exits.
 _COMMAND: Final = r"""while sleep 20 >/dev/null; do printf '\1'; done & "$0" "$@"; kill $!; printf '\2'; read -r _"""
+_HEARTBEAT: Final = b"\1"
+_END_MARK: Final = b"\2"
 
 
 class PodEngine(PodService):
@@ -56,7 +65,7 @@ class PodEngine(PodService):
 
 
 class EngineLink:
-    """The `ShellPipes` of a subcommand that the image gateway runs in the engine's container."""
+    """The input and output of a subcommand that runs in the engine's container. Implements `ShellPipes`."""
 
     def __init__(self, pod: RunningPod, link: PodLink, *, is_tunnel: bool) -> None:
         self._pod = pod
@@ -74,6 +83,7 @@ class EngineLink:
 
         async def connect() -> EngineLink:
             link = await pod.open(ENGINE)
+            # From here on, the connection carries the input and output of the shell script.
             await link.kept_after(link.turn_into("feed", "/dev/stdin", "/bin/sh", "-c", script, PROGRAM, *words))
             return cls(pod, link, is_tunnel=is_tunnel)
 
@@ -85,14 +95,19 @@ class EngineLink:
             await self._link.write_in(data)
 
     async def read(self) -> bytes:
+        """Return the next output, or b"" at its end.
+
+        The tunnel simply ends with its connection. For any other subcommand, a connection that ends before `_END_MARK`
+        raises ExecutionError.
+        """
         with suppress(KubernetesGoneError):
             while not self._has_ended:
                 stream, data = await self._link.read_out()
                 if stream != STDOUT:
                     break
                 if not self._is_tunnel:
-                    self._has_ended = b"\2" in data
-                    data = data.translate(None, b"\1\2")  # remove the heartbeats and the end mark of `_COMMAND`
+                    self._has_ended = _END_MARK in data
+                    data = data.translate(None, delete=_HEARTBEAT + _END_MARK)
                 if data:
                     return data
         if self._is_tunnel or self._has_ended:

@@ -17,9 +17,11 @@ SLOTS_DEFAULT: Final = 100
 _CPUS_MILLI_ANY: Final = 10**9
 _MEMORY_BYTES_ANY: Final = 1 << 50
 _GPUS_MAX: Final = 100_000
+_SLOTS_MAX: Final = 10**9
 #: Matches a number, followed by either an exponent ("1.5e3") or an optional unit ("2Gi"). Each of the three is a group.
 _QUANTITY: Final = re.compile(r"\+?([0-9]{1,30}\.?[0-9]{0,30}|\.[0-9]{1,30})(?:[eE]([-+]?[0-9]{1,2})|([A-Za-z]{0,2}))")
 _DECIMAL_PREFIXES: Final = ("n", "u", "m", "", "k", "M", "G", "T", "P", "E")
+#: From "n" (nano, 1000 ** -3) to "E" (exa, 1000 ** 6).
 _DECIMAL_UNITS: Final = {unit: Fraction(1000) ** power for power, unit in enumerate(_DECIMAL_PREFIXES, start=-3)}
 _BINARY_UNITS: Final = {f"{unit}i": Fraction(1024) ** power for power, unit in enumerate("KMGTPE", start=1)}
 _UNITS: Final = _DECIMAL_UNITS | _BINARY_UNITS
@@ -61,5 +63,5 @@ def capacity_in(settings: AgentConfig, quotas: Sequence[Manifest]) -> Capacity:
         cpus_milli=round(settings.cpus * 1000) if settings.cpus else cpus,
         memory_bytes=memory if settings.memory is None else settings.memory,
         gpus=gpus if settings.gpus is None else settings.gpus,
-        slots=settings.slots or least("pods", "count/pods", otherwise=SLOTS_DEFAULT, most=_CPUS_MILLI_ANY),
+        slots=settings.slots or least("pods", "count/pods", otherwise=SLOTS_DEFAULT, most=_SLOTS_MAX),
     )

@@ -1,4 +1,8 @@
-"""The `kubernetes` runtime, which runs each attempt as a pod in one namespace of a Kubernetes cluster."""
+"""The `kubernetes` runtime, which runs each attempt as a pod in one namespace of a Kubernetes cluster.
+
+One Job, the "anchor" or "owner Job", owns all of the agent's pods. The agent keeps extending that Job's deadline, so
+that Kubernetes cleans up if the agent stays away for longer than `kubernetes_abandon_after`.
+"""
 
 from __future__ import annotations
 
@@ -38,6 +42,7 @@ log = logging.getLogger(__name__)
 
 _RETRY_S: Final = 2.0
 _TEND_EVERY_S: Final = 30.0
+_RENEWALS_MIN: Final = 5  # the owner Job's deadline is extended at least this often within `kubernetes_abandon_after`
 _CLOSING_S: Final = 3.0
 
 
@@ -67,7 +72,7 @@ class KubernetesRuntime:
         self._background: asyncio.TaskGroup | None = None
         self._namespace: AgentNamespace | None = None
         self._services: list[asyncio.Task[None]] = []
-        self._trouble = ""
+        self._trouble = ""  # why Kubernetes cannot be used; empty while it works
         self._is_swept = False  # whether `sweep` has run; until then, no pod is treated as an orphan
         self._strays: set[str] = set()  # pods that belonged to no attempt at the last check
 
@@ -126,9 +131,10 @@ class KubernetesRuntime:
         self._trouble = trouble
 
     async def _keep_maintaining(self, namespace: AgentNamespace) -> None:
-        every_s = min(_TEND_EVERY_S, self._settings.kubernetes_abandon_after / 5)
+        every_s = min(_TEND_EVERY_S, self._settings.kubernetes_abandon_after / _RENEWALS_MIN)
         while namespace is self._namespace:
-            await asyncio.sleep(_RETRY_S if self._trouble or namespace.anchor.owner is None else every_s)
+            needs_retry = bool(self._trouble) or namespace.anchor.owner is None
+            await asyncio.sleep(_RETRY_S if needs_retry else every_s)
             try:
                 await self._maintain(namespace)
                 await self._remove_strays(namespace)
@@ -151,7 +157,7 @@ class KubernetesRuntime:
         if self._is_swept:
             strays = {name for name in namespace.watch.pods if not namespace.watch.is_followed(name)}
         for name in strays & self._strays:
-            if not namespace.watch.is_followed(name):
+            if not namespace.watch.is_followed(name):  # check again, because the previous deletion took time
                 await self._api.delete("pods", name, grace_s=0)
         self._strays = strays
 
@@ -164,14 +170,18 @@ class KubernetesRuntime:
             if namespace is not None and all(pod.is_deleted for pod in namespace.watch.pods.values()):
                 with suppress(KubernetesError, KubernetesGoneError, TimeoutError):
                     async with asyncio.timeout(_CLOSING_S):
-                        kept = await self._api.listed(specs.CLAIMS, labelSelector=namespace.selector)
-                        kept += await self._api.listed("pods", labelSelector=namespace.selector)
-                        if all("deletionTimestamp" in one["metadata"] for one in kept):
-                            await namespace.anchor.remove()
+                        await self._remove_anchor_if_unused(namespace)
         finally:
             await self._registries.close()
             await self._gateway.registries.close()
             await self._api.close()
+
+    async def _remove_anchor_if_unused(self, namespace: AgentNamespace) -> None:
+        """Delete the owner Job if all of the agent's volume claims and pods are gone or are being deleted."""
+        kept = await self._api.listed(specs.CLAIMS, labelSelector=namespace.selector)
+        kept += await self._api.listed("pods", labelSelector=namespace.selector)
+        if all("deletionTimestamp" in one["metadata"] for one in kept):
+            await namespace.anchor.remove()
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
         """Return a note for the attempt's users on how steps behave differently in a pod.
@@ -229,6 +239,7 @@ class KubernetesRuntime:
         )
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
+        """Delete the agent's leftover pods and volume claims, except those of the active `attempts` and `runs`."""
         with translated_errors():
             if self._namespace is None:
                 raise KubernetesGoneError(self._trouble)
@@ -236,18 +247,22 @@ class KubernetesRuntime:
             for name, pod in list(namespace.watch.pods.items()):
                 if pod.cluster_id == cluster_id and pod.attempt_id not in attempts:
                     await self._api.delete("pods", name, grace_s=1)
-            for claim in await self._api.listed(
-                specs.CLAIMS, labelSelector=f"{namespace.selector},{LABEL}cluster={cluster_id}"
-            ):
-                name = claim["metadata"]["name"]
-                run_id = claim["metadata"]["labels"].get(f"{LABEL}run", "")
-                if run_id in runs:
-                    claims_of_run = namespace.claims.setdefault(run_id, {})
-                    claims_of_run.setdefault(name, "deletionTimestamp" not in claim["metadata"])
-                else:
-                    namespace.claims.pop(run_id, None)
-                    await self._api.delete(specs.CLAIMS, name)
+            await self._sweep_claims(namespace, cluster_id, runs)
         self._is_swept = True
+
+    async def _sweep_claims(self, namespace: AgentNamespace, cluster_id: str, runs: Collection[str]) -> None:
+        """Record the volume claims of the active `runs` in `namespace.claims`, and delete all other claims."""
+        selector = f"{namespace.selector},{LABEL}cluster={cluster_id}"
+        for claim in await self._api.listed(specs.CLAIMS, labelSelector=selector):
+            name = claim["metadata"]["name"]
+            run_id = claim["metadata"]["labels"].get(f"{LABEL}run", "")
+            if run_id in runs:
+                is_usable = "deletionTimestamp" not in claim["metadata"]
+                claims_of_run = namespace.claims.setdefault(run_id, {})
+                claims_of_run.setdefault(name, is_usable)
+            else:
+                namespace.claims.pop(run_id, None)
+                await self._api.delete(specs.CLAIMS, name)
 
     async def release(self, run_id: str) -> None:
         if self._namespace is not None:

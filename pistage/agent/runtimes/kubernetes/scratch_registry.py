@@ -1,6 +1,10 @@
-"""The scratch registry, from which nodes pull the built images that were not pushed.
+"""The scratch registry, which makes a pipeline's built images available to Kubernetes nodes.
 
-Each owner of images has its own repository. A pod gets the login only for that one, and no task can name it.
+A build without `push: true` keeps its image out of the user's registries, but a node can only pull from a registry. So
+the agent uploads the image to the scratch registry.
+
+Each built image has an owner, which is a digest of the project and of whether the run is trusted. Each owner has its
+own repository, and a pod gets the login only for its owner's repository. A task cannot name such a repository directly.
 """
 
 from __future__ import annotations
@@ -50,9 +54,10 @@ class ScratchImages:
         raise RegistryError("it is on a node")
 
     async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
-        """Push a built image. It gets a tag, because some registries soon delete a manifest without one.
+        """Push a built image to the scratch registry.
 
-        Raises ExecutionError if the registry can be read without a login. That is tested before and after the push.
+        The image may hold secrets, so this raises ExecutionError if the registry can be read without a login. That is
+        tested with a harmless blob before the push, and with the image itself after the push.
         """
         reference = parse_reference(scratch_repository(self._settings, name))
         auth = scratch_login(self._settings)
@@ -61,14 +66,17 @@ class ScratchImages:
         own = self._registries.destination(reference, auth)
         public = self._registries.destination(reference, None)
         probe = ImageLayer(digest=digest_of(_PROBE), size=len(_PROBE), diff_id="")
-        try:  # the image may hold secrets, so a harmless blob goes first
+        try:
             await with_retries(partial(own.push_blob, probe, lambda write: write(_PROBE)))
             if await public.offers(probe):
                 raise refused(_IS_PUBLIC)
-            await own.push(blobs, digest, [digest.partition(":")[2]])
+            # The image gets a tag, because some registries soon delete a manifest that has none.
+            _, _, digest_hex = digest.partition(":")
+            await own.push(blobs, digest, tags=[digest_hex])
         except RegistryError as error:
             raise RegistryError(f"the scratch registry did not take it: {mask_password(str(error), auth)}") from None
-        # A public registry may have hidden the probe because no manifest names it. So this anonymous fetch must fail.
+        # Some public registries hide a blob that no manifest refers to, and would pass the first test. A private
+        # registry answers this anonymous fetch with a RegistryError, which skips the `raise`.
         with suppress(RegistryError):
             await public.fetch_manifest(digest)
             raise refused(_IS_PUBLIC)
@@ -95,10 +103,13 @@ def scratch_login(settings: AgentConfig) -> RegistryAuth:
 
 
 def refuse_scratch_names(settings: AgentConfig, task: Task) -> None:
-    """Raise ExecutionError if a task could get another owner's image from a node, which checks no login for it."""
+    """Raise ExecutionError if a task names an image by its id, or by its name in the scratch registry.
+
+    A node checks no login for an image that it already has, so the task could otherwise use another owner's image.
+    """
     if not settings.kubernetes_scratch_registry:
         return
-    # A pod whose steps are all skipped still has a container.
+    # Check the containers instead of the steps, because a pod has a container even if all its steps are skipped.
     names = (one.image for one in containers_of(task, settings) if one.image)
     for name in names:
         is_id = re.fullmatch(r"sha256:[0-9a-f]+|[0-9a-f]{64}", name)

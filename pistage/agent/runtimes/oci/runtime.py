@@ -57,7 +57,11 @@ _NO_ENGINE: Final = "tasks with `build` or `docker: true` go to other agents: a 
 
 
 class OciRuntime:
-    """The `Runtime` that runs steps in containers that runc creates on this machine."""
+    """The `Runtime` that runs steps in containers that runc creates on this machine.
+
+    With `logs_lacks`, `open` logs a warning for each feature that the machine lacks. `is_trial` means that the runtime
+    is opened only to check that it works, and will be closed again at once.
+    """
 
     name = "oci"
     is_lasting = True
@@ -84,7 +88,8 @@ class OciRuntime:
         # A session with a master may start and request a cleanup while the runtime is still opening.
         if self._opened is None:
             raise ExecutionError(FailureClass.LOST, "the runtime is not open yet")
-        return self._opened[0]
+        machine, _packages = self._opened
+        return machine
 
     @property
     def trouble(self) -> str:
@@ -148,7 +153,9 @@ class OciRuntime:
             await images.tidy(bytes_max=0)  # regular disk cleanup only covers images once the runtime is open
         await networks.open(background)
         groups = ContainerCgroups.find(is_rootless=privileges.is_rootless)
-        if groups is not None and self._is_trial:  # runc would leave the containers' parent cgroup behind
+        if groups is not None and self._is_trial:
+            # runc creates the containers' parent cgroup, but never removes it. A trial must leave nothing behind, so
+            # its container goes one level higher.
             groups = replace(groups, parent=groups.parent.parent)
         machine = OciMachine(
             settings=self._settings,
@@ -171,10 +178,14 @@ class OciRuntime:
                 log.warning("%s", lack)
 
     async def _remove_layers(self, name: str) -> bool:
-        """Remove a layer cache, unless the engine of an attempt from before the agent's restart mounts it."""
+        """Remove a cache of image layers that builds have left. Return False if a container still mounts the cache.
+
+        That container is a task's private engine, which may have kept running while the agent restarted.
+        """
         for specification in self._machine.attempts.glob(f"*/{ENGINE}/config.json"):
             with suppress(FileNotFoundError):
-                if f'/{name}"' in specification.read_text(encoding="ascii"):  # the end of a mount's source, in JSON
+                # In the JSON text, a mount of the cache looks like `"source": "/some/directory/NAME"`.
+                if f'/{name}"' in specification.read_text(encoding="ascii"):
                     return False
         await self._machine.remove(self._machine.layers / name)
         return True
@@ -238,9 +249,14 @@ class OciRuntime:
     def disk_caches(self, needed: NeededImages) -> Sequence[DiskCache]:
         assert self._opened is not None, "`open` must be called first"
         machine, packages = self._opened
-        shelf = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
+        script_packages = DiskCache(directory=machine.packages, list_unused=packages.shelf.list_unused)
         layers = DiskCache(directory=machine.root, list_unused=machine.layer_caches.list_unused, has_layer_caches=True)
-        return [machine.images.disk_cache(needed), shelf, layers, machine.images.gateway.files.disk_cache(needed)]
+        return [
+            machine.images.disk_cache(needed),
+            script_packages,
+            layers,
+            machine.images.gateway.files.disk_cache(needed),
+        ]
 
     async def other_owners(self, cluster_id: str) -> Collection[WorkOwner]:
         found = (await run_in_thread(owners.find_owners)).values()
@@ -262,6 +278,7 @@ class OciRuntime:
         machine.networks.sweep(attempts)
         machine.images.sweep(attempts)
         for volume in list(machine.volumes.glob(f"{RUN_RESOURCE_PREFIX}*")):
+            # After the prefix, a volume's name has the run's id, a hyphen, and a suffix.
             run_id, _, _ = volume.name.removeprefix(RUN_RESOURCE_PREFIX).rpartition("-")
             if run_id not in runs:
                 await machine.remove(volume)
@@ -283,7 +300,7 @@ async def _with_working_program(machine: OciMachine, programs: Sequence[str]) ->
         tried = replace(machine, runc=replace(machine.runc, path=path))
         attempt_id = new_id()
         container = OciContainer(tried, attempt_id, "trial")
-        layer = make_directory(machine.root / "empty")
+        layer = make_directory(machine.root / "empty")  # the only layer of an empty image
         image = StoredImage(id="", configuration=ImageConfiguration(digest=""), directory=layer, layers=(".",))
         try:
             await container.start(image, OciContainerOptions(), None)

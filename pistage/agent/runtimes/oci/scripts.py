@@ -26,6 +26,7 @@ class OciPackages:
 
     def __init__(self, machine: OciMachine) -> None:
         self._machine = machine
+        # `shelf` tracks which attempts use each set of packages, and calls `_removed` to evict a set.
         self.shelf = Packages(machine.packages, self._removed)
 
     def path_of(self, program: Program, image: StoredImage) -> str:
@@ -92,7 +93,8 @@ class OciPackages:
         if source.packages is not None:
             mounts.append(DirectoryMount(source=source.packages.absolute(), target=programs.INDEX, is_read_only=True))
         await installer.start(image, OciContainerOptions(mounts=mounts), ())
-        command = SupervisedCommand(installer, "install", os.urandom(12).hex())
+        nonce = os.urandom(12).hex()
+        command = SupervisedCommand(installer, "install", nonce)
 
         async def run(sink: Sink) -> Exit:
             await command.start(words, {"HOME": "/tmp", **provisions.installer_env}, workdir="/", before=())

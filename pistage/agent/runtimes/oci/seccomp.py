@@ -88,8 +88,9 @@ def seccomp_profile(architecture: str) -> dict[str, Any]:
     """Return `linux.seccomp` for a container's specification. The result is cached and must not be modified."""
     abis, specific_calls = _ARCHITECTURES[architecture]
     flags_at = 1 if architecture == "s390x" else 0  # which argument of `clone` has the flags
-    # `clone` is allowed if it has none of these flags. A rule has one comparison, so each flag gets its own EPERM rule.
-    namespaces = [1 << bit for bit in range(32) if _NEW_NAMESPACES & (1 << bit)]
+    # `clone` is allowed only if it creates no namespace. A single rule cannot match "any of these flags is set", so
+    # each flag gets its own EPERM rule.
+    namespace_flags = [1 << bit for bit in range(32) if _NEW_NAMESPACES & (1 << bit)]
     return {
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": errno.ENOSYS,
@@ -101,7 +102,7 @@ def seccomp_profile(architecture: str) -> dict[str, Any]:
             _call_if("socket", "LT", _AF_ALG) | _ALLOW,
             _call_if("socket", "GE", _AF_ALG) | _EPERM,
             {"names": _FORBIDDEN.split(), **_EPERM},
-            *(_call_if("clone", "MASKED_EQ", flag, index=flags_at, masked=flag) | _EPERM for flag in namespaces),
+            *(_call_if("clone", "MASKED_EQ", flag, index=flags_at, masked=flag) | _EPERM for flag in namespace_flags),
         ],
     }
 

@@ -219,7 +219,7 @@ def _own_mounts(options: OciContainerOptions, host: ContainerHost) -> list[dict[
 def _requested_mounts(options: OciContainerOptions) -> list[dict[str, Any]]:
     """Return the bind mounts for the network's files and the requested mounts. The last one for a target wins."""
     binds = {}
-    pinned = 0  # the number of mounts with a descriptor so far, which the launcher provides as `binds/N`
+    descriptor_count = 0  # the mounts that have a descriptor get the sources `binds/0`, `binds/1` and so on
     if options.endpoint:
         for target, file in options.endpoint.files.items():
             binds[target] = _bind(str(file), target)
@@ -227,8 +227,8 @@ def _requested_mounts(options: OciContainerOptions) -> list[dict[str, Any]]:
         target = _checked_target(mount.target)
         source = str(mount.source)
         if mount.descriptor is not None:
-            source = f"binds/{pinned}"
-            pinned += 1
+            source = f"binds/{descriptor_count}"
+            descriptor_count += 1
         flags = _read_only(mount) if mount.is_read_only else ()
         binds[target] = _bind(source, target, *flags)
     return [binds[target] for target in sorted(binds)]  # so that a parent is mounted before its children

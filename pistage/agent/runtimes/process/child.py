@@ -32,6 +32,9 @@ _WIDE_PIPE_BYTES = limits.FRAME_BYTES_MAX  # capacity after a pipe was found hal
 _DRAIN_S = 0.25
 _CAUGHT_UP_S = 1.0  # after the exit, reading also stops once the sink has kept up with the output for this long
 _LEFT_IN_PIPE_MAX = 4 * limits.MIB  # well above a pipe of the maximum size, and data read ahead
+# Numbers of fields in /proc/PID/stat; see proc(5).
+_FIRST_FIELD_AFTER_NAME = 3
+_START_TIME_FIELD = 22
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -52,7 +55,7 @@ class ProcessSpec(Frozen):
 class ChildProcess:
     """A command that runs as a child process of the agent, in its own session."""
 
-    container = ""
+    container = ""  # the `RunningCommand` protocol asks for a container's id, but a child process has none
 
     def __init__(self, process: GuardedProcess, pipes: Mapping[int, asyncio.StreamReader]) -> None:
         self._process = process
@@ -65,7 +68,8 @@ class ChildProcess:
     @classmethod
     async def launch(cls, launch: ProcessSpec) -> ChildProcess:
         """Start the command. Raises ExecutionError on failure."""
-        pipes = {STDOUT: os.pipe2(os.O_CLOEXEC), STDERR: os.pipe2(os.O_CLOEXEC)}
+        stdout_read, stdout_write = os.pipe2(os.O_CLOEXEC)
+        stderr_read, stderr_write = os.pipe2(os.O_CLOEXEC)
         try:
             process = GuardedProcess(
                 launch.argv,
@@ -73,28 +77,28 @@ class ChildProcess:
                 directory=launch.directory,
                 depth=launch.depth,
                 script_file=launch.script_file,
-                stdout=pipes[STDOUT][1],
-                stderr=pipes[STDERR][1],
+                stdout=stdout_write,
+                stderr=stderr_write,
             )
         except OSError as error:
-            for read_end, _ in pipes.values():
-                os.close(read_end)
+            os.close(stdout_read)
+            os.close(stderr_read)
             raise _not_started(launch, error.errno or 0) from None
         finally:
-            for _, write_end in pipes.values():
-                os.close(write_end)
-        child = cls(process, {stream: asyncio.StreamReader(limit=_PIPE_BYTES) for stream in pipes})
-        ends = {stream: read_end for stream, (read_end, _) in pipes.items()}
+            os.close(stdout_write)
+            os.close(stderr_write)
+        child = cls(process, {stream: asyncio.StreamReader(limit=_PIPE_BYTES) for stream in (STDOUT, STDERR)})
+        unconnected = {STDOUT: stdout_read, STDERR: stderr_read}  # once a pipe is connected, `child` closes it
         try:
-            for stream in pipes:
-                await child._connect(stream, ends.pop(stream))
+            for stream in (STDOUT, STDERR):
+                await child._connect(stream, unconnected.pop(stream))
             start_errno = await process.started()
             if start_errno:
                 raise _not_started(launch, start_errno)
         except BaseException:  # no caller has a handle to stop it yet
             await child.kill()
             child.close()
-            for read_end in ends.values():
+            for read_end in unconnected.values():
                 os.close(read_end)
             raise
         return child
@@ -122,11 +126,14 @@ class ChildProcess:
     async def _drain(self, pumps: Sequence[asyncio.Task[None]]) -> None:
         """Read the output that is left in the stdout and stderr pipes after the command has exited.
 
-        Background processes may hold the pipes open forever. Reading therefore stops when the pipes are closed or
-        silent. Each pipe is also read only until more data has arrived than it can have held at the exit.
+        The `pumps` do the reading, and end when their pipes are closed. But a background process that the command has
+        left may hold a pipe open forever, so reading also stops in three other cases:
 
-        Reading also stops once the agent has been caught up with the output for a while. Any later output comes from a
-        leftover process. A write to the sink is never interrupted.
+        - Both pipes have been silent for `_DRAIN_S`.
+        - The sink has kept up with the output for `_CAUGHT_UP_S`, so the command's own output has been read.
+        - A pipe has delivered more since the exit than it can have held at the exit. This stops only that pipe.
+
+        A write to the sink is never interrupted.
         """
         at_exit = dict(self._offsets)
         caught_up_s = 0.0
@@ -212,6 +219,6 @@ def started_at(pid: int) -> int:
         text = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace")
     except OSError:
         return 0
-    # The command name, field 2, is in parentheses and may contain anything. `starttime` is field 22; see proc(5).
-    fields_after_name = text.rpartition(")")[2].split()
-    return int(fields_after_name[19])
+    # The command name is in parentheses and may contain anything, so fields are counted from its end.
+    _, _, after_name = text.rpartition(")")
+    return int(after_name.split()[_START_TIME_FIELD - _FIRST_FIELD_AFTER_NAME])

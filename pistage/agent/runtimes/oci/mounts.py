@@ -1,6 +1,7 @@
 """The mounts of OCI containers: bind mounts, volumes and the workspace.
 
-Volumes and the workspace are plain directories that the agent manages.
+Volumes and the workspace are plain directories that the agent manages. A "bundle" is the directory from which runc
+starts a container.
 """
 
 from __future__ import annotations
@@ -90,6 +91,7 @@ def _volume(machine: OciMachine, assign: Assign, mount: Mount) -> DirectoryMount
 
 
 def _bind(machine: OciMachine, mount: Mount, stack: ExitStack) -> DirectoryMount:
+    """Check a bind mount of a host path, and open its source. The descriptor stays open until `stack` closes."""
     settings = machine.settings
     roots = [*map(os.path.normpath, settings.bind_paths), *opened_paths(settings.data_dir)]
     root, path = binds.allowed_bind(mount.source, roots)

@@ -21,11 +21,14 @@ from pistage.wire.clock import boot_id
 
 _START_TIMEOUT_S: Final = 30.0
 _END_TIMEOUT_S: Final = 10.0
+_PID_DIGITS: Final = 10  # as printed by `_BEGIN`
+_NO_PID: Final = 0  # no process has this pid
 #: A shell script that prints its pid as 10 digits, and then executes the holder's command. It ignores SIGPIPE, because
 #: nothing reads the later output.
 _BEGIN: Final = 'trap "" PIPE; printf "%010d" $$; exec "$@"'
-#: The script that a holder process runs. Its arguments are the directory and name of the PID file. It exits once that
-#: file is gone or names another process.
+#: The script that a holder process runs. Its arguments are the directory and name of the PID file. It prints one byte
+#: to signal that it is ready. Then it checks the PID file every 30 s, and exits once the file is gone or names another
+#: process.
 _HOLD: Final = """
 cd "$1"
 {setup}
@@ -83,15 +86,16 @@ class NamespaceHolder(Frozen):
             ) as process:
                 assert process.stdout is not None
                 assert process.stderr is not None
-                pid = int(_read(process.stdout.fileno(), 10, _START_TIMEOUT_S) or 0)
+                printed_pid = _read(process.stdout.fileno(), size=_PID_DIGITS, timeout_s=_START_TIMEOUT_S)
+                pid = int(printed_pid) if printed_pid else _NO_PID
                 holder = cls(file=file, pid=pid, birth=_birth_of(pid))
                 file.write_text(f"{pid} {holder.birth} {_directory_id_of(file)}\n", encoding="ascii")
-                if _read(process.stdout.fileno(), 1, _START_TIMEOUT_S):
+                ready_signal = _read(process.stdout.fileno(), size=1, timeout_s=_START_TIMEOUT_S)
+                if ready_signal:
                     return holder
                 holder.stop()
-                raise ToolError(
-                    output_summary(_read(process.stderr.fileno(), 4096, 1.0)) or f"{argv[0]} did not become ready"
-                )
+                stderr = _read(process.stderr.fileno(), size=4096, timeout_s=1.0)
+                raise ToolError(output_summary(stderr) or f"{argv[0]} did not become ready")
         except OSError as error:
             raise ToolError(f"{error.filename or argv[0]}: {error.strerror}") from None
 
@@ -105,7 +109,7 @@ class NamespaceHolder(Frozen):
             if self.is_alive:
                 os.killpg(self.pid, signal.SIGKILL)
         deadline = time.monotonic() + _END_TIMEOUT_S
-        # poll, because it is not a child process and not every Python has pidfd_open.
+        # Poll, because the holder is not a child of this process, and not every Python has `pidfd_open`.
         while self.is_alive and time.monotonic() < deadline:
             time.sleep(0.002)
         self.file.unlink(missing_ok=True)
@@ -128,11 +132,12 @@ def _birth_of(pid: int) -> str:
     state = fields[0]
     if state in b"ZX":  # zombie or dead
         return ""
-    start_time = fields[19].decode()
+    start_time = fields[19].decode()  # field 22 in proc(5), where `state` is field 3
     return f"{boot_id()}/{start_time}"
 
 
 def _read(pipe: int, size: int, timeout_s: float) -> bytes:
+    """Read up to `size` bytes. Return b"" if the pipe is closed, or if nothing arrives in time."""
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
     return os.read(pipe, size) if poll.poll(timeout_s * 1000) else b""

@@ -37,6 +37,7 @@ _RESERVED = ".wh..wh."  # the prefix of AUFS metadata
 _OPAQUE = ".wh..wh..opq"  # this entry hides everything that the lower layers have in its directory
 _ATTRIBUTE: Final = "SCHILY.xattr."  # the prefix of the PAX headers that hold extended attributes
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+_UNCHANGED_ID: Final = -1  # tells `chown` to leave the owner or the group as it is
 
 
 class UnpackOrder(NamedTuple):
@@ -72,8 +73,10 @@ class UnpackOutcome(NamedTuple):
 def unpack(order: UnpackOrder, pieces: Iterable[bytes]) -> UnpackOutcome:
     """Unpack and verify a layer. If it is rejected, the caller must remove the directory."""
     try:
-        tar = _prefetched(_decompressed(_verified(pieces, order.digest, "digest")))
-        stream = _Stream(_prefetched(_verified(tar, order.diff_id, "diff id")), order.content_bytes_max)
+        downloaded = _verified(pieces, order.digest, "digest")
+        tar = _prefetched(_decompressed(downloaded))
+        verified_tar = _prefetched(_verified(tar, order.diff_id, "diff id"))
+        stream = _Stream(verified_tar, order.content_bytes_max)
         with closing(_Tree(order)) as tree:
             _extract(stream, tree)
         stream.finish()
@@ -126,7 +129,7 @@ def _decompressed(pieces: Iterator[bytes]) -> Iterator[bytes]:
     is_bzip2 = head.startswith(b"BZh") and head[4:10] == b"1AY&SY"  # the byte in between is the block size
     is_zstd = head.startswith(b"\x28\xb5\x2f\xfd")
     # zstd data may also start with a skippable frame, whose first byte is 0x50 to 0x5F.
-    is_skippable_frame = head[1:4] == b"\x2a\x4d\x18" and head[0] >> 4 == 5
+    is_skippable_frame = head[1:4] == b"\x2a\x4d\x18" and 0x50 <= head[0] <= 0x5F
     if is_gzip:
         return _decompress_gzip(whole)
     if is_xz or is_bzip2:
@@ -302,14 +305,17 @@ class _Tree:
         return self._content_bytes + self._entries * ENTRY_BYTES
 
     def close(self) -> None:
-        self._leave(0)
+        self._leave(depth=0)
         os.close(self._top)
 
     def add(self, member: tarfile.TarInfo, content: Iterable[bytes | memoryview]) -> None:
         self._count(max(0, member.size) if member.isreg() else 0)
-        *parents, name = _parts_of(member, member.name) or [""]  # the root has no components, and gets the name ""
-        if not name or any(part.startswith(_RESERVED) for part in parents):
-            return  # Skip the root, which an overlay takes from its upper directory, and AUFS metadata.
+        parts = _parts_of(member, member.name)
+        if not parts:
+            return  # Skip the layer's root, because an overlay takes its root from the upper directory.
+        *parents, name = parts
+        if any(part.startswith(_RESERVED) for part in parents):
+            return  # Skip AUFS metadata.
         parent = self._enter(member, parents)
         if name == _OPAQUE:
             self._make_opaque(parent)
@@ -327,13 +333,11 @@ class _Tree:
             try:
                 self._make(member, parent, name, content)
             except FileExistsError:  # an earlier entry has the same path, and the last one wins
-                if _is_directory(parent, name):
-                    shutil.rmtree(name, dir_fd=parent)
-                else:
-                    os.unlink(name, dir_fd=parent)
+                _remove(parent, name)
                 self._make(member, parent, name, content)
 
     def _count(self, content_bytes: int) -> None:
+        """Count one more entry, and refuse the layer if it exceeds a limit."""
         self._entries += 1
         self._content_bytes += content_bytes
         if self._entries > self._order.entries_max:
@@ -385,8 +389,8 @@ class _Tree:
             raise _refused(member, "which lies below a link or a file")
         if is_taken:
             os.unlink(name, dir_fd=parent)
-        if not replaces:  # `add` has counted only the entry itself
-            self._count(0)
+        if not replaces:  # `add` has counted `member`, but not the parent directories that are created for it
+            self._count(content_bytes=0)
         os.mkdir(name, 0o755, dir_fd=parent)
         fd = os.open(name, _DIRECTORY, dir_fd=parent)
         if is_taken:  # the replaced entry hid the lower layers, so the new directory must hide them too
@@ -406,7 +410,7 @@ class _Tree:
 
     def _hide(self, parent: int, name: str) -> None:
         """Create a whiteout for `name`. If this layer has a directory of that name, make it opaque instead."""
-        if name.startswith(_WHITEOUT):  # the entry was AUFS metadata
+        if name.startswith(_WHITEOUT):  # the entry's name started with `.wh..wh.`, so it is AUFS metadata
             return
         try:
             os.mknod(name, stat.S_IFCHR, 0, dir_fd=parent)
@@ -440,10 +444,7 @@ class _Tree:
             raise _refused(member, "which is not a file, directory or link")
         try:
             if member.isreg():
-                for piece in content:
-                    written = 0
-                    while written < len(piece):
-                        written += os.write(fd, piece[written:])
+                _write_all(fd, content)
             _set_metadata(fd, member)
             os.utime(fd, (member.mtime, member.mtime))
         finally:
@@ -468,6 +469,20 @@ class _Tree:
 
 def _is_directory(parent: int, name: str) -> bool:
     return stat.S_ISDIR(os.lstat(name, dir_fd=parent).st_mode)
+
+
+def _remove(parent: int, name: str) -> None:
+    if _is_directory(parent, name):
+        shutil.rmtree(name, dir_fd=parent)
+    else:
+        os.unlink(name, dir_fd=parent)
+
+
+def _write_all(fd: int, content: Iterable[bytes | memoryview]) -> None:
+    for piece in content:
+        written = 0
+        while written < len(piece):
+            written += os.write(fd, piece[written:])
 
 
 def _set_metadata(fd: int, member: tarfile.TarInfo) -> None:
@@ -496,19 +511,31 @@ def _set_owner(file: int | str, member: tarfile.TarInfo, parent: int | None = No
     If the user namespace does not map the uid or the gid, the file's owner or group remains root. Return the setuid and
     setgid mode bits that the caller must clear for that reason.
     """
+    # Set the owner and the group separately, because one of them may be mapped while the other is not.
+    has_owner = _is_valid_id(member.uid) and _try_chown(file, parent, uid=member.uid)
+    has_group = _is_valid_id(member.gid) and _try_chown(file, parent, gid=member.gid)
     bits_to_clear = 0
-    # Set the owner and the group separately, because only one may be unmapped. For `chown`, -1 means "unchanged".
-    for uid, gid, bit in ((member.uid, -1, stat.S_ISUID), (-1, member.gid, stat.S_ISGID)):
-        try:
-            wanted_id = max(uid, gid)  # the other one is -1
-            if not 0 <= wanted_id < 2**32 - 1:  # an id out of range is treated like an unmapped one
-                raise OSError(errno.EINVAL, "no id")
-            os.chown(file, uid, gid, dir_fd=parent, follow_symlinks=parent is None)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-            bits_to_clear |= bit
+    if not has_owner:
+        bits_to_clear |= stat.S_ISUID
+    if not has_group:
+        bits_to_clear |= stat.S_ISGID
     return bits_to_clear
+
+
+def _is_valid_id(number: int) -> bool:
+    """Return whether a uid or gid fits into 32 bits. The largest such value is reserved: it is `_UNCHANGED_ID`."""
+    return 0 <= number < 2**32 - 1
+
+
+def _try_chown(file: int | str, parent: int | None, *, uid: int = _UNCHANGED_ID, gid: int = _UNCHANGED_ID) -> bool:
+    """Change a file's owner or group. Return False if the user namespace does not map the id."""
+    try:
+        os.chown(file, uid, gid, dir_fd=parent, follow_symlinks=parent is None)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return False
+    return True
 
 
 def _main() -> None:
@@ -517,7 +544,9 @@ def _main() -> None:
         resource.setrlimit(resource.RLIMIT_AS, (_MEMORY_BYTES_MAX, _MEMORY_BYTES_MAX))
     with suppress(OSError):  # with a larger pipe, download and unpacking wait less for each other
         fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, 4 * _PIECE_BYTES)
-    outcome = unpack(UnpackOrder(*json.loads(sys.argv[1])), iter(partial(os.read, 0, _PIECE_BYTES), b""))
+    order = UnpackOrder(*json.loads(sys.argv[1]))
+    stdin_pieces = iter(partial(os.read, 0, _PIECE_BYTES), b"")
+    outcome = unpack(order, stdin_pieces)
     print(json.dumps(outcome))
 
 

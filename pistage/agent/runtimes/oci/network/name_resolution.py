@@ -46,20 +46,19 @@ def resolver_settings(of_machine: str, forwarder: str) -> str:
     on loopback and may change. Each other server is retained if a container can reach that server. If `forwarder` is
     "", the first server is treated like the others.
     """
-    servers = []
-    kept = []
+    machine_servers = []
+    other_lines = []
     for words in map(str.split, of_machine.splitlines()):
         if len(words) < 2:
             continue
         if words[0] == "nameserver":
             with contextlib.suppress(ValueError):
-                servers.append(IPv4Address(words[1]))
+                machine_servers.append(IPv4Address(words[1]))
         elif words[0] in ("search", "domain", "options"):
-            kept.append(" ".join(words))
-    servers = servers[1:] if forwarder else servers
-    others = [str(server) for server in servers if _is_reachable_from_container(server)]
-    asked = [forwarder, *others] if forwarder else others
-    return "\n".join([*(f"nameserver {server}" for server in asked[:_SERVERS_MAX]), *kept, ""])
+            other_lines.append(" ".join(words))
+    servers = [forwarder, *_reachable(machine_servers[1:])] if forwarder else _reachable(machine_servers)
+    server_lines = [f"nameserver {server}" for server in servers[:_SERVERS_MAX]]
+    return "".join(f"{line}\n" for line in [*server_lines, *other_lines])
 
 
 def container_resolver_settings(forwarder: str, root: Path = Path("/")) -> str:
@@ -74,6 +73,10 @@ def container_resolver_settings(forwarder: str, root: Path = Path("/")) -> str:
         return resolver_settings(file.read_text(encoding="utf-8", errors="replace"), forwarder if is_seen else "")
     except (OSError, RuntimeError):  # before Python 3.13, a symlink loop raises RuntimeError
         return resolver_settings("", forwarder)
+
+
+def _reachable(servers: Iterable[IPv4Address]) -> list[str]:
+    return [str(server) for server in servers if _is_reachable_from_container(server)]
 
 
 def _is_reachable_from_container(server: IPv4Address) -> bool:

@@ -18,7 +18,8 @@ from pistage.wire.bundles import BundleEntry, FileKind
 
 _FILE: Final = os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | _FILE
-_COPIED_BYTES_MIN: Final = 32 * limits.KIB
+_COPIED_BYTES_MIN: Final = 32 * limits.KIB  # the smallest range that is copied in the kernel
+_NOT_OPEN: Final = -1  # stands for the file descriptor while no file is open
 #: Takes an offset and a byte count within a chunk, writes those bytes, and returns the number written.
 _Write = Callable[[int, int], int]
 
@@ -31,12 +32,12 @@ class _OpenFile:
 
     def __init__(self, directories: OpenDirectories) -> None:
         self._directories = directories
-        self._descriptor = -1  # of the open file, or -1 if none is open
+        self._descriptor = _NOT_OPEN
 
     def _close_file(self) -> None:
-        if self._descriptor >= 0:
+        if self._descriptor != _NOT_OPEN:
             os.close(self._descriptor)
-            self._descriptor = -1
+            self._descriptor = _NOT_OPEN
 
     def close(self) -> None:
         """Close the file that is being read or written, and the descriptors of its parent directories."""
@@ -77,6 +78,7 @@ class ContentReader(_OpenFile):
         self._check(file)
 
     def _take(self, buffer: memoryview) -> int:
+        """Read from the open file into `buffer`, and return the byte count. At its end, check and close the file."""
         assert self._file is not None
         try:
             count = os.readv(self._descriptor, [buffer])
@@ -100,7 +102,11 @@ class ContentReader(_OpenFile):
 
 
 class ContentWriter(_OpenFile):
-    """Creates local files, directories and links from a list of entries, as their contents arrive."""
+    """Creates local files, directories and links from a list of entries, as their contents arrive.
+
+    Existing files are replaced, except in a "shared" directory, which other users of the machine use too. There, only
+    missing files are written.
+    """
 
     def __init__(self, places: Sequence[MappedDirectory], entries: Sequence[BundleEntry]) -> None:
         super().__init__(OpenDirectories(places, makes=True))
@@ -116,19 +122,23 @@ class ContentWriter(_OpenFile):
         chunk is either the bytes themselves or the path of a cached block that holds them.
         """
         if isinstance(piece, Path):
-            try:
-                source = os.open(piece, os.O_RDONLY | os.O_CLOEXEC)
-            except OSError as error:  # the cached block was evicted meanwhile
-                raise failure_of(str(piece), "read", error) from None
-            try:
-                self._take(os.fstat(source).st_size, lambda at, count: _copy_range(source, self._descriptor, at, count))
-            finally:
-                os.close(source)
+            self._take_cached_block(piece)
             return
         with memoryview(piece) as view:
             self._take(len(piece), lambda at, count: os.write(self._descriptor, view[at : at + count]))
 
+    def _take_cached_block(self, piece: Path) -> None:
+        try:
+            source = os.open(piece, os.O_RDONLY | os.O_CLOEXEC)
+        except OSError as error:  # the cached block was evicted meanwhile
+            raise failure_of(str(piece), "read", error) from None
+        try:
+            self._take(os.fstat(source).st_size, lambda at, count: _copy_range(source, self._descriptor, at, count))
+        finally:
+            os.close(source)
+
     def _take(self, length: int, write: _Write) -> None:
+        """Distribute a chunk of `length` bytes over the next files. `write` writes a part of it to the open file."""
         at = 0
         while at < length:
             if not self._bytes_left:

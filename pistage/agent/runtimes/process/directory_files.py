@@ -85,6 +85,9 @@ def _walk(directories: OpenDirectories, selection: Selection) -> Iterator[Bundle
     """Walk the local directories, and yield an entry for each file, directory or link that matches `selection`.
 
     For a special file that cannot be stored, such as a socket, yield its path as a string instead.
+
+    `selection.takes` says whether a path is selected. `selection.enters` says whether a directory may contain selected
+    paths, and must therefore be scanned.
     """
     waiting = []
     for root in selection.roots:
@@ -113,9 +116,8 @@ def _entry_at(directories: OpenDirectories, path: str) -> BundleEntry | str | No
     """Return the entry for `path`, or the path itself for a special file, or None if nothing is there."""
     with suppress(FileNotFoundError, NotADirectoryError), translate_read_errors(path):
         parent_fd, name = directories.above(path)
-        status = os.stat(
-            name, dir_fd=parent_fd, follow_symlinks=directories.are_shared
-        )  # a home directory may be a link
+        # Links are followed only in directories that are shared with the machine, where a home directory may be a link.
+        status = os.stat(name, dir_fd=parent_fd, follow_symlinks=directories.are_shared)
         return _entry(path, parent_fd, name, status)
     return None
 
@@ -123,7 +125,8 @@ def _entry_at(directories: OpenDirectories, path: str) -> BundleEntry | str | No
 def _entry(path: str, parent_fd: int, name: str, status: os.stat_result) -> BundleEntry | str:
     kind = _KINDS.get(stat.S_IFMT(status.st_mode))
     if kind is None:
-        return path
+        return path  # a special file
+    ctime_s, ctime_fraction_ns = divmod(status.st_ctime_ns, 10**9)
     return BundleEntry(
         path=path,
         kind=kind,
@@ -131,5 +134,5 @@ def _entry(path: str, parent_fd: int, name: str, status: os.stat_result) -> Bund
         mtime_ns=status.st_mtime_ns,
         size=status.st_size if kind is FileKind.FILE else 0,
         target=os.readlink(name, dir_fd=parent_fd) if kind is FileKind.LINK else "",
-        inode=Inode(status.st_ino, status.st_uid, status.st_gid, *divmod(status.st_ctime_ns, 10**9)),
+        inode=Inode(status.st_ino, status.st_uid, status.st_gid, ctime_s, ctime_fraction_ns),
     )

@@ -44,6 +44,10 @@ from pistage.wire import Assign
 
 WORKSPACE = "/workspace"
 SUMMARIES = "summaries"  # the subdirectory for the $PISTAGE_SUMMARY of each step in a context
+# Older agents recorded the pid and the start time of each process, and the `host` runtime still kills such leftover
+# processes. These placeholders keep the record's format, and tell that runtime that there is nothing to kill.
+_NO_PID = 0
+_NO_START_TIME = 0
 
 
 class ProcessResources(Frozen):
@@ -67,7 +71,7 @@ class ProcessRuntime:
     A restarted agent could not reattach to their output, so the processes stop with the agent.
     """
 
-    is_lasting = False
+    is_lasting = False  # running steps do not survive an agent restart
     trouble = ""
     offer = RuntimeOffer()
 
@@ -114,8 +118,8 @@ class ProcessRuntime:
 class ProcessExecutor(ABC):
     """Base class for running one attempt's steps as child processes of the agent.
 
-    Steps that would share a container share a local directory instead. The executor is listed in
-    `ProcessResources.executors` until it is closed.
+    A "context" is a group of steps that would share a container. Here they share a local directory instead. The
+    executor is listed in `ProcessResources.executors` until it is closed.
     """
 
     def __init__(self, resources: ProcessResources, assign: Assign, notebook: AttemptNotes, gpus: GpuPool) -> None:
@@ -234,9 +238,8 @@ class ProcessExecutor(ABC):
 
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         note = f"process:{command.key}"
-        is_from_earlier_boot = self._notes.is_inherited and not self._notes.is_of_this_boot
         # A command that may have been started before cannot be continued, and must not run a second time.
-        if command.is_resumed or is_from_earlier_boot or self._notes.read(note):
+        if self._may_have_started(command, note):
             raise ExecutionError(
                 FailureClass.LOST, "the agent was restarted, which ended its processes", is_cut_off=True
             )
@@ -247,13 +250,17 @@ class ProcessExecutor(ABC):
         with _workspace_errors():
             directory, command = await self._prepare_command(context, command)
             await self._gpus.of(context)  # may take long, so it precedes recording the start
-            # The record prevents the command from ever starting twice. Older agents stored a pid and a start time here;
-            # the zeros tell the `host` runtime that there is no leftover process to kill.
-            self._notes.write(note, [0, 0])
+            # This record in the agent's journal prevents the command from ever starting twice.
+            self._notes.write(note, [_NO_PID, _NO_START_TIME])
             command.launch.begin()
             child = await self.launch(directory, context, command)
         self._children.append(child)
         return child
+
+    def _may_have_started(self, command: StepCommand, journal_key: str) -> bool:
+        """Return whether an earlier agent process may already have started `command`."""
+        has_machine_rebooted = self._notes.is_inherited and not self._notes.is_of_this_boot
+        return command.is_resumed or has_machine_rebooted or bool(self._notes.read(journal_key))
 
     async def shell(self, context: Context, command: StepCommand) -> ShellLauncher:
         with _workspace_errors():

@@ -22,6 +22,9 @@ from pistage.agent.runtimes import supervisor
 from pistage.agent.runtimes.supervisor.trailer import exit_in
 from pistage.core.usage import StepUsage
 
+_NO_ERROR = 0  # the errno of a successful start
+_KILLED_EXIT_CODE = 137  # 128 + SIGKILL
+
 
 class GuardedProcess:
     """A command that runs under a guard, a parent process that kills it and its descendants if the agent exits.
@@ -101,29 +104,33 @@ class GuardedProcess:
             except ConnectionError:
                 received = b""
             self._received += received
-            complete_lines = self._received.split(b"\n")[:-1]
-            for future, line in zip((self._started, self._ended), complete_lines, strict=False):
-                if not future.done():
-                    report = exit_in(line)  # for the first line, `code` is the errno
-                    self.usage = report.usage
-                    future.set_result(report.code)
-            if not received:
+            self._deliver_reports()
+            has_guard_exited = not received
+            if has_guard_exited:
                 self._on_guard_exit()
 
-    def _on_guard_exit(self) -> None:
-        """Close the socket and wake all waiters once the guard, the parent process that monitors the command, has
-        exited.
+    def _deliver_reports(self) -> None:
+        """Resolve `_started` with the guard's first line and `_ended` with its second, once each line is complete."""
+        *complete_lines, _incomplete_line = self._received.split(b"\n")
+        for future, line in zip((self._started, self._ended), complete_lines, strict=False):
+            if not future.done():
+                report = exit_in(line)  # for the first line, `code` is the errno
+                self.usage = report.usage
+                future.set_result(report.code)
 
-        At that point the command and its descendants are gone too. If the guard was killed before it reported the
-        command's exit code, 137 is used.
+    def _on_guard_exit(self) -> None:
+        """Close the socket and wake all waiters once the guard has exited.
+
+        At that point the command and its descendants are gone too. If the guard was killed before it could report, the
+        command counts as started and then killed.
         """
         self._loop.remove_reader(self._socket)
         self._socket.close()
         self._popen.wait()
         if not self._started.done():
-            self._started.set_result(0)
+            self._started.set_result(_NO_ERROR)
         if not self._ended.done():
-            self._ended.set_result(137)
+            self._ended.set_result(_KILLED_EXIT_CODE)
         self._gone.set_result(None)
 
 

@@ -43,9 +43,10 @@ class HostRuntime(ProcessRuntime):
         super().__init__(settings, Interpreters(settings, path=_path()), is_sandboxed=False)
 
     def notes(self, assign: Assign) -> tuple[str, ...]:
-        return ("runs as plain processes of the agent's user, not in a container",) + (
-            ("images are ignored",) if self._settings.ignore_images else ()
-        )
+        notes = ["runs as plain processes of the agent's user, not in a container"]
+        if self._settings.ignore_images:
+            notes.append("images are ignored")
+        return tuple(notes)
 
     async def gpus(self) -> Sequence[Gpu]:
         """Return the machine's GPUs.
@@ -95,6 +96,7 @@ class HostExecutor(ProcessExecutor):
         if not self._notes.is_inherited:
             return
         for _, (pid, started) in self._notes.notes("process:"):
+            # Current agents record the start time 0. A start time that differs means that the pid has been reused.
             if started and started_at(pid) == started:
                 with contextlib.suppress(ProcessLookupError, PermissionError):
                     os.killpg(pid, signal.SIGKILL)
@@ -108,17 +110,12 @@ class HostExecutor(ProcessExecutor):
         return ShellLauncher(pipes=pipes, env=step.env, workdir=str(step.directory.absolute()))
 
     async def _spec(self, directory: Path, context: Context, command: StepCommand) -> ProcessSpec:
-        where = Path(command.workdir)
-        if where.is_relative_to("/workspace") and ".." not in where.parts:
-            below = where.relative_to("/workspace")
-            where = directory / "workspace" / below
-            if below.parts:
-                where.mkdir(parents=True, exist_ok=True)
+        workdir = _make_local_workdir(Path(command.workdir), directory)
         inherited = {name: os.environ[name] for name in ("HOME", "LANG", "TZ") if name in os.environ}
         gpus = self._gpus.environment(await self._gpus.of(context))
         env = {"PATH": _path(), "TMPDIR": str(directory / "tmp")} | inherited | self._with_local_bundle(command.env)
         env |= gpus  # applied last, so that a step cannot select other GPUs
-        return ProcessSpec(argv=argv_of(command), env=env, directory=where, script_file=script_file_of(command))
+        return ProcessSpec(argv=argv_of(command), env=env, directory=workdir, script_file=script_file_of(command))
 
     def _with_local_bundle(self, env: Mapping[str, str]) -> dict[str, str]:
         """Replace the path that containers have for the CA bundle with the path on this machine."""
@@ -157,6 +154,21 @@ class HostExecutor(ProcessExecutor):
             "volumes need containers: a plain process has none",
         )
         yield self._needs_user(), "plain processes run as the agent's user: `user` needs containers"
+
+
+def _make_local_workdir(workdir: Path, directory: Path) -> Path:
+    """Return where a step's `workdir` is on this machine.
+
+    For example, `/workspace/src` becomes `directory/workspace/src`, which is created if it is missing. A path outside
+    `/workspace`, or with `..` in it, is returned unchanged.
+    """
+    if not workdir.is_relative_to("/workspace") or ".." in workdir.parts:
+        return workdir
+    subdirectory = workdir.relative_to("/workspace")
+    local_workdir = directory / "workspace" / subdirectory
+    if subdirectory.parts:
+        local_workdir.mkdir(parents=True, exist_ok=True)
+    return local_workdir
 
 
 def _path() -> str:

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from pistage.agent.runtimes.common.contract import SHORTAGE_ERRNOS, ExecutionError
 from pistage.agent.runtimes.common.file_trees import display_path
@@ -47,9 +47,9 @@ class OpenDirectories:
         self._places = places
         self._makes = makes
         self._place: MappedDirectory | None = None
-        # The (name, descriptor) of each open directory, from the top of `_place` down. After accessing `a/b/file`, the
-        # names are "" (the top), "a" and "b".
-        self._ancestors: list[tuple[str, int]] = []
+        # The open directories, from the top of `_place` down. After accessing `a/b/file`, their names are "" (the top),
+        # "a" and "b".
+        self._ancestors: list[_Ancestor] = []
 
     def __enter__(self) -> OpenDirectories:
         return self
@@ -77,24 +77,30 @@ class OpenDirectories:
             raise FileNotFoundError(f"steps have no /{path} here")
         if place is not self._place:
             self._close_all_but(0)
-            self._ancestors = [("", os.open(place.directory, DIRECTORY))]
+            self._ancestors = [_Ancestor("", os.open(place.directory, DIRECTORY))]
             self._place = place
-        *parts, name = path[len(place.path) :].strip("/").split("/")
+        path_in_place = path[len(place.path) :].strip("/")
+        *parts, name = path_in_place.split("/")
         if len(parts) > _DEPTH_MAX:
             raise ExecutionError(FailureClass.FAILURE, f"directories are nested more than {_DEPTH_MAX} deep")
-        already_open = 0
-        for part, (open_name, _) in zip(parts, self._ancestors[1:], strict=False):
-            if part != open_name:
-                break
-            already_open += 1
+        already_open = self._count_already_open(parts)
         self._close_all_but(already_open + 1)  # the top directory stays open too
         for part in parts[already_open:]:
-            self._ancestors.append((part, self._open_child(part, place)))
-        return self._ancestors[-1][1], name or "."
+            self._ancestors.append(_Ancestor(part, self._open_child(part, place)))
+        return self._ancestors[-1].descriptor, name or "."  # the name is empty if `path` is the top of its place
+
+    def _count_already_open(self, parts: Sequence[str]) -> int:
+        """Return how many of the leading directory names in `parts` are open, not counting the top directory."""
+        count = 0
+        for part, ancestor in zip(parts, self._ancestors[1:], strict=False):
+            if part != ancestor.name:
+                break
+            count += 1
+        return count
 
     def _open_child(self, name: str, place: MappedDirectory) -> int:
         flags = DIRECTORY | (0 if place.is_shared else os.O_NOFOLLOW)
-        above = self._ancestors[-1][1]
+        above = self._ancestors[-1].descriptor
         try:
             return os.open(name, flags, dir_fd=above)
         except FileNotFoundError:
@@ -105,7 +111,12 @@ class OpenDirectories:
 
     def _close_all_but(self, count: int) -> None:
         while len(self._ancestors) > count:
-            os.close(self._ancestors.pop()[1])
+            os.close(self._ancestors.pop().descriptor)
+
+
+class _Ancestor(NamedTuple):
+    name: str
+    descriptor: int
 
 
 @contextmanager

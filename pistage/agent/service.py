@@ -91,13 +91,19 @@ class AgentService:
     processes, but containers keep running for the next agent process to resume. `request_leave` drains the agent: it
     accepts no new tasks, and stops once the current tasks have finished or `drain_timeout` has passed.
 
-    The runtime's "offer" is its capacity, labels and restrictions. `on_registered` is called, repeatedly, once the
-    masters know the offer or why the runtime does not work.
+    The runtime's "offer" is its capacity, labels and restrictions. The callback `on_registered` is called once the
+    masters know the offer, or know why the runtime does not work. It is called again after later heartbeats.
 
-    An attempt is first in `_pending`, and moves to `_entries` once it is in the journal. It has one of `_runners` from
-    when this process starts or resumes it. `_forget` removes it once its runner is done and the masters have either
-    acknowledged its result or abandoned it. The agent "holds" all attempts in `_pending` and `_entries`. This is
-    unrelated to a runner's `holds`, which are steps that are paused for debugging.
+    An attempt goes through these stages:
+
+    1. A new assignment waits in `_pending`.
+    2. Once it is written to the journal, the attempt moves to `_entries`.
+    3. When this process starts or resumes the attempt, a `Runner` for it is added to `_runners`.
+    4. `_forget` removes the attempt once its runner is done, and the masters have acknowledged its result or have
+       abandoned it.
+
+    `_held` returns all attempts in `_pending` and `_entries`. That name is unrelated to a runner's `holds` and
+    `is_held`, which concern steps that are paused for debugging.
 
     The constructor raises PistageError `usage` if the configured log compression codec is not installed.
     """
@@ -233,6 +239,7 @@ class AgentService:
         await self._wait_until_drained(self._settings.stop_grace + _LAST_REPORTS_S)
 
     def _drain_holds(self, runner: Runner) -> None:
+        """If the agent is leaving, end the runner's debugging pauses, unless they would survive a restart."""
         if self._admission.leaving.is_set() and not self._holds_survive_restart:
             runner.holds.drain()
 
@@ -353,7 +360,8 @@ class AgentService:
         await self._session.run()
         log.info("agent=%s exits: %s", self._id, self._session.retirement)
         for assign in self._held():
-            # Only a runner can remove an attempt's resources, and those of an earlier process may have none yet.
+            # Only a runner can remove an attempt's resources. An attempt from an earlier agent process may not have a
+            # runner yet.
             if assign.attempt_id in self._entries and assign.attempt_id not in self._runners:
                 self._start_runner(self._entries[assign.attempt_id])
             self._runs.add((assign.run_id,))
@@ -463,7 +471,7 @@ class AgentService:
             self._on_registered()
 
     async def _until_offer_changes(self) -> None:
-        """Return when the masters' knowledge is outdated. That ends the session, so the agent registers again."""
+        """Return once the runtime's offer has changed. Returning ends the session, so the agent registers again."""
         await self._offer_changed.wait()
 
     def received(self, message: ToAgent) -> None:

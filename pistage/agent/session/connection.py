@@ -10,6 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from http import HTTPStatus
 from types import SimpleNamespace
 from typing import Protocol
 
@@ -129,8 +130,9 @@ class MasterSession:
         self._leader: URL | None = None  # the master of the most recent session
         self.calls = MasterCalls(self.known_masters, access)
         self._last_warning = ""
-        # A leader outside `masters` that was unreachable since the last session, or "". The agent names it when it
-        # connects, so that another master relays the session instead of redirecting there again.
+        # A master may redirect the agent to a leader that is not in `masters` and that the agent cannot reach. This is
+        # then that leader's address, and otherwise "". The agent sends the address when it connects, so that the next
+        # master relays the session instead of redirecting there again.
         self._unreachable_leader = ""
 
     def known_masters(self) -> Sequence[URL]:
@@ -162,16 +164,8 @@ class MasterSession:
                 hint = await self._connect(http, master)
             except _LINK_ERRORS as error:
                 hint = None
-                status = error.status if isinstance(error, aiohttp.WSServerHandshakeError) else None
-                is_denied = status in {401, 403}
-                if status == 410:
-                    self.retirement = "this single-task agent is retired, and needs a new join token"
-                remedy = ""
-                was_reached = is_denied or self.is_connected
-                if master not in self._masters and not was_reached:
-                    self._unreachable_leader = str(master.origin())
-                    remedy = "; while it leads, the others relay the session"
-                self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
+                is_denied = _handshake_status(error) in {HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN}
+                self._note_failure(master, error, was_reached=is_denied or self.is_connected)
             finally:
                 was_connected, self.is_connected = self.is_connected, False
             if self.retirement:
@@ -186,6 +180,16 @@ class MasterSession:
             await asyncio.sleep((_DENIED_RETRY_S if is_denied else backoff.delay_s) * self._random.uniform(0.5, 1.0))
             if turn % len(self._masters) == 0:  # back off only after a full round: the next master may be the leader
                 backoff.increase()
+
+    def _note_failure(self, master: URL, error: Exception, *, was_reached: bool) -> None:
+        """Log a failed connection, and record if it shows that the agent is retired or cannot reach the leader."""
+        if _handshake_status(error) == HTTPStatus.GONE:
+            self.retirement = "this single-task agent is retired, and needs a new join token"
+        remedy = ""
+        if master not in self._masters and not was_reached:
+            self._unreachable_leader = str(master.origin())
+            remedy = "; while it leads, the others relay the session"
+        self._warn_once(f"no session with {master}: {self._access.explain(error)}{remedy}")
 
     def _warn_once(self, text: str) -> None:
         """Log a warning unless it repeats the previous one, so that a disconnected agent does not fill the disk."""
@@ -260,8 +264,9 @@ class MasterSession:
         ending = next(iter(done)).result()
         if isinstance(ending, Exception):
             raise ending
-        # `tasks[0]` is the reader. If another job ended first, the agent left on purpose, to register again.
-        if tasks[0] in done and not self.retirement:
+        # If a job other than the reader ended first, the agent left on purpose, to register again.
+        reader = tasks[0]
+        if reader in done and not self.retirement:
             log.warning("master=%s session ended", master)
         return ending
 
@@ -327,7 +332,13 @@ async def _raise_redirect(
     raise _RedirectedError(parameters.response.headers.get("Location", ""))
 
 
+def _handshake_status(error: Exception) -> int | None:
+    """Return the HTTP status with which a master rejected the WebSocket, or None for any other error."""
+    return error.status if isinstance(error, aiohttp.WSServerHandshakeError) else None
+
+
 async def _without_hint(job: Awaitable[None]) -> URL | None:
+    """Await a job that never names a master to try next, and give it the same result type as `_read`."""
     await job
     return None
 

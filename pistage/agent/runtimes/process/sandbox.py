@@ -123,8 +123,8 @@ class SandboxExecutor(ProcessExecutor):
 
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
         # The sandbox launcher runs outside the sandbox, so it must not be affected by the step's PATH or LD_PRELOAD.
-        # The variables are therefore passed under numbered names, and renamed inside. For example, the supervisor's
-        # `rename 2 PATH HOME make` renames V0 to PATH and V1 to HOME, and then runs `make`.
+        # The variables are therefore passed under numbered names, and renamed inside. Pistage's helper program, the
+        # supervisor, does that: `rename 2 PATH HOME make` renames V0 to PATH and V1 to HOME, and then runs `make`.
         variables = _variables_of(command)
         env = {"PATH": PATH} | {f"V{number}": value for number, value in enumerate(variables.values())}
         renaming = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -56,20 +57,17 @@ class ProcessPrograms:
         """Convert a script step's `command` into an ordinary command that runs the script's interpreter.
 
         The script's required packages are installed first, and the script's files are written under `directory`.
+        `holder` is the attempt's id. The packages cannot be evicted until `let_go` is called with that id.
         """
         words = self.interpreters.command_of(program.language)
-        packages = ""
+        packages = ""  # the path at which the script finds its packages, if it has any
         binds: list[tuple[Path, str]] = []
         if program.requirements:
             files = await self._installed(program, words, holder, start)
             packages = programs.PACKAGES if self._is_sandboxed else str(files)
             binds.append((files, programs.PACKAGES))
         target_dir = directory / "programs" / command.key
-        target_dir.mkdir(parents=True, exist_ok=True)
-        for name, content in programs.files_of(program).items():
-            (target_dir / name).write_bytes(content)
-        for name, target in programs.links_of(program, packages).items():
-            (target_dir / name).symlink_to(target)
+        _write_script_files(program, target_dir, packages)
         path_for_command = f"{programs.ROOT}/{command.key}" if self._is_sandboxed else str(target_dir)
         binds.append((target_dir, path_for_command))
         return replace(
@@ -89,6 +87,10 @@ class ProcessPrograms:
         self._packages.let_go(holder)
 
     async def _installed(self, program: Program, words: Sequence[str], holder: str, start: StartInstaller) -> Path:
+        """Install the script's packages unless they are cached, and return their directory.
+
+        `words` is the command line of the script's interpreter.
+        """
         source = programs.source_of(self._settings, program)
         if self._is_sandboxed and source.packages is None:
             raise ExecutionError(FailureClass.REFUSED, _NO_NETWORK % program.language)
@@ -115,7 +117,7 @@ class ProcessPrograms:
         volumes = [(files, programs.PACKAGES, False)]  # host path, path in the sandbox, and whether it is read-only
         if source.packages is not None:
             if not source.packages.is_dir():
-                raise programs.unreadable(source.packages, NotADirectoryError(20, "it is not a directory"))
+                raise programs.unreadable(source.packages, NotADirectoryError(errno.ENOTDIR, "it is not a directory"))
             volumes.append((source.packages.absolute(), programs.INDEX, True))
         scratch = self._make_scratch(files)
         try:
@@ -153,3 +155,12 @@ class ProcessPrograms:
         """Remove the temporary directories of installations and removals that an earlier agent process left."""
         for left in self._leftovers:
             await asyncio.to_thread(remove_tree, left)
+
+
+def _write_script_files(program: Program, directory: Path, packages: str) -> None:
+    """Write a script's files into `directory`, with the links that it needs to find its `packages`."""
+    directory.mkdir(parents=True, exist_ok=True)
+    for name, content in programs.files_of(program).items():
+        (directory / name).write_bytes(content)
+    for name, target in programs.links_of(program, packages).items():
+        (directory / name).symlink_to(target)

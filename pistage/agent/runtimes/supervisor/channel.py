@@ -28,7 +28,7 @@ from pistage.core import limits
 #: engine's error message cannot complete one.
 _HEAD: Final = struct.Struct(">cBI")
 # The kinds of frames. The comments say what the header's value means.
-_OPEN: Final = b"O"  # the size of USER PROGRAM WORD…, which follows; in the response, 0 or an error number
+_OPEN: Final = b"O"  # the size of the user and command line that follow; in the response, _STARTED or an error number
 _INPUT = b"0"  # standard input: the size of the data that follows
 _OUTPUTS = (b"1", b"2")  # standard output and standard error: likewise
 _CREDIT: Final = b"A"  # the peer may send this many more bytes
@@ -40,6 +40,7 @@ _SLOTS_MAX = 64
 _INPUT_WINDOW = 2**21
 _CHUNK_BYTES_MAX = 65_536
 _FRAME_COST = 128  # the credit that an output frame uses up in addition to its data
+_STARTED: Final = 0  # the value in the response to `_OPEN` if the program has started
 UNKNOWN_USER = 4096  # the error number in the response to `_OPEN` if the user does not exist
 _OUTPUT_WINDOW: Final = 512 * limits.KIB
 _CLOSED: Final = "the channel to its container was closed"
@@ -141,7 +142,10 @@ class SupervisorChannel:
             await self._pipes.close()
 
     async def _ping(self, is_paused: Callable[[], Awaitable[bool]] | None) -> None:
-        """Have pings sent, and raise ConnectionError if the container stays silent although it is not paused."""
+        """Make `_write_frames` send a ping in every interval. Raise ConnectionError if the container stops answering.
+
+        A paused container cannot answer, so the count of silent intervals restarts while `is_paused` returns True.
+        """
         while self._silent_intervals <= _PINGS_MAX:
             await asyncio.sleep(_PING_S)
             if self._silent_intervals and is_paused and await is_paused():
@@ -163,24 +167,26 @@ class SupervisorChannel:
     async def _read_frames(self) -> None:
         unread = b""
         while data := await self._pipes.read():
-            unread = unread + data
-            at = 0
             self.received_bytes += len(data)
-            while len(unread) - at > _HEAD.size:
-                kind, number, value = _HEAD.unpack_from(unread, at)
-                size = value if kind in _OUTPUTS else 0
-                end = at + _HEAD.size + size  # the index of the frame's closing NUL
-                has_valid_size = size <= _CHUNK_BYTES_MAX
-                if has_valid_size and end >= len(unread):  # the frame has not fully arrived
-                    break
-                is_well_formed = has_valid_size and unread[end] == 0
-                if not is_well_formed or not self._accept(kind, number, value, unread[end - size : end]):
-                    # Only an engine's message is quoted. A frame has NUL bytes, and may hold a part of a secret.
-                    text = unread[at : at + 400].partition(b"\0")[0].decode(errors="replace")
-                    raise ConnectionError(f"unexpected output: {text}")
-                at = end + 1
-                self._silent_intervals = 0
-            unread = unread[at:]
+            unread = self._accept_complete_frames(unread + data)
+
+    def _accept_complete_frames(self, unread: bytes) -> bytes:
+        """Apply each complete frame in `unread`, and return the remaining bytes. A frame is a header, data and NUL."""
+        at = 0
+        while len(unread) - at > _HEAD.size:
+            kind, number, value = _HEAD.unpack_from(unread, at)
+            data_size = value if kind in _OUTPUTS else 0
+            if data_size > _CHUNK_BYTES_MAX:
+                raise _unexpected_output(unread, at)
+            data_at = at + _HEAD.size
+            nul_at = data_at + data_size
+            if nul_at >= len(unread):  # the frame has not fully arrived
+                break
+            if unread[nul_at] != 0 or not self._accept(kind, number, value, unread[data_at:nul_at]):
+                raise _unexpected_output(unread, at)
+            at = nul_at + 1
+            self._silent_intervals = 0
+        return unread[at:]
 
     def _accept(self, kind: bytes, number: int, value: int, data: bytes) -> bool:
         """Apply a frame for the slot `number`, and return whether it was valid."""
@@ -208,7 +214,7 @@ class ChannelProcess:
         self._owed = _OUTPUT_WINDOW  # credit for output that the next `take_frames` will grant
         self._queued = 0  # bytes of input that wait in `_frames`
         self._sent = 0  # bytes of input that were sent, but that the supervisor has not confirmed
-        self._start_error: int | None = None  # None until the supervisor responds, and 0 if the program has started
+        self._start_error: int | None = None  # _STARTED or an error number; None until the supervisor responds
         self._writing = asyncio.Lock()
         self.has_changed = asyncio.Event()
         self.is_closed = False
@@ -278,7 +284,7 @@ class ChannelProcess:
 
     def accept(self, kind: bytes, value: int, data: bytes) -> bool:
         """Apply a frame of the supervisor, and return whether it was valid."""
-        is_running = self._start_error == 0 and self.code is None
+        is_running = self._start_error == _STARTED and self.code is None
         if kind == _OPEN and self._start_error is None and value <= UNKNOWN_USER:
             self._start_error = value
         elif kind in _OUTPUTS and is_running and 0 < value <= self._credit - _FRAME_COST:
@@ -308,3 +314,10 @@ class ChannelProcess:
             self.has_changed.clear()
             async with limit():
                 await self.has_changed.wait()
+
+
+def _unexpected_output(unread: bytes, at: int) -> ConnectionError:
+    """Build the error for invalid bytes at the position `at`, which may be an error message of the container engine."""
+    # Quote only up to the first NUL byte. An engine's message has none. A frame has, and its data may contain a secret.
+    text = unread[at : at + 400].partition(b"\0")[0].decode(errors="replace")
+    return ConnectionError(f"unexpected output: {text}")

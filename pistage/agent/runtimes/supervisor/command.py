@@ -1,7 +1,10 @@
 """Runs a command under the supervisor exactly once, and reads its log and result, in every container runtime.
 
-The supervisor's wrapper (run.c) saves both streams in spool files, and ends each with a trailer that has a nonce and
-the exit status. After a broken connection or a restart, the agent continues at the offsets that its log has reached.
+The supervisor is a small program that Pistage puts into each container. Its wrapper (run.c) saves a command's stdout
+and stderr in spool files. It ends each file with a trailer, which holds the exit status and a secret value (the nonce)
+that tells the trailer from the command's own output.
+
+After a broken connection or a restart, the agent continues reading at the offsets that the step's log has reached.
 """
 
 from __future__ import annotations
@@ -46,7 +49,11 @@ class SupervisedContainer(SupervisorEndpoint):
         return await self.persist(lambda: command.read(sink))
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
-        """Yield the output from the reader's offsets on, then why it has ended. `link` is the result of `launch`."""
+        """Yield frames with the output of the command `key`, starting at the reader's offsets.
+
+        A frame of another kind then says why the output has ended, such as UNKNOWN if the supervisor never received the
+        command. `link` is the connection that `launch` returned. If it is None, a new connection is opened.
+        """
         with link or await self.connect() as opened:
             await opened.write_in(order(SupervisorOrder.FOLLOW, key, *reader.offsets.values()))
             while True:
@@ -103,27 +110,37 @@ class SupervisedCommand:
         """Copy the rest of the output to `sink` and return the exit status, unless the connection breaks."""
         while True:
             reader = TrailerReader(self.nonce, sink)
-            link, self._link = self._link, None
-            async with aclosing(self._supervised.follow(self.key, link, reader)) as frames:
-                while True:
-                    found = await anext(frames, None)
-                    if found is None or found.kind not in STREAM_OF:
-                        break
-                    self.relaunch = None
-                    await reader.feed(STREAM_OF[found.kind], found.data)
-                    if reader.exit is not None:
-                        return reader.exit
-            # There was no trailer. `found` says why the output has ended. If it is None, follow the command again.
-            if found and found.kind is SupervisorAnswer.UNKNOWN and self.relaunch is not None:
+            ending = await self._copy_output(reader)
+            if isinstance(ending, Exit):
+                return ending
+            if ending is None:
+                continue  # follow the command again
+            if ending.kind is SupervisorAnswer.UNKNOWN and self.relaunch is not None:
                 await self.relaunch()
                 self.relaunch = None
-            elif found:
+            else:
                 await reader.flush()
-                return await self._supervised.diagnose(self, found, sink)
+                return await self._supervised.diagnose(self, ending, sink)
 
     async def signal(self, name: str) -> None:
         self.relaunch = None
         await self._supervised.signal(self.key, name)
+
+    async def _copy_output(self, reader: TrailerReader) -> Exit | SupervisorFrame | None:
+        """Feed the command's output to `reader`, and return the exit status from the trailer.
+
+        If there is no trailer, return the frame that says why the output has ended, or None if no frame says so.
+        """
+        link, self._link = self._link, None
+        async with aclosing(self._supervised.follow(self.key, link, reader)) as frames:
+            async for frame in frames:
+                if frame.kind not in STREAM_OF:
+                    return frame
+                self.relaunch = None  # output proves that the command has started
+                await reader.feed(STREAM_OF[frame.kind], frame.data)
+                if reader.exit is not None:
+                    return reader.exit
+        return None
 
 
 def nonce_of(salt: str, key: str) -> str:

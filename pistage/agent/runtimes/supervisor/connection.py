@@ -1,7 +1,9 @@
 """The interface through which every container runtime connects to a supervisor that accepts requests (attend.c).
 
-An "order" is an encoded request: see `frames`. `broken` is the exception type with which a runtime reports a failed
-connection.
+The supervisor is a small program that Pistage puts into each container, to run commands and to access files there. An
+"order" is an encoded request to the supervisor: see `frames`.
+
+Each runtime has its own exception type for a failed connection. The attribute or parameter `broken` holds that type.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ T = TypeVar("T")
 
 
 class SupervisorEndpoint(ABC):
-    """The supervisor of one container. A failed connection raises `broken`, which says nothing about its commands."""
+    """The supervisor of one container. If a connection raises `broken`, its commands may still be running."""
 
     broken: type[Exception]
 
@@ -36,11 +38,17 @@ class SupervisorEndpoint(ABC):
         """Open a connection, which the caller must close."""
 
     def lost(self, error: Exception) -> Exception:
-        """Return the `ExecutionError` for a `broken` operation that is not repeated."""
+        """Convert a connection's `broken` error to the error that callers get if the operation is not retried.
+
+        By default the error stays as it is. A runtime overrides this if `broken` is not already an `ExecutionError`.
+        """
         return error
 
     async def recover(self, error: Exception, wait_s: float) -> None:
-        """Wait until a `broken` operation can be repeated, or raise `ExecutionError`."""
+        """Wait until an operation whose connection failed can be retried, or raise `ExecutionError`.
+
+        By default, nothing is retried.
+        """
         raise self.lost(error) from None
 
     async def persist(self, job: Callable[[], Awaitable[T]]) -> T:
@@ -71,7 +79,11 @@ class SupervisorEndpoint(ABC):
 
 
 class SupervisorLink(ABC):
-    """A connection to a supervisor. After `turn_into`, it implements `SupervisorCommandStreams` and `ShellPipes`."""
+    """A connection to a supervisor. At first, it carries requests and their responses.
+
+    After `turn_into`, it carries the input and output of one subcommand instead. It then implements the interfaces
+    `SupervisorCommandStreams` (`read_out`, `write_in`) and `ShellPipes` (`read`, `write`, `close`).
+    """
 
     def __init__(self, broken: type[Exception]) -> None:
         self._broken = broken

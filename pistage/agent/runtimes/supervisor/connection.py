@@ -40,7 +40,7 @@ class SupervisorEndpoint(ABC):
     def lost(self, error: Exception) -> Exception:
         """Convert a connection's `broken` error to the error that callers get if the operation is not retried.
 
-        By default the error stays as it is. A runtime overrides this if `broken` is not already an `ExecutionError`.
+        By default the error stays as it is. A runtime can override this to return an `ExecutionError`.
         """
         return error
 

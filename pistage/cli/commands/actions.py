@@ -62,10 +62,11 @@ async def list_actions(client: Client, *, fmt: str) -> None:
 def put_actions(
     *, files: tuple[str, ...], fmt: str, config: Config[ClientConfig], allows_untrusted: bool | None = None
 ) -> None:
-    sources = []
+    sources = []  # all files are read and checked before the first one is registered
     for file in files:
         text = read_text(file)
-        sources.append((_declared_name(text, file), text, file))
+        name = _declared_name(text, file)
+        sources.append((name, text, file))
 
     async def put(client: Client) -> list[dict[str, Any]]:
         put_items = []
@@ -76,15 +77,7 @@ def put_actions(
 
     put_items = call_cluster(config, put, may_found=True)
     for action in put_items:
-        for finding in action.get("warnings") or action.get("findings") or []:
-            stdio.print_message(findings.line(finding, str(action.get("name"))), fg="yellow")
-        if fmt == "table":
-            stdio.print_message(f"{action['name']}: version {action['version']}")
-        if not action.get("is_accepted", True):
-            accept = f"pistage action accept {shlex.quote(action['name'])}"
-            stdio.print_message(
-                f"note: this version gets no bound secret until an admin accepts it: {accept}", fg="yellow"
-            )
+        _print_registered(action, fmt)
     if fmt != "table":
         stdio.print_items(put_items, {}, fmt=fmt, name="name")
 
@@ -153,6 +146,17 @@ async def remove_actions(client: Client, *, names: tuple[str, ...], force: bool,
     stdio.print_result({"removed": list(names)}, fmt=fmt)
 
 
+def _print_registered(action: dict[str, Any], fmt: str) -> None:
+    """Print the warnings and the new version of an action that was just registered."""
+    for finding in action.get("warnings") or action.get("findings") or []:
+        stdio.print_message(findings.line(finding, str(action.get("name"))), fg="yellow")
+    if fmt == "table":
+        stdio.print_message(f"{action['name']}: version {action['version']}")
+    if not action.get("is_accepted", True):
+        accept = f"pistage action accept {shlex.quote(action['name'])}"
+        stdio.print_message(f"note: this version gets no bound secret until an admin accepts it: {accept}", fg="yellow")
+
+
 def _confirmed(action: dict[str, Any]) -> str:
     """Print an action's source and ask the user to accept it. Return its SHA-256, or raise PistageError if declined."""
     terminal.echo("".join(map(_visible, action["text"])))
@@ -165,7 +169,7 @@ def _confirmed(action: dict[str, Any]) -> str:
 
 def _visible(char: str) -> str:
     """Escape a control character, which could hide a part of the source."""
-    return char if char.isprintable() or char in "\n\t" else ascii(char)[1:-1]
+    return char if char.isprintable() or char in "\n\t" else ascii(char)[1:-1]  # without the quotes
 
 
 def _declared_name(text: str, file: str) -> str:

@@ -157,6 +157,7 @@ def revoke_tokens(
 
 
 def _describe(made: NewToken) -> None:
+    """Print what a new token grants and when it expires. `made["allows"]` is its effective role, if it has any."""
     where = "all projects" if made["project"] is None else f"project {made['project']}"
     allows = _access(made) if "scope" in made else f"{made['allows'] or 'no role'} in {where}"
     until = timestamps.format_timestamp(made["expires_at"]) if made["expires_at"] else "it is revoked"

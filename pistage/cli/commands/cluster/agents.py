@@ -144,7 +144,7 @@ async def _until_idle(client: Client, agent: Agent, timeout_s: float | None) -> 
         if current is None:
             return
         count = current["used"]["slots"]  # the number of its running tasks
-        if current.get("is_idle", not count):  # if the master omits `is_idle`, an agent without tasks is idle
+        if current.get("is_idle", count == 0):  # if the master omits `is_idle`, an agent without tasks is idle
             return
         work = _tasks(count) if count else "volumes or networks of unfinished tasks"
         if count != printed_count:
@@ -187,7 +187,7 @@ async def resume_agent(client: Client, *, name: str, fmt: str = "table") -> None
 def assign_agent(
     *, name: str, projects: Sequence[str], is_shared: bool, config: Config[ClientConfig], fmt: str = "table"
 ) -> None:
-    if is_shared == bool(projects):  # both are given, or neither
+    if (is_shared and projects) or (not is_shared and not projects):
         raise click.UsageError("give either projects or --shared")
 
     async def assign(client: Client) -> Agent:

@@ -93,9 +93,13 @@ def dev_verb(
 
 
 def _spellings(path: str) -> list[str]:
-    """Return the absolute path without symbolic links, and as typed: on macOS, `/tmp` is a link to `/private/tmp`."""
+    """Return the absolute paths by which steps may refer to a directory: with symbolic links resolved, and as typed.
+
+    For example, `/tmp` on macOS gives `/private/tmp` and `/tmp`. A typed path that contains `..` is left out.
+    """
     typed = expand_home(Path(path)).absolute()
-    return list(dict.fromkeys(str(one) for one in (typed.resolve(), typed) if ".." not in one.parts))
+    spellings = [str(one) for one in (typed.resolve(), typed) if ".." not in one.parts]
+    return list(dict.fromkeys(spellings))  # without duplicates
 
 
 async def _dev(

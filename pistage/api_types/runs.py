@@ -153,7 +153,7 @@ class Attempt(AttemptHead, total=False):
     runtime: str
     images: list[AttemptImage]
     failed_step: str | None  # the id of the step that failed the attempt
-    fence: int
+    fence: int  # the fencing token, which is higher for each later attempt of the task
     assigned_at: str | None
     steps: list[Step]
     services: list[Step]  # request a service's logs as if its id were a step id
@@ -185,7 +185,9 @@ class AwaitedRun(TypedDict):
     pipeline: str
     number: int | None  # None if the run was removed
     date: str | None  # its logical date; None if the run was removed
-    is_replaced: bool  # its scheduled time has a newer run, or a running backfill has still to run that time
+    # This run's result is outdated: there is a newer run for the same scheduled time, or a backfill is going to start
+    # one.
+    is_replaced: bool
 
 
 class Task(TypedDict, total=False):
@@ -210,27 +212,32 @@ class Task(TypedDict, total=False):
     needs: list[str]
     started_at: str | None
     finished_at: str | None
-    phases: list[TaskPhase]  # once finished: consecutive, from the end of its dependencies to `finished_at`
+    # Set once the task has finished. The phases cover the time from the end of its dependencies to `finished_at`.
+    phases: list[TaskPhase]
     attempts: list[Attempt]
     steps: list[PlannedStep]
     outputs: dict[str, Any]  # values that the steps produced for later tasks, by name
     has_more_outputs: bool  # the outputs are too large to return with all other tasks; request this task alone
     leg_of: str | None  # for a matrix job, the task that defines the matrix
-    called_by: str | None  # the call, or the item of a call, that the task is directly within
-    call: str | None  # for a call or an item, the called pipeline; its `needs` include its members
+    # A "call" is a task that runs another pipeline, whose tasks become the call's members. A call may run that pipeline
+    # several times, with different values. Each such repetition is an "item", and is listed as a task too.
+    called_by: str | None  # for a member, the call or item that directly contains this task
+    call: str | None  # for a call or an item, the called pipeline; this task's `needs` then include its members
     matrix: dict[str, Any]  # the values of a matrix job or of an item, by name
     may_fail: bool  # a failure of this task does not fail the run
     approval: Approval | None  # set once approval is requested; the task is pending until the decision
     tests: TestCounts | None  # test results from the last attempt's reports
-    awaited_runs: list[AwaitedRun]  # set once a wait for runs has ended
-    awaited_runs_left_out: int  # how many more there are; request this task alone for them
+    awaited_runs: list[AwaitedRun]  # for a task with `wait`, the runs that it waited for; set once the wait has ended
+    awaited_runs_left_out: int  # how many runs `awaited_runs` omits; request this task alone to get all of them
 
 
 class RetryPreview(TypedDict):
     """What a retry would run besides the requested tasks and their dependents, and what is newer than its plan."""
 
-    also_repeated: list[str]  # succeeded tasks whose volumes, networks, artifacts, deployments or waits are outdated
-    warnings: list[Finding]  # a newer run for the same scheduled time, and newer versions of actions
+    # Tasks that succeeded, but must run again because their volumes, networks, artifacts, deployments or waits are
+    # outdated.
+    also_repeated: list[str]
+    warnings: list[Finding]  # given if the same scheduled time has a newer run, or if an action has a newer version
 
 
 class RunHead(RunCaption, total=False):
@@ -277,7 +284,9 @@ class WithheldWork(TypedDict):
     """A cause for which a remote run skips a task, or some of its steps or matrix jobs."""
 
     task: str
-    need: str  # secret, id_token, provider_token, publish, deployment, wait, agent or task
+    # What the work needs, but an untrusted run may not have: secret, id_token, provider_token, publish, deployment,
+    # wait, agent or task.
+    need: str
     name: str  # of the secret, the environment or the other task; otherwise ""
     is_whole: bool  # the whole task is skipped
 
@@ -295,7 +304,7 @@ class Run(RunHead, total=False):
     # `tree_expired`.
     retry_obstacle: NotRequired[str]
     is_rollback: NotRequired[bool]  # the run repeats the deployment of `retry_of` to roll an environment back
-    stop: NotRequired[OwnedStop]  # of a refused run, while its repository has stopped
+    stop: NotRequired[OwnedStop]  # for a refused run, why its repository is stopped, for as long as that lasts
     withheld: NotRequired[list[WithheldWork]]  # what a remote run skips, because it is untrusted
     applied_index: int
 
@@ -308,7 +317,7 @@ class Why(RunHead, total=False):
     warnings: NotRequired[list[Finding]]
     errors: NotRequired[list[Finding]]
     stop: NotRequired[OwnedStop]
-    contradictions: NotRequired[list[Problem]]  # what reports hold against tasks that succeeded
+    contradictions: NotRequired[list[Problem]]  # for example, failed tests in a task that succeeded
     more: int
     applied_index: int
 

@@ -41,11 +41,11 @@ class ShownSecret(TypedDict, total=False):
     source: str
     approved_by: list[str]
     repositories: list[str]
-    repository_ids: list[str]  # each selects this value in ?repository_id=
+    repository_ids: list[str]  # pass one of these as `?repository_id=` to address this value of the secret
     branches: list[str]  # `branches` and `tags` are patterns
     tags: list[str]
     environments: list[str]
-    environment_ids: list[str]  # each selects this value in ?environment_id=
+    environment_ids: list[str]  # pass one of these as `?environment_id=` to address this value of the secret
     # Which runs can get this value: `environments`, `repositories`, `project` (all), or `no_repository` (in a strict
     # project, only runs without a repository). The other restrictions narrow this.
     reach: str

@@ -24,7 +24,7 @@ class RunOfPipeline(TimedRun, total=False):
     """A recent run of a pipeline, as counted in its statistics."""
 
     is_debugged: bool  # a debug shell was opened in the run, so its result is excluded from statistics
-    has_hits: bool  # the run reused a result, so its duration counts only toward `usual_with_hits_s`
+    has_hits: bool  # a task reused an earlier result, so the run's duration counts only toward `usual_with_hits_s`
 
 
 class PipelineStatistics(Figures, total=False):

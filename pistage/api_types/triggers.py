@@ -26,7 +26,7 @@ class Fire(TypedDict, total=False):
     One record covers a single scheduled time (a "fire"), or several scheduled times that were missed.
     """
 
-    nominal: str
+    nominal: str  # the scheduled time, or the first of several
     until: str | None
     count: int | None
     outcome: str
@@ -50,7 +50,9 @@ class Backfill(_Range, total=False):
     reason: str
     total: int
     succeeded: int
-    failed: int  # includes lost and cancelled runs, but no time that a later run has fixed
+    # Lost and cancelled runs count as failed. A failed run counts as succeeded once a later run for the same scheduled
+    # time has succeeded.
+    failed: int
     running: list[str]  # ids of its runs that are unfinished or have unfinished downstream runs
     last: str | None  # scheduled time of its latest run, in the schedule's time zone
     times: NotRequired[list[str]]  # for a dry run, the occurrences that would run
@@ -63,7 +65,9 @@ class ScheduleDay(TypedDict, total=False):
 
     date: str
     counts: dict[str, int]  # keys: missing, running, succeeded, failed, lost, cancelled, removed or unknown
-    occurrences: int  # how many the date has, including those that `since_creation` omits from `counts`
+    # How often the schedule is due on this date. `counts` may add up to less: with `?since_creation=true`, it omits
+    # the occurrences from before the schedule's creation that have no run.
+    occurrences: int
     run: str | None  # the id of the newest run for that day, which may have been removed
     previous: str  # the start of the time span that the day's occurrences cover
     at: str  # the end of the time span that the day's occurrences cover
@@ -88,8 +92,8 @@ class ScheduledRun(TypedDict, total=False):
 class ScheduleGap(TypedDict, total=False):
     """A period in which a schedule was due to run, but for which it has no successful run."""
 
-    previous: str
-    at: str
+    previous: str  # the start of the period
+    at: str  # the end of the period
     date: str  # the date of the gap's first occurrence
     state: str  # missing, failed, lost or cancelled
 

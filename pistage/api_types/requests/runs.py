@@ -35,7 +35,7 @@ _HoldSeconds = Annotated[int, Meta(ge=0, le=limits.HOLD_MAX_S)]
 class MountBody(Body):
     """A bind mount: a directory or file on the agent's host, and its path in the containers."""
 
-    is_lax = True
+    is_lax = True  # not a field: it lets a request write `read_only` as a string, such as "true"
 
     source: _AbsolutePath
     target: _AbsolutePath

@@ -75,8 +75,9 @@ def keys_as_options(
             return function(*args, flags={key: kwargs.pop(key) for key in fields}, **kwargs)
 
         decorated: Callable[..., Any] = collected
-        for key, field in reversed(fields.items()):
-            note = f" ({owners[key][0]} only)" if len(owners[key]) < len(sections) else ""
+        for key, field in reversed(fields.items()):  # `--help` shows the option that was added last at the top
+            is_in_all_sections = len(owners[key]) >= len(sections)
+            note = "" if is_in_all_sections else f" ({owners[key][0]} only)"
             flag = (renamed or {}).get(key, f"--{key.replace('_', '-')}")
             decorated = _option(flag, key, field, f"{field.description}{note}", kind)(decorated)
         return decorated
@@ -95,9 +96,8 @@ def client_options(
         choose_project(config.settings.project if flags.get("project") else None)
         return function(*args, config=config, **kwargs)
 
-    return config_file_option(
-        keys_as_options("client", renamed=renamed, kind=ConnectionOption)(resolved), ConnectionOption
-    )
+    add_flags = keys_as_options("client", renamed=renamed, kind=ConnectionOption)
+    return config_file_option(add_flags(resolved), kind=ConnectionOption)
 
 
 def local_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -127,6 +127,7 @@ def load_client(file: Path | None, flags: Mapping[str, object], *, has_login: bo
         return config
     from pistage.config.saved_tokens import with_login
 
+    # A saved login overrides a token from the user's own configuration file, but no token from another source.
     return with_login(config, logins_file(), weaker_origin=f"file {user_config_file()}")
 
 
@@ -142,8 +143,9 @@ def logins_file() -> Path:
 
 
 def _option(flag: str, key: str, field: Any, description: str, cls: type[click.Option]) -> Decorator:
+    """Return the option for one configuration key. A boolean key gets two flags, `--NAME` and `--no-NAME`."""
     if field.annotation is bool:
-        return click.option(f"{flag}/--no-{flag[2:]}", key, cls=cls, default=None, help=description)
+        return click.option(f"{flag}/--no-{flag.removeprefix('--')}", key, cls=cls, default=None, help=description)
     choices = typing.get_args(field.annotation) if typing.get_origin(field.annotation) is typing.Literal else ()
     kind = click.Choice(choices) if choices else None
     metavar = None if choices else "VALUE"

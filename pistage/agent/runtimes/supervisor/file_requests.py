@@ -1,4 +1,7 @@
-"""Lists, reads and writes a container's files through a supervisor that accepts requests (attend.c)."""
+"""Lists, reads and writes a container's files by sending requests to the step supervisor in it (attend.c).
+
+The supervisor is the small program that Pistage runs in every container. An "endpoint" opens connections to it.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +52,9 @@ class EndpointTree(ListedTree):
         return self._running("list", *words)
 
     def reading(self, rows: bytes) -> AbstractAsyncContextManager[SupervisorLink]:
-        name = f"{posixpath.dirname(PATH)}/{os.urandom(8).hex()}"
-        return self._running("contents", name, before=b"".join(file_orders(name, rows)))
+        # The `contents` command reads its list of files from a file, so first write `rows` next to the supervisor.
+        list_path = f"{posixpath.dirname(PATH)}/{os.urandom(8).hex()}"
+        return self._running("contents", list_path, before=b"".join(file_orders(list_path, rows)))
 
     async def home(self) -> str:
         self._home = self._home or await self._endpoint.persist(self._fetch_home)
@@ -71,21 +75,21 @@ class EndpointTree(ListedTree):
         while True:
             try:
                 async with aclosing(super().read(files, lengths)) as pieces:
-                    read = 0
+                    received = 0
                     async for piece in pieces:
-                        read += 1
-                        if read > yielded:
-                            yielded = read
+                        received += 1
+                        if received > yielded:
+                            yielded = received
                             yield piece
                 return
             except self._endpoint.broken as gone:
-                await self._endpoint.recover(gone, 2.0)
+                await self._endpoint.recover(gone, 2.0)  # waits before the retry, or raises if the container is lost
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         try:
             with await self._endpoint.persist(self._connect) as link:
                 await write_files(link.carry_out, entries, contents, top=self._top, before=self._owner)
-        except self._endpoint.broken as error:  # `contents` can be read only once
+        except self._endpoint.broken as error:  # the write cannot be retried, because `contents` can be read only once
             raise self._endpoint.lost(error) from None
 
     async def _connect(self) -> SupervisorLink:
@@ -95,6 +99,7 @@ class EndpointTree(ListedTree):
 
     @asynccontextmanager
     async def _running(self, *words: str, before: bytes = b"") -> AsyncIterator[SupervisorLink]:
+        """Send the requests `before`, start the supervisor's command `words`, and yield the link with its output."""
         with await self._connect() as link:
             await link.turn_into(*words, before=before)
             yield link

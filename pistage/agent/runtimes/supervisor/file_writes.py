@@ -22,7 +22,11 @@ _BATCH_BYTES: Final = 4 * limits.MIB
 _BATCH_PARTS: Final = 6_000
 _PING_S: Final = 60.0  # the supervisor exits after five minutes without a request (IDLE_TENTHS in attend.c)
 _HEAD: Final = struct.Struct(">cI").pack  # encodes a frame's header from its type letter and payload length
-_FILE, _APPEND, _MODE = (one.encode() for one in (SupervisorOrder.FILE, SupervisorOrder.APPEND, SupervisorOrder.MODE))
+_FILE: Final = SupervisorOrder.FILE.encode()
+_APPEND: Final = SupervisorOrder.APPEND.encode()
+_MODE: Final = SupervisorOrder.MODE.encode()
+_END_OF_BATCHES: Final = b""  # queued after the last batch
+_KEEP_ALIVE: Final = b""  # a batch without requests, which only shows the supervisor that the agent is still there
 
 
 async def write_files(
@@ -46,17 +50,17 @@ async def write_files(
             await batches.put(batch)
         async for chunk in contents:  # lets the source run its final checks
             assert not chunk, "there are more contents than files"
-        await batches.put(b"")  # marks the end
+        await batches.put(_END_OF_BATCHES)
 
     async def send() -> None:
         while True:
             try:
                 async with asyncio.timeout(_PING_S):
                     batch = await batches.get()
-                    if not batch:
+                    if batch == _END_OF_BATCHES:
                         return
-            except TimeoutError:  # the download is slow, and an empty batch keeps the supervisor waiting
-                batch = b""
+            except TimeoutError:  # the download is slow
+                batch = _KEEP_ALIVE
             await carry_out(batch)
 
     await run_concurrently(encode(), send())
@@ -88,9 +92,9 @@ class _Encoder:
 
     def next_batch(self, chunks: Sequence[bytes | bytearray]) -> bytes:
         """Take more contents, and return the next requests, or nothing after the last one."""
-        self._chunks += (
-            memoryview(chunk)[at : at + _BATCH_BYTES] for chunk in chunks for at in range(0, len(chunk), _BATCH_BYTES)
-        )
+        for chunk in chunks:
+            for at in range(0, len(chunk), _BATCH_BYTES):
+                self._chunks.append(memoryview(chunk)[at : at + _BATCH_BYTES])
         self.unused_bytes += sum(map(len, chunks))
         next(self._progress, None)
         batch = b"".join(self._parts)
@@ -100,30 +104,9 @@ class _Encoder:
     def _encode(self, entries: Sequence[BundleEntry], top: str) -> Iterator[None]:
         """Append requests to the batch. Pause whenever it is full or the contents run out."""
         parts = self._parts
-        chunk = memoryview(b"")
-        at = 0
         for entry in entries:
             if entry.kind is FileKind.FILE:
-                path = f"{top}/{entry.path}\0".encode("utf-8", "surrogateescape")
-                if path.count(0) > 1:
-                    raise ExecutionError(FailureClass.FAILURE, "a path has a zero byte")
-                parts.append(_HEAD(_FILE, len(path)) + path)
-                left = entry.size
-                while left:
-                    if at == len(chunk):
-                        if not self._chunks:
-                            yield
-                            assert self._chunks, "a file has no contents"
-                        chunk = self._chunks.popleft()
-                        at = 0
-                    piece = chunk[at : at + left]
-                    size = len(piece)
-                    parts += (_HEAD(_APPEND, size), piece)
-                    at += size
-                    left -= size
-                    self.unused_bytes -= size
-                mode = b"%b%d\0%d\0%d\0" % (path, entry.mode, *_time_of(entry))  # PATH MODE SECONDS NANOSECONDS
-                parts.append(_HEAD(_MODE, len(mode)) + mode)
+                yield from self._encode_file(entry, top)
             elif entry.kind is FileKind.DIRECTORY:
                 parts.append(order(SupervisorOrder.DIRECTORY, f"{top}/{entry.path}"))
             else:
@@ -138,6 +121,30 @@ class _Encoder:
                 if len(parts) >= _BATCH_PARTS:
                     yield
 
+    def _encode_file(self, entry: BundleEntry, top: str) -> Iterator[None]:
+        """Append the requests that write one regular file. Pause whenever the contents run out."""
+        parts = self._parts
+        path = f"{top}/{entry.path}\0".encode("utf-8", "surrogateescape")
+        if path.count(0) > 1:  # more NUL bytes than the one that ends the path
+            raise ExecutionError(FailureClass.FAILURE, "a path has a zero byte")
+        parts.append(_HEAD(_FILE, len(path)) + path)
+        left = entry.size
+        while left:
+            if not self._chunks:
+                yield
+                assert self._chunks, "a file has no contents"
+            piece = self._chunks.popleft()
+            if len(piece) > left:  # the rest of this chunk belongs to the following files
+                self._chunks.appendleft(piece[left:])
+                piece = piece[:left]
+            size = len(piece)
+            parts += (_HEAD(_APPEND, size), piece)
+            left -= size
+            self.unused_bytes -= size
+        mode = b"%b%d\0%d\0%d\0" % (path, entry.mode, *_time_of(entry))  # PATH MODE SECONDS NANOSECONDS
+        parts.append(_HEAD(_MODE, len(mode)) + mode)
+
 
 def _time_of(entry: BundleEntry) -> tuple[int, int]:
+    """Return the modification time as seconds and nanoseconds. A time before 1970 becomes 0."""
     return divmod(entry.mtime_ns, 1_000_000_000) if entry.mtime_ns > 0 else (0, 0)

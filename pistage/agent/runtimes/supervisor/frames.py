@@ -2,6 +2,13 @@
 
 A frame consists of a type letter, a length and a payload. Containers outlive the agent that created them, so the
 meaning of a letter must never change.
+
+The supervisor is a small C program that runs the commands of steps. It saves each command's output in "spool" files,
+and the "runner" is its process that writes them. It accepts requests in three modes:
+
+- `attend` executes requests from its stdin.
+- `obey` executes a single request from its stdin.
+- `keep` is process 1 of a container in the oci runtime, and executes the requests of each connection to its socket.
 """
 
 from __future__ import annotations
@@ -19,21 +26,27 @@ _ANSWER_BYTES_MAX: Final = 65_536
 
 
 class SupervisorOrder(StrEnum):
-    """The type of a request to the supervisor ("order" in identifiers). The comments list each one's arguments."""
+    """The type of a request to the supervisor ("order" in identifiers).
+
+    The comments list each request's arguments in capitals, where `…` means any number of them. KEY is a command's id.
+    """
 
     PING = "P"  # responds with CLOCK once all earlier requests have been executed
     LEASE = "L"  # UNTIL: commands may run until this time on the node's clock
     KILL = "K"  # terminate the pod and all its commands
-    DIRECTORIES = "I"  # OWNER DIRECTORY… -- OWN…: create directories, like the supervisor's `init` command
+    # OWNER DIRECTORY… -- OWN…: create two lists of directories for the user OWNER; container.c has the rules for each.
+    DIRECTORIES = "I"
     USER = "U"  # USER: execute the following requests as this user
-    START = "S"  # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start a command at most once
+    # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start the command line WORD… at most once. It runs in DIRECTORY,
+    # with COUNT variables and the file INPUT as its stdin. NONCE is repeated in the marker that ends its output.
+    START = "S"
     EXEC = "E"  # only in `obey` mode: takes the arguments of START, and continues like the supervisor's `run` command
     RUN = "R"  # only in the supervisor's `keep` mode: START followed by WATCH
     # Only in `keep` mode. Takes KEY, and responds with `BEGUN`, then with single bytes that signal new output until the
     # runner exits.
     WATCH = "Z"
-    FOLLOW = "F"  # KEY OFFSET OFFSET: stream a command's output
-    SIGNAL = "T"  # SIGNAL KEY, as for `tell`
+    FOLLOW = "F"  # KEY OFFSET OFFSET: stream a command's stdout and stderr from these offsets
+    SIGNAL = "T"  # SIGNAL KEY: send the signal TERM or KILL to every process of a command
     VERB = "V"  # VERB WORD…: switch to the `list`, `contents` or `who` command
     OWNER = "O"  # USER: give the following files to this user; the supervisors of version 0.4 lack it
     DIRECTORY = "D"  # PATH

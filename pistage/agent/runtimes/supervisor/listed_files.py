@@ -46,7 +46,9 @@ _ROW: Final = re.compile(
     r"([^\0]*+)\0(?(2)([^\0]*+)\0)|(.+)",
     re.DOTALL,
 )
-_PATH_GROUP: Final = 6  # this and the next are indexes into the groups of `_ROW`
+# Indexes into the groups of `_ROW`.
+_MODE_GROUP: Final = 0
+_PATH_GROUP: Final = 6
 _REST_GROUP: Final = 8
 _Row = tuple[str, tuple[str, ...]]  # a relative path, and the groups of its record
 _BATCH_BYTES: Final = 256 * limits.KIB  # a listing is parsed on a thread, in parts of this size
@@ -127,7 +129,7 @@ class ListedTree(ABC):
         async with aclosing(self._listed("all", selection.roots, selection)) as listed:
             async for rows in listed:
                 entries += await run_in_thread(_entries_in, rows)
-                others += [path for path, groups in rows if _kind_of(mode=groups[0]) is None]
+                others += [path for path, groups in rows if _kind_of(groups[_MODE_GROUP]) is None]
                 refuse_too_many(len(entries))
         await run_in_thread(partial(entries.sort, key=lambda entry: path_sort_key(entry.path)))
         return FoundFiles(entries=entries, others=sorted(others))
@@ -264,14 +266,22 @@ def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
 
 
 def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
-    """Return the lines that `fingerprint_of` hashes for these files, without converting their numbers."""
+    """Return one line for each regular file and link. A hash of these lines shows whether any file has changed.
+
+    The lines must equal those that `fingerprint_of` builds from entries. A link's line has its path and target. A
+    file's line has its path, permissions, size, mtime and ctime, in the hexadecimal form of the listing.
+    """
     lines = []
     for path, (mode, is_link, size, seconds, nanoseconds, inode, _, target, _) in rows:
         if is_link:
             lines.append(f"{path}\0\0{target}")
         elif mode[0] == "8":  # S_IFREG in hexadecimal: a regular file
-            change_time = f" {inode.split(',', 3)[-1]}" if inode else ""  # what follows INODE,USER,GROUP
-            lines.append(f"{path}\0{mode[1:]} {size} {seconds} {nanoseconds}{change_time}")
+            permissions = mode[1:]
+            change_time = ""
+            if inode:
+                _number, _user, _group, ctime = inode.split(",", 3)
+                change_time = f" {ctime}"
+            lines.append(f"{path}\0{permissions} {size} {seconds} {nanoseconds}{change_time}")
     return lines
 
 

@@ -19,6 +19,7 @@ def forward_argv(program: str, routes: Iterable[tuple[ServicePort, str]]) -> tup
     numbers = []
     for port, address in routes:
         if address:
+            # `forward` takes three numbers for each route, and expects the IPv4 address as one integer.
             numbers += [port.local, int(IPv4Address(address)), port.target]
     return (program, "forward", *map(str, numbers)) if numbers else ()
 

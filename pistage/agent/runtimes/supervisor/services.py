@@ -100,13 +100,8 @@ class SupervisedService(ABC):
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):
                 if check is not None:
-                    if image.health and not check.command:  # use the image's own HEALTHCHECK
-                        kind, *test = image.health.test
-                    else:
-                        kind = "CMD-SHELL"
-                        test = [check.command]
-                    words = ["/bin/sh", "-c", *test] if kind == "CMD-SHELL" else test
-                    await self._wait_until_healthy(check, words, image.health.start_period_s if image.health else 0)
+                    start_period_s = image.health.start_period_s if image.health else 0
+                    await self._wait_until_healthy(check, _check_argv(check, image), start_period_s)
                 else:
                     await self._refuse_if_ended()
         except TimeoutError:
@@ -119,7 +114,8 @@ class SupervisedService(ABC):
         `check.retries` times. The image's own HEALTHCHECK has no such limit. As in Docker, failures during the first
         `start_period_s` seconds do not count.
         """
-        uncounted = int(start_period_s / check.interval_s) if check.interval_s else 0
+        checks_in_start_period = int(start_period_s / check.interval_s) if check.interval_s else 0
+        failures_max = checks_in_start_period + max(1, check.retries)
         codes: asyncio.Queue[int] = asyncio.Queue(1)  # results are consumed one at a time
 
         async def run_check() -> None:
@@ -129,9 +125,10 @@ class SupervisedService(ABC):
             await codes.put(code)
 
         failures = 0
-        is_own_check = not check.command  # the image's HEALTHCHECK
+        is_image_check = not check.command
+        # A check that hangs does not count as a failure. It keeps running in `checks` while the next one starts.
         async with AsyncExitStack() as checks:
-            while is_own_check or failures < uncounted + max(1, check.retries):
+            while is_image_check or failures < failures_max:
                 await asyncio.sleep(check.interval_s)
                 await checks.enter_async_context(running(run_check()))
                 with suppress(TimeoutError):
@@ -160,3 +157,11 @@ class SupervisedService(ABC):
             return None
         memory = ", killed for using too much memory" if ended.is_oom else ""
         return service_failure(self._service, f"ended with exit code {ended.code}{memory}", output)
+
+
+def _check_argv(check: HealthCheck, image: ImageConfiguration) -> list[str]:
+    """Return the command line of a health check. A `check` without a command uses the image's own HEALTHCHECK."""
+    if image.health and not check.command:
+        kind, *test = image.health.test  # for example, ["CMD", "pg_isready"] or ["CMD-SHELL", "pg_isready -q"]
+        return ["/bin/sh", "-c", *test] if kind == "CMD-SHELL" else test
+    return ["/bin/sh", "-c", check.command]

@@ -16,7 +16,9 @@ from pistage.wire import ShellTerminal
 from pistage.wire.shells import DATA_BYTES_MAX, ShellAnswer, ShellFrame, unpack_shell_frame
 
 _HEAD: Final = struct.Struct(">cI")  # a message's type letter and the length of its data
-_START: Final = b"S"  # DIRECTORY TERMINAL ROWS COLUMNS COUNT VARIABLE… WORD…, each NUL-terminated
+#: The message that starts the shell. Its data is a list of NUL-terminated strings: the working directory, "terminal" or
+#: "" for none, the rows, the columns, the number of variables, the variables, and the words of the command line.
+_START: Final = b"S"
 _ERROR_CHARS_MAX: Final = 300
 
 

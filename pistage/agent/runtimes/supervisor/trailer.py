@@ -1,6 +1,7 @@
 """Finds a command's exit code in its output, where the step supervisor appends a marker ("trailer").
 
-The marker is needed in a container that runs several commands.
+The marker is needed in a container that runs several commands. It contains a "nonce", a random-looking string that the
+step is not told, so that ordinary output is not mistaken for the marker.
 """
 
 from __future__ import annotations
@@ -119,11 +120,9 @@ class TrailerScanner:
                 self._held = b""
                 return text[:at]
             at = text.find(self._mark, at + 1)
-        # No trailer is complete. Withhold a marker whose status may still be arriving, or else a partial marker.
-        at = text.rfind(self._mark, max(0, len(text) - len(self._mark) - _STATUS_BYTES_MAX))
-        keep = at if at >= 0 else self._partial_mark_at(text)
-        self._held = text[keep:]
-        return text[:keep]
+        held_from = self._incomplete_trailer_at(text)
+        self._held = text[held_from:]
+        return text[:held_from]
 
     def rest(self) -> bytes:
         """Return and clear the bytes that were withheld because they might have started the exit status marker.
@@ -133,14 +132,25 @@ class TrailerScanner:
         held, self._held = self._held, b""
         return held
 
+    def _incomplete_trailer_at(self, text: bytes) -> int:
+        """Return the offset of a trailer that the next chunk may complete, or the length of `text` if there is none.
+
+        That is either a whole marker whose status is still arriving, or the first part of a marker.
+        """
+        trailer_bytes_max = len(self._mark) + _STATUS_BYTES_MAX
+        at = text.rfind(self._mark, max(0, len(text) - trailer_bytes_max))
+        return at if at >= 0 else self._partial_mark_at(text)
+
     def _partial_mark_at(self, text: bytes) -> int:
         """Return the offset from which the end of `text` could be the start of the marker that ends a command's output.
 
         Return the length of `text` if no partial marker is there.
         """
-        at = text.find(self._mark[:1], max(0, len(text) - len(self._mark) + 1))
+        first_byte = self._mark[:1]
+        partial_bytes_max = len(self._mark) - 1
+        at = text.find(first_byte, max(0, len(text) - partial_bytes_max))
         while at >= 0:
             if self._mark.startswith(text[at:]):
                 return at
-            at = text.find(self._mark[:1], at + 1)
+            at = text.find(first_byte, at + 1)
         return len(text)

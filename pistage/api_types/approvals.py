@@ -39,8 +39,10 @@ class Approval(TypedDict, total=False):
     decided_by: str | None
     comment: str
     inputs: dict[str, str]  # the inputs that the approver supplied
-    unknown_starter: str  # why it is not fully known who started the run; "" if that is known or does not matter
-    shortage: str  # that too few users can approve at present, with the remedy; "" if there are enough
+    # A message that says why Pistage cannot be sure who started the run. It is "" if the starter is known, or if this
+    # approval does not depend on the starter.
+    unknown_starter: str
+    shortage: str  # a message that too few users can approve at present, with the remedy; "" if there are enough
     explanation: NotRequired[WhoCanApprove]  # only while the approval waits
     first_approver: str | None  # the first of two approvers; two are needed if it is unknown who started the run
 

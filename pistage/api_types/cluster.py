@@ -31,7 +31,8 @@ class ClusterAnswer(TypedDict, total=False):
     disk_free_bytes: int
     disk_usage: NotRequired[DiskUsage | None]  # with ?disk=1, for cluster administrators; null until it is measured
     runs_to_compact: NotRequired[int]  # finished runs that wait for history compaction; present with `disk_usage`
-    # By worker that runs on this master: repositories, statuses, notifications, archive, traces or vault.
+    # The failing destinations of each background worker on this master. The keys name the workers: repositories,
+    # statuses, notifications, archive, traces or vault.
     outgoing: NotRequired[dict[str, list[FailingDestination]]]  # present with `disk_usage`
     backup_at: NotRequired[str | None]  # when the last complete backup ended; present with `disk_usage`
     restore: UnconfirmedRestore | None

@@ -24,11 +24,13 @@ class Deployment(TypedDict, total=False):
     repository: str | None
     ref: str | None
     commit: str | None
-    started_by: str  # the pusher, if the Git provider reported one; else the closed pull request or the run's owner
+    # Who pushed the commit, if the Git provider reported that. Otherwise this names the pull request whose closing
+    # started the run, or else the run's owner.
+    started_by: str
     approved_by: str | None
     is_good: bool  # it has succeeded, and its tests have passed
     is_rollback: bool
-    is_retirement: bool  # its task has `retires`
+    is_retirement: bool  # its task has the key `retires`, so it removes the environment
     created_at: str  # when the run was created
     begun_at: str | None  # when the deployment acquired the environment's lock
     finished_at: str | None
@@ -63,12 +65,14 @@ class Environment(TypedDict, total=False):
     """A deployment target, such as staging or production, with its rule and current deployment."""
 
     name: str
-    scope: str  # the repository that owns it; "" if the project shares it, "(submitted)" if no repository has used it
+    # The name of the repository that owns the environment. It is "" if the whole project shares the environment, and
+    # "(submitted)" if no repository has used the environment.
+    scope: str
     rule: DeploymentRule | None
     approved_by: list[str]  # one of these must approve each deployment
     freeze: Freeze | None
-    pauses: list[EnvironmentPause]  # empty if it is open
-    is_retired: bool  # `current` has removed it
+    pauses: list[EnvironmentPause]  # empty if deployments may proceed
+    is_retired: bool  # the `current` deployment has removed the environment
     current: Deployment | None  # the most recently started deployment, regardless of its result
     last_success: Deployment | None
     url: str  # the output `environment_url` of `last_success`, or ""
@@ -81,8 +85,10 @@ class ShownEnvironment(Environment, total=False):
     history: list[Deployment]  # ordered by run, newest first
     rollback_to: Deployment | None  # the deployment that a rollback would repeat
     rollback_choices: list[Deployment]  # instead of `rollback_to`, if several repositories or tasks deploy there
-    removed_repositories: list[str]  # the rule names them, but does not apply to a new repository of the same name
-    warnings: list[Finding]  # about unknown approvers or a weaker rule, in the response to a change of the rule
+    # Repositories that the rule names, but that were removed. A new repository with the same name does not match.
+    removed_repositories: list[str]
+    # Only in the response to a change of the rule: warnings that an approver is unknown, or that the rule got weaker.
+    warnings: list[Finding]
 
 
 class DeployedCommit(TypedDict, total=False):
@@ -102,5 +108,5 @@ class DeploymentChanges(TypedDict, total=False):
     commits: list[DeployedCommit]  # newest first
     has_more: bool
     is_retirement: bool  # if true, there are no commits
-    dropped: list[DeployedCommit]  # up to 50 deployed commits that it lacks; empty for a rollback
+    dropped: list[DeployedCommit]  # up to 50 deployed commits that the new deployment lacks; empty for a rollback
     problem: str  # why the commits could not be determined; "" on success

@@ -30,7 +30,7 @@ class Turn(TypedDict, total=False):
 
     place: int
     count: int
-    behind: str | None
+    behind: str | None  # the user who has the most tasks ahead of this task
 
 
 class Advice(TypedDict):
@@ -51,7 +51,7 @@ class Waiting(TypedDict, total=False):
 
     since: str
     until: str | None
-    holds: list[str]
+    holds: list[str]  # sentences that say what holds the task back
     turn: Turn | None
     is_placeable: bool
     agents: list[AgentRefusal]  # agents that accept tasks of this project
@@ -78,7 +78,7 @@ class Cancellation(TypedDict, total=False):
     at: str
     by: str | None
     reason: str
-    of: str
+    of: str  # what was cancelled: "task" or "run"
 
 
 class AttemptHead(TypedDict, total=False):
@@ -88,7 +88,7 @@ class AttemptHead(TypedDict, total=False):
     agent_id: str
     agent_name: str | None
     is_returned: bool  # the agent returned the task before any step started, so no retry was used
-    is_not_yet: bool  # the task has `wait.every`, and this probe exited with 75
+    is_not_yet: bool  # the task polls with `wait.every`, and this attempt exited with 75, which means "try again later"
     state: str
     failure: str | None
     exit_code: int | None
@@ -152,8 +152,10 @@ class ExplainedTask(TypedDict, total=False):
     kept_from: str | None
     reuse: TaskReuse | None
     retry_limits: dict[str, int]
-    called_by: str | None  # the call, or the item of a call, that the task is directly within
-    needs: list[NeededTask]  # those in the task's own pipeline
+    # A task with `call` runs another pipeline, possibly once for each item of a list. For a task of that other
+    # pipeline, this names the calling task or the item.
+    called_by: str | None
+    needs: list[NeededTask]  # only the dependencies in the task's own pipeline
     waiting: Waiting | None
     approval: Approval | None
     running: Running | None

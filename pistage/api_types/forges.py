@@ -27,12 +27,12 @@ class ListedForge(TypedDict, total=False):
     token_expires_at: str | None  # None if the provider reports no expiry
     clone_token_expires_at: str | None
     problems: list[SetupProblem]  # a changed address, tokens that expire soon, and patterns that are not followed
-    warnings: list[str]  # the same as sentences
-    install_url: str | None  # where an App that Pistage created gets access to repositories
+    warnings: list[str]  # `problems`, written as sentences
+    install_url: str | None  # for a GitHub App that Pistage created: the page that gives the App access to repositories
     authority: str  # the provider's CA certificate; "" for the system's
-    client_id: str | None  # of the OAuth application for logins
-    groups: dict[str, str]  # the roles of those who log in with the provider
-    followed: list[str]  # patterns whose new repositories are added
+    client_id: str | None  # the id of the OAuth application for logins
+    groups: dict[str, str]  # for each organization or team, the role that its members get when they log in
+    followed: list[str]  # patterns of repository paths; a new repository that matches is added automatically
     repositories: int
     owner: str
     at: str

@@ -85,17 +85,22 @@ class RepositoryState(TypedDict, total=False):
     forge: str
     path: str  # at the Git provider
     poll_s: float | None  # how often it is polled at present; None if the masters rely on its webhook
-    webhook: str | None  # unconfirmed, confirmed, missed or due; None if the repository is meant to be polled
-    forks: str
+    # The webhook's state, or None if the repository is meant to be polled: `unconfirmed` until a delivery arrives, then
+    # `confirmed`; `missed` if a poll found a push that was not delivered; `due` if the webhook must be created again.
+    webhook: str | None
+    forks: str  # what to do with pull requests from forks: approve, run or ignore
     # Patterns of the branches whose runs are untrusted; a strict project adds the branches of Dependabot and Renovate.
     untrusted_branches: list[str]
     # Git provider logins whose runs are untrusted; a strict project adds Dependabot and Renovate.
     untrusted_authors: list[str]
-    token_write: list[str]  # the permissions with which provider tokens may write
-    token_branches: list[str]  # patterns of the refs whose tokens may write
-    token_tags: list[str]
-    reuse_merged: bool  # the default branch accepts results of merged pull requests
-    waive_second_approval: bool  # one approver suffices even if a starter is unknown, unless the project is strict
+    # A run can get a token for the Git provider's API. These three fields limit its write access.
+    token_write: list[str]  # the permissions that may have write access, such as `contents`
+    token_branches: list[str]  # patterns of the branches whose runs may get write access
+    token_tags: list[str]  # patterns of the tags whose runs may get write access
+    reuse_merged: bool  # runs of the default branch may reuse task results of merged pull requests
+    # An approval normally needs two approvers if it is unknown who started the run. If this is true, one approver is
+    # enough, except in a strict project.
+    waive_second_approval: bool
     comments: bool  # each pull request gets one comment with its results
     owner: str
     # Why the repository is stopped (its owner lost access), and how to take it over; "" if it is not stopped.
@@ -106,8 +111,8 @@ class RepositoryState(TypedDict, total=False):
     has_pipelines: bool  # False also while the default branch has not been read
     was_read: bool  # the repository was read successfully at least once
     problem: str  # why the last attempt to read it failed
-    problems: list[SetupProblem]  # of its webhook, and of the connection to its Git provider
-    warnings: list[str]  # the same as sentences
+    problems: list[SetupProblem]  # problems with its webhook, or with the connection to its Git provider
+    warnings: list[str]  # `problems`, written as sentences
     forge_id: str  # the repository's id at the Git provider; "" until the provider reports it
     suspended: list[SuspendedBinding]
     suspended_branches: list[SuspendedBranch]

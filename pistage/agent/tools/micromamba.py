@@ -62,18 +62,24 @@ async def fetch_micromamba(build: MicromambaBuild, directory: Path, channel: str
     from micromamba's releases on GitHub.
     """
     file = directory / f"micromamba-{build.platform}"
-    is_mirror = "://" in channel
-    name = f"{build.platform}/micromamba-{_RELEASE}.tar.bz2" if is_mirror else f"{_RELEASES_URL}/{_RELEASE}/{file.name}"
     if program := await run_in_thread(_load, build, file):
         return program
+    is_mirror = "://" in channel
+    if is_mirror:
+        name = f"{build.platform}/micromamba-{_RELEASE}.tar.bz2"
+        url = f"{channel}/{name}"
+        expected_sha256 = build.package_sha256
+    else:
+        name = url = f"{_RELEASES_URL}/{_RELEASE}/{file.name}"
+        expected_sha256 = build.program_sha256
     try:
-        content = await _download(f"{channel}/{name}" if is_mirror else name, ca_bundle)
+        content = await _download(url, ca_bundle)
     except aiohttp.ClientResponseError as error:
         problem = f"HTTP status {error.status}"
     except (aiohttp.ClientError, OSError, ValueError) as error:
         problem = str(error) or type(error).__name__
     else:
-        if hashlib.sha256(content).hexdigest() == (build.package_sha256 if is_mirror else build.program_sha256):
+        if hashlib.sha256(content).hexdigest() == expected_sha256:
             program = await run_in_thread(_unpack, content) if is_mirror else content
             with suppress(OSError):  # `_load` ignores an incomplete copy
                 await run_in_thread(file.write_bytes, program)

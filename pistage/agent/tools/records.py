@@ -1,8 +1,11 @@
-"""What conda records about the packages of one environment, and which of their files a named tool adds to a step.
+"""Reads conda's records of the packages in one environment, and decides which of their programs a step gets.
 
-A package is named if the pipeline lists it in `tools`. All others are dependencies, whose programs a step does not get.
-A package extends another if it has to be in the same environment, as a Python module does with Python. The path
-patterns below match files relative to the environment's root.
+A package is "named" if the pipeline lists it in `tools`. A step gets the programs of named packages only, not those of
+their dependencies.
+
+A package "extends" another if both must be installed in the same environment. For example, `numpy` extends `python`.
+
+The path patterns below match files relative to the environment's root.
 """
 
 from __future__ import annotations
@@ -14,18 +17,20 @@ from typing import Final
 from pistage.value import Frozen
 
 PYTHON: Final = "python"
-#: The packages that replace an image's language, which must never happen unless they are named.
+#: The packages of programming languages. A step must keep its image's version of a language unless the pipeline names
+#: that language.
 LANGUAGES: Final = frozenset({PYTHON, "nodejs", "openjdk", "ruby", "go", "rust", "perl", "php", "r-base"})
 #: Packages whose installers, pip and npm, add programs to the environment's `bin`.
 _WITH_INSTALLERS: Final = frozenset({PYTHON, "nodejs"})
-#: The language of each of these packages. A tool that needs one uses the step's own, if that is new enough.
+#: A tool that depends on Node.js or Java uses the step's `node` or `java`, if that version is new enough.
 _BORROWED: Final = {"nodejs": "node", "openjdk": "java"}
 _JAVA: Final = "openjdk"
 _PROGRAM: Final = re.compile(r"bin/([^./][^/]*)")
 _ACTIVATION: Final = re.compile(r"etc/conda/activate\.d/([^/]+\.sh)")
 _PYTHON_MODULE: Final = re.compile(r"lib/python[^/]*/site-packages/.+")
 _SHARED_LIBRARY: Final = re.compile(r"lib/(lib[^/]+\.so(?:\.[^/]+)?)")
-#: Where a package may look for its extensions, such as lib/perl5. Unrelated packages share the excluded directories.
+#: Captures a directory in which a package may look for its extensions, such as lib/perl5. Directories that unrelated
+#: packages share, such as share/man, do not match.
 _OWN_DIRECTORY: Final = re.compile(
     r"((?:lib|libexec|share)/(?!(?:aclocal|applications|bash-completion|cmake|doc|fish|gir-1.0|girepository-1.0|icons"
     r"|info|licenses|locale|man|node_modules|pkgconfig|zsh)/)[^/]+)/.+"
@@ -58,10 +63,13 @@ class PackageRecord(Frozen):
 
 
 class ToolFacts(Frozen):
-    """What decides whether a tool gets an environment of its own. With the defaults, it always does."""
+    """The facts that decide whether a tool must share an environment with other packages.
+
+    A tool whose facts all have their default values is "plain", and always gets an environment of its own.
+    """
 
     is_library: bool = False  # it has no programs, or has modules for Python
-    extends: tuple[str, ...] = ()  # the packages into which it belongs; for a library, only languages
+    extends: tuple[str, ...] = ()  # the packages that it extends; for a library, these are always languages
     shared_libraries: tuple[str, ...] = ()  # its files in `lib`
     has_headers: bool = False
     reads_headers: bool = False  # a C compiler or pkg-config, which search only their own environment
@@ -90,7 +98,8 @@ class InstalledPackages:
             return ToolFacts(is_library=True, extends=(PYTHON,), shared_libraries=shared)
         extended = self._extended_by(record)
         if not self.programs_of(package):
-            # A library belongs to the languages to whose directories it adds files, or else to those that it mentions.
+            # It is a library. If it adds files to a language's directories, it extends that language. Otherwise it
+            # extends the languages that it depends on or constrains.
             related = [*record.needs, *map(_package_in, record.constrains or ())]
             languages = LANGUAGES.intersection(extended) or LANGUAGES.intersection(related)
             return ToolFacts(is_library=True, extends=tuple(sorted(languages)), shared_libraries=shared)
@@ -142,7 +151,10 @@ class InstalledPackages:
                 yield from ("dependency", program)
 
     def _extended_by(self, record: PackageRecord) -> list[str]:
-        """Return the direct dependencies to whose own directories a package adds files, as a Perl module does."""
+        """Return the direct dependencies that a package extends, judging by the directories that they share.
+
+        For example, a Perl module extends `perl`, because both have files in lib/perl5.
+        """
         parts = {one.name for one in self._parts_of(record.name)}
         directories = self._directories_of(record.name)
         others = [name for name in record.needs if name in self and name not in parts]
@@ -157,9 +169,11 @@ class InstalledPackages:
             yield from filter(None, map(pattern.fullmatch, part.files))
 
     def _parts_of(self, package: str) -> list[PackageRecord]:
-        """Return a package and its dependencies of the same version, into which conda-forge splits one project.
+        """Return the package, and the dependencies that belong to the same project.
 
-        A package without files, such as `c-compiler`, stands for all its dependencies except languages.
+        Conda-forge splits some projects into several packages. Such a part is recognized by having the same version as
+        `package`. A metapackage, such as `c-compiler`, has no files itself. All of its dependencies count as its parts,
+        except languages.
         """
         record = self._records[package]
         parts = [record]
@@ -188,13 +202,14 @@ def _version_of(bound: re.Match[str] | None) -> tuple[int, int]:
 
 
 def _language_of(record: PackageRecord, engine: str) -> str:
-    """Return the language that runs a package, and the oldest version of it that will do: `node 18 12` for 18.12.
+    """Return the language that a package runs on and its minimum version, such as "node 18 12" for Node.js 18.12.
 
     Return "" if the package needs neither Node.js nor Java. `engine` is the range from its package.json, or "".
     """
     for package, language in _BORROWED.items():
         if package in record.needs:
-            # Prefer `engine`, because conda-forge's `ranges` include the version with which it built the package.
+            # Prefer `engine`. Conda-forge's ranges may be too strict, because they include the version of the language
+            # with which the package was built.
             ranges = [one.removeprefix(package) for one in record.depends if _package_in(one) == package]
             major, minor = oldest_version(engine) if engine else max(map(oldest_version, ranges))
             return f"{language} {major} {minor}"

@@ -37,8 +37,8 @@ def with_cluster_actions(config: Config[ClientConfig], here: Catalogue) -> Catal
         return here
     cluster = _Cluster(found, config.settings.project)
     return Catalogue(
-        lambda name: cluster.action(name) or here(name),
-        lambda: {*here.names(), *cluster.names()},
+        look_up=lambda name: cluster.action(name) or here(name),
+        names=lambda: {*here.names(), *cluster.names()},
         knows_acceptance=False,
     )
 
@@ -55,7 +55,11 @@ def approver_warnings(config: Config[ClientConfig], approvers: Sequence[str]) ->
 
 
 class _Cluster:
-    """Fetches `what` from a cluster. After the first failed request, it behaves as if the cluster had none."""
+    """Fetches actions, or warnings about approvers, from a cluster.
+
+    The first failed request prints a warning, in which `what` ("actions" or "approvers") names what was asked for.
+    After that, no request is sent and every result is empty.
+    """
 
     def __init__(self, target: Target, project: str | None, what: str = "actions") -> None:
         self._target = target

@@ -52,14 +52,12 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     first = await client.fetch_cluster()
     urls = {master["id"]: master["url"] for master in first["masters"] if master.get("url")}
     answers = _fetch_all(client, urls, with_disk_usage=with_disk_usage)
-    # If the master that just answered is unreachable at its own URL, the masters are behind a proxy. That master is
-    # then asked to collect each one's report, which it returns as `own`. `node` is the id of a report's author.
-    if isinstance(answers.get(first["node"]), PistageError):
+    # If the master that just answered is unreachable at its own URL, the masters are behind a proxy.
+    is_behind_proxy = isinstance(answers.get(first["node"]), PistageError)
+    if is_behind_proxy:
         first = await client.fetch_cluster(asks_each=True, with_disk_usage=with_disk_usage)
-        answers |= {one["id"]: one["own"] | {"node": one["id"]} for one in first["masters"] if one.get("own")}
-    # Prefer the report of the master that `first` names as leader, if it responded and still considers itself leader.
-    leader = answers.get(first["leader"] or "")
-    view = leader if isinstance(leader, dict) and leader["node"] == leader.get("leader") else first
+        answers |= _relayed_reports(first)
+    view = _leader_view(first, answers)
     furthest_index = max([_applied(view), *map(_applied, answers.values())])
     masters = [_master(one, answers.get(one["id"]), furthest_index) for one in view["masters"]]
     voters = [master for master in masters if master["is_voter"]]
@@ -71,6 +69,26 @@ async def fetch_group_status(client: Client, *, with_disk_usage: bool = False) -
     # `may_fail` is the number of live voters beyond a quorum. If it is negative, that many voters must come back.
     quorum = len(voters) // 2 + 1
     return status | {"voters": len(voters), "may_fail": alive - quorum, "masters": masters}
+
+
+def _relayed_reports(report: Cluster) -> dict[str, Cluster]:
+    """Return the reports that one master has collected from all masters for `asks_each`, by master id."""
+    reports = {}
+    for master in report["masters"]:
+        if own_report := master.get("own"):
+            reports[master["id"]] = own_report | {"node": master["id"]}
+    return reports
+
+
+def _leader_view(first: Cluster, answers: Mapping[str, Cluster | PistageError]) -> Cluster:
+    """Return the report of the master that `first` names as leader.
+
+    Fall back to `first` if there is no leader, if the leader did not respond, or if it is no longer the leader.
+    """
+    leader = answers.get(first["leader"] or "")
+    if isinstance(leader, dict) and leader["node"] == leader.get("leader"):
+        return leader
+    return first
 
 
 def _master(member: Mapping[str, Any], own_report: Cluster | PistageError | None, furthest: int) -> dict[str, Any]:
@@ -252,8 +270,10 @@ def clock(offset_ms: int | None) -> str:
     """Format the offset of a machine's clock from the cluster's time, such as "in sync" or "5s ahead"."""
     if offset_ms is None:
         return "-"
+    if abs(offset_ms) <= limits.CLOCK_OFF_MS:
+        return "in sync"
     off = stdio.duration(abs(offset_ms) / 1000)
-    return "in sync" if abs(offset_ms) <= limits.CLOCK_OFF_MS else f"{off} {'ahead' if offset_ms > 0 else 'behind'}"
+    return f"{off} {'ahead' if offset_ms > 0 else 'behind'}"
 
 
 def _ago(milliseconds: int | None) -> str:
@@ -285,7 +305,8 @@ def _fetch_all(
     with Workers(client) as workers:
         started = [workers.start(functools.partial(fetch, name, url)) for name, url in urls.items()]
         for worker in started:
-            # Until `worker` has finished, collect what any worker sends with `tell` in `_fetch`.
+            # Wait for the workers in turn. Meanwhile, `told_until` yields the (name, answer) pairs that any of the
+            # workers passes to `tell` in `_fetch`.
             for result in workers.told_until(worker, timeout_s=deadline - time.monotonic()):
                 name, answer = cast("tuple[str, Cluster | PistageError]", result)
                 answers[name] = answer

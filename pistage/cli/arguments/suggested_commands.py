@@ -19,15 +19,19 @@ from pistage.platforms import IS_WINDOWS
 _CHOSEN: Final[ContextVar[tuple[str, click.Context] | None]] = ContextVar("chosen_project", default=None)
 #: Commands that take connection options, but work on the whole cluster or this machine.
 _OUTSIDE_PROJECTS: Final = "agent cluster config dev doctor invitation login logout project queue token user"
-#: Matches a suggested `pistage` command in a message, and captures its name, any subcommand and the rest of the clause.
-#: `pistage` directly after a quotation mark is a quoted name, so it does not match. For "pistage repo rm x; or …", the
-#: groups are "repo", " rm" and " x". The clause ends at a backtick, a semicolon, a newline or the next `pistage`.
-#: Groups 2 and 3 are in a lookahead, so the match itself ends after the name.
+#: Matches a suggested `pistage` command in a message. `pistage` directly after a quotation mark is a quoted name, so it
+#: does not match. The command's clause ends at a backtick, a semicolon, a newline or the next `pistage`.
+#: The groups are named below, with their values for "pistage repo rm x; or …". The last two are in a lookahead, so the
+#: match itself ends after the name.
 _COMMAND: Final = r"(?<![\w'\"/.-])pistage ([a-z]+)(?=( [a-z-]+)?((?:(?!pistage )[^`;\n])*))"
-#: A step in a reason, such as "step 1 (make): ". The name of an unnamed step is the user's script, so a `pistage`
-#: command inside it is not a suggestion and must stay unchanged.
+_NAME_GROUP: Final = 1  # "repo"
+_SUBCOMMAND_GROUP: Final = 2  # " rm"
+_REST_GROUP: Final = 3  # " x"
+#: Matches the mention of a step in a failure message, such as "step 1 (make):". For an unnamed step, the parentheses
+#: hold the user's script. A `pistage` command in that script is not a suggestion and must stay unchanged.
 _STEP: Final = r"\bstep [\w.]+ \(.*?(?:\)(?::| failed)|$)"
-#: An argument in single quotes that means the same in double quotes.
+#: Matches an argument in single quotes that means the same in double quotes, such as 'my repo'. It contains no quote,
+#: dollar sign or backtick, and does not end with a backslash.
 _QUOTED: Final = r"""(?<!\S)'([^'"$`]*[^'"$`\\])'(?![\w"])"""
 
 
@@ -46,7 +50,7 @@ def with_project(text: str) -> str:
         return text
     for found in _commands_in(text):
         name_end = found.end()
-        clause_end = found.end(3)
+        clause_end = found.end(_REST_GROUP)
         text = text[:name_end] + for_this_shell(text[name_end:clause_end]) + text[clause_end:]
     return text
 
@@ -60,7 +64,10 @@ def for_this_shell(words: str) -> str:
 
 
 def _commands_in(text: str) -> list[re.Match[str]]:
-    """Return the commands that a message suggests, last first, so that editing one does not move those before it."""
+    """Return the commands that a message suggests, in reverse order.
+
+    The caller edits the text from its end, so the positions of the remaining matches stay valid.
+    """
     steps = [range(*step.span()) for step in re.finditer(_STEP, text)]
     commands = []
     for found in re.finditer(_COMMAND, text):
@@ -76,16 +83,16 @@ def _add_project(text: str) -> str:
     project, root = chosen
     assert isinstance(root.command, click.Group), "the root command has subcommands"
     for found in _commands_in(text):
-        name = found[1]
-        subcommand = found[2]
-        arguments = text[found.end() : found.end(3)]
+        name = found[_NAME_GROUP]
+        subcommand = found[_SUBCOMMAND_GROUP]
+        arguments = text[found.end() : found.end(_REST_GROUP)]
         if name in _OUTSIDE_PROJECTS.split() or re.search("--project|--help", arguments):
             continue
         command = root.command.get_command(root, name)
         end = found.end()
         if isinstance(command, click.Group) and subcommand:
             command = command.get_command(root, subcommand.strip())
-            end = found.end(2)
+            end = found.end(_SUBCOMMAND_GROUP)
         # Insert the option right after the command's name, because it is unclear where in a sentence the arguments end.
         if command and any("--project" in one.opts for one in command.params):
             text = f"{text[:end]} --project {shlex.quote(project)}{text[end:]}"

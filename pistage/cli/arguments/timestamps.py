@@ -22,7 +22,7 @@ _UNIX_TIME_MIN = 1_000_000_000
 def timestamp_option(flag: str, name: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
     """Return an option for a timestamp. The command receives RFC 3339 in UTC, with milliseconds."""
 
-    def convert(text: str) -> str:
+    def convert(text: str) -> str:  # this `text` is what the user typed, not the option's help
         try:
             return parse_timestamp_argument(text.strip(), now=datetime.now(UTC))
         except ValueError as error:
@@ -40,10 +40,12 @@ def parse_timestamp_argument(text: str, *, now: datetime) -> str:
     from pistage.core.values.durations import seconds_of
 
     try:
-        seconds = seconds_of(text)
+        seconds = seconds_of(text)  # None unless the text is a number or a duration, such as `90` or `2h`
         if seconds is None:
             moment = datetime.fromisoformat(text)
-            moment = moment.astimezone() if len(text) == len("2026-01-31") else moment
+            is_date_only = len(text) == len("2026-01-31")
+            if is_date_only:
+                moment = moment.astimezone()  # attaches this machine's time zone
         elif seconds >= _UNIX_TIME_MIN and text[-1].isdigit():  # a number with a unit is always an age
             moment = datetime.fromtimestamp(seconds, UTC)
         else:

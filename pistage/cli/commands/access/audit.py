@@ -68,7 +68,8 @@ def _lines_of(row: Any) -> Iterator[list[str]]:
     yield [cell(row) for cell in _COLUMNS.values()]
     for one in row.get("changes", ()):
         change = f"  {one['field']}: {one['before'] or '(not set)'} -> {one['after'] or '(not set)'}"
-        yield [""] * (len(_COLUMNS) - 1) + [change]
+        blank_cells = [""] * (len(_COLUMNS) - 1)
+        yield [*blank_cells, change]  # in the last column, DETAILS
 
 
 async def _fetch(client: Client, filters: dict[str, str | None], rows_max: float) -> tuple[list[Any], bool]:

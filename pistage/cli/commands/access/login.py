@@ -25,6 +25,8 @@ from pistage.errors import Code, PistageError
 from pistage.files import read_text
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from pistage.api_types.logins import TerminalToken
     from pistage.client import Client
 
@@ -55,14 +57,7 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
         servers = _servers_in(config)
     else:
         servers, invitation = _parse_invitation(link, config)
-    previous_login = login_for(servers, read_logins(file))
-    # `config.origins` tells where each setting came from. A CA certificate from the saved logins may belong to another
-    # cluster, so it does not count as configured. Only that of a previous login to these servers is reused.
-    is_ca_configured = config.origins["tls_ca"] not in {"default", origin_of_login(file)}
-    if is_ca_configured:
-        authorities = read_authority(config.settings)
-    else:
-        authorities = previous_login.tls_ca if previous_login else ""
+    authorities = _trusted_authorities(servers, config, file)
     # Only `--project` restricts the token. A default project from a file or a variable does not.
     project = config.settings.project if config.origins["project"] == "flag" else None
     write_logins(file, read_logins(file))  # Check that the file is writable before a single-use invitation is spent.
@@ -79,7 +74,7 @@ def login_verb(*, link: str | None, user: str | None, has_browser: bool | None, 
 
     token = signals.run(ask())
     login = SavedLogin(servers, authorities, token["user"], token["id"], token["token"])
-    # The new login replaces each saved login whose servers it covers.
+    # A saved login is replaced if all of its servers are among those of the new login.
     replaced = [one for one in read_logins(file) if set(one.servers) <= set(servers)]
     write_logins(file, [login, *(one for one in read_logins(file) if one not in replaced)])
     _print_login_summary(login, token)
@@ -102,7 +97,7 @@ def logout_verb(*, config: Config[ClientConfig]) -> None:
     write_logins(file, [one for one in logins if one is not login])
     signals.run(_revoke(login._replace(tls_ca=read_authority(config.settings))))
     stdio.print_message(f"{login.user} is logged out of {', '.join(login.servers)}")
-    # If the saved logins chose the server, the next login in the file takes over. Tell the user.
+    # Without a configured server, commands use the newest saved login. In that case, say which login is used next.
     if config.origins["server"] != origin_of_login(file):
         return
     remaining = read_logins(file)
@@ -115,6 +110,21 @@ def _servers_in(config: Config[ClientConfig]) -> list[str]:
         hint = "`pistage login --server URL`; `pistage dev` and a local run need no login"
         raise PistageError(Code.USAGE, "no server is configured", hint=hint)
     return [server.rstrip("/") for server in config.settings.server]
+
+
+def _trusted_authorities(servers: Sequence[str], config: Config[ClientConfig], file: Path) -> str:
+    """Return the CA certificates to trust for a login to `servers`, or "" if there are none.
+
+    The setting `tls_ca` counts only if the user has configured it. It may also have been filled in from the saved
+    logins in `file`, and could then belong to another cluster. Without a configured value, the certificates of a
+    previous login to the same servers are reused.
+    """
+    previous_login = login_for(servers, read_logins(file))
+    # `config.origins` tells where each setting came from.
+    is_ca_configured = config.origins["tls_ca"] not in {"default", origin_of_login(file)}
+    if is_ca_configured:
+        return read_authority(config.settings)
+    return previous_login.tls_ca if previous_login else ""
 
 
 def _parse_invitation(link: str, config: Config[ClientConfig]) -> tuple[list[str], str]:
@@ -207,7 +217,9 @@ def _print_login_summary(login: SavedLogin, token: TerminalToken) -> None:
     until = f", until {expires_at[:10]}" if expires_at else ""
     stdio.print_message(f"logged in to {', '.join(login.servers)} as {login.user}, for {scope}{until}")
     default_config = options.load_client(None, {})  # what a command without `--config` or other options would use
-    if login_for(default_config.settings.server, [login]) is None or not default_config.settings.server:
+    default_servers = default_config.settings.server
+    is_default_cluster = bool(default_servers) and login_for(default_servers, [login]) is not None
+    if not is_default_cluster:
         reason = why_logins_are_ignored(default_config) or "commands are configured for another cluster"
         stdio.print_message(f"note: {reason}; add --server {login.servers[0]}", fg="yellow")
     elif default_config.settings.token != login.token:

@@ -89,7 +89,7 @@ async def remove_members(client: Client, name: str, heir: str | None) -> Sequenc
         transferred = await client.transfer_member(name, heir)
         stdio.print_message(f"{name}: the directly assigned role is removed")
         return transferred
-    if left := await client.remove_member(name):
+    if left := await client.remove_member(name):  # the membership that is left, if any
         stdio.print_message(f"{name}: still {left['role']}, through an SSO group", fg="yellow")
     else:
         stdio.print_message(f"{name}: removed from the project")
@@ -124,7 +124,12 @@ def take_over(*, kind: str, name: str, config: Config[ClientConfig], is_sure: bo
 
 
 def _warn_if_outside(name: str, config: Config[ClientConfig], *, is_sure: bool) -> None:
-    """Warn of a repository outside the login's organizations. Raise PistageError if the user then declines."""
+    """Warn before the takeover of a repository that may be controlled by someone outside the cluster.
+
+    A repository's `stop` says why it has stopped or will stop, and what the remedy is. The remedy
+    `TAKE_OVER_OR_REMOVE` means that the repository is not known to belong to an organization whose members can log in.
+    Raise PistageError if the user is then asked to confirm and declines.
+    """
     stop = call_with_accounts(config, lambda client: client.fetch_repository(name)).get("stop")
     if not stop or stop["remedy"]["code"] != RemedyCode.TAKE_OVER_OR_REMOVE:
         return

@@ -46,12 +46,17 @@ def offboarding_command(
         def verb(
             *, names: tuple[str, ...], heir: str | None, fmt: str, config: Config[ClientConfig], **flags: bool
         ) -> None:
+            is_dry_run = flags["is_dry_run"]
+            is_sure = flags["is_sure"]
             result: dict[str, list[Any]] = {"removed": [], "dependents": [], "transferred": []}
 
             async def remove_all(client: Client) -> None:
                 for name in names:
-                    result["dependents"] += await _announce(name, fetch_dependents(client, name), heir, **flags)
-                    if not flags["is_dry_run"]:
+                    fetching = fetch_dependents(client, name)  # `_announce` awaits this, and handles its errors
+                    result["dependents"] += await _announce(
+                        name, fetching, heir, is_dry_run=is_dry_run, is_sure=is_sure
+                    )
+                    if not is_dry_run:
                         transferred = await remove(client, name, heir)
                         result["removed"].append(name)
                         result["transferred"] += transferred
@@ -77,9 +82,12 @@ async def _announce(
     try:
         dependents = await fetching
     except PistageError as error:
-        if error.code is not Code.NOT_FOUND or is_dry_run or heir is not None:
-            raise
-        return []  # Older masters lack this endpoint. If the name is wrong, the removal itself reports that.
+        # Older masters cannot list dependents, so a plain removal goes on without the list. If the error instead means
+        # that the name is wrong, the removal itself reports that.
+        is_plain_removal = not is_dry_run and heir is None
+        if error.code is Code.NOT_FOUND and is_plain_removal:
+            return []
+        raise
     for one in dependents:
         fate = f"goes to {heir}" if heir and one["is_transferable"] else "will stop"
         stdio.print_message(f"{name}: {_described(one)} {fate}", fg="yellow")

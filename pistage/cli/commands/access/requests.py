@@ -27,6 +27,9 @@ def call_with_accounts(
 
     A bare HTTP 404 is replaced with an error that names the cause: either a name in the URL is empty, or the masters
     are too old to support accounts.
+
+    A command that needs a cluster that outlives the command passes an explanation as `lasting`. If the cluster runs
+    only inside this process, an error with that explanation is raised.
     """
     try:
         return connection.call_cluster(config, question, lasting=lasting)

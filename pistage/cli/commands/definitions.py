@@ -83,6 +83,11 @@ def lint_verb(
         if actions is None:
             report["findings"] += approver_warnings(config, checked.approvers)
         reports.append(report)
+    _print_reports(reports, fmt)
+    return _INVALID_EXIT_CODE if any(findings.has_error(report["findings"]) for report in reports) else 0
+
+
+def _print_reports(reports: list[dict[str, Any]], fmt: str) -> None:
     if fmt == "table":
         for report in reports:
             _print_lint(report)
@@ -93,7 +98,6 @@ def lint_verb(
             terminal.echo(terminal.one_line(str(report["name"] or "")))
     else:
         stdio.print_value(_plain(reports), fmt=fmt)
-    return _INVALID_EXIT_CODE if any(findings.has_error(report["findings"]) for report in reports) else 0
 
 
 def _files_of_tree() -> tuple[str, ...]:
@@ -340,20 +344,23 @@ def _plan_lines(plan: Mapping[str, Any]) -> Iterator[str]:
         yield f"  network {terminal.one_line(network['name'])} ({network['driver']})"
     for volume in plan.get("volumes") or []:
         yield f"  volume {terminal.one_line(volume['name'])} ({volume['driver']})"
-    # A pin is the exact version of something that the plan uses: another repository's file, or an action.
     for pin in plan.get("pins") or []:
-        if pin.get("commit"):  # only a file has a commit
-            yield f"  file {terminal.one_line(pin['name'])} (commit {pin['commit']})"
-            continue
-        version = f"version {pin['version']}" if pin["version"] else "from --actions"
-        origin = "predefined" if pin["is_predefined"] else version
-        yield f"  action {terminal.one_line(pin['name'])} ({origin}, sha256 {pin['sha256'][:12]})"
+        yield _pin_line(pin)
     tree = TaskTree(plan["tasks"])
     for top in tree.uncalled:
         for indent, task in tree.walk(top["name"]):
             heading = _task_heading(task, tree.needs_of(task))
             yield f"{indent}task {terminal.styled(terminal.one_line(heading), bold=True)}"
             yield from (indent + line for line in _task_lines(task))
+
+
+def _pin_line(pin: Mapping[str, Any]) -> str:
+    """Describe a pin, which is the exact version of an action, or of another repository's file, that a plan uses."""
+    if pin.get("commit"):  # only a file has a commit
+        return f"  file {terminal.one_line(pin['name'])} (commit {pin['commit']})"
+    version = f"version {pin['version']}" if pin["version"] else "from --actions"
+    origin = "predefined" if pin["is_predefined"] else version
+    return f"  action {terminal.one_line(pin['name'])} ({origin}, sha256 {pin['sha256'][:12]})"
 
 
 def _task_heading(task: Mapping[str, Any], needs: Sequence[str]) -> str:
@@ -400,14 +407,8 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
     The lines cover the task's matrix, approval, outputs, artifacts and caches, and the expressions that are evaluated
     during the run.
     """
-    matrix = task.get("matrix") or {}
     late = task.get("late") or []  # the expressions that are evaluated during the run
-    late_lists = {one["name"] for one in late if one["kind"] == "matrix"}
-    for name, text in matrix.get("lists") or []:
-        yield f"for each {name} in {text}{_AT_RUN_TIME if name in late_lists else ''}"
-    for key in ("include", "exclude"):
-        if matrix.get(key, "[]") != "[]":  # the value is JSON text, not a list
-            yield f"{key} {matrix[key]}"
+    yield from _matrix_lines(task.get("matrix") or {}, late)
     if approval := task.get("approval"):
         by = " or ".join(approval["by"]) or "a user with the runner role"
         message = f": {approval['message']}" if approval["message"] else ""
@@ -422,6 +423,21 @@ def _value_lines(task: Mapping[str, Any]) -> Iterator[str]:
         declaration = "" if output["declared"] == "{}" else f" {output['declared']}"
         yield f"output {output['name']}{declaration}"
     yield from artifacts_and_caches.lines_of_task(task)
+    yield from _run_time_expression_lines(late)
+
+
+def _matrix_lines(matrix: Mapping[str, Any], late: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield lines such as "for each python in [3.12, 3.13]". `late` has the task's run-time expressions."""
+    late_lists = {one["name"] for one in late if one["kind"] == "matrix"}
+    for name, text in matrix.get("lists") or []:
+        yield f"for each {name} in {text}{_AT_RUN_TIME if name in late_lists else ''}"
+    for key in ("include", "exclude"):
+        if matrix.get(key, "[]") != "[]":  # the value is JSON text, not a list
+            yield f"{key} {matrix[key]}"
+
+
+def _run_time_expression_lines(late: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Yield a line for each `env` value and `when` condition that is evaluated during the run."""
     for expression in late:
         if expression["kind"] not in {"env", "when"}:
             continue
@@ -530,7 +546,8 @@ def _wait_line(wait: Any) -> str:
     """Describe what a task waits for: a point in time, a probe, runs of other pipelines, or only a duration."""
     if wait["until"] is not None:
         return f"waits until {datetime.fromtimestamp(wait['until'] // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-    awaited = f"its probe, every {stdio.duration(wait['every_s'])}" if wait["every_s"] else ", ".join(wait["runs"])
+    has_probe = bool(wait["every_s"])
+    awaited = f"its probe, every {stdio.duration(wait['every_s'])}" if has_probe else ", ".join(wait["runs"])
     awaited += f" of {wait['date']}" if wait.get("date") else ""
     duration = stdio.duration(wait["duration_s"])
     return f"waits up to {duration} for {awaited}" if awaited else f"waits {duration}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
@@ -169,13 +169,9 @@ def set_project(
     if settings.get("is_strict"):
         strictness = call_cluster(config, lambda client: client.fetch_strictness(name), may_found=True)
         if name != (config.settings.project or "default"):
-            choose_project(name)
+            choose_project(name)  # so that the commands suggested below name this project
         effects = lines_of(strictness["items"], "effect")
-        stdio.print_message(
-            f"with --strict in {name}:" if effects else f"with --strict, nothing in {name} stops working"
-        )
-        for line in effects:
-            stdio.print_message(f"  {terminal.one_line(line)}", fg="yellow")
+        _print_strict_effects(name, effects)
         if is_dry:
             stdio.print_result(strictness, fmt=fmt)
             return 0
@@ -202,6 +198,13 @@ async def remove_project(client: Client, *, name: str, is_purged: bool, fmt: str
     await client.remove_project(name, is_purged=is_purged)
     stdio.print_message(f"{name}: removed")
     stdio.print_result({"removed": [name]}, fmt=fmt)
+
+
+def _print_strict_effects(name: str, effects: Sequence[str]) -> None:
+    """List what would stop working if the project `name` became strict."""
+    stdio.print_message(f"with --strict in {name}:" if effects else f"with --strict, nothing in {name} stops working")
+    for line in effects:
+        stdio.print_message(f"  {terminal.one_line(line)}", fg="yellow")
 
 
 def _body_of(settings: Mapping[str, int | None]) -> dict[str, Any]:

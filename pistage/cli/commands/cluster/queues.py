@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from pistage.client import Queue
 
 _DEFAULTS: Queue = {"priority": 0, "limit": None, "placing": "spread"}
+_NO_LIMIT = 0  # represents `--limit none`, since None means that the option was omitted
 
 
 queue_verb = CommandGroup(
@@ -48,9 +49,9 @@ async def list_queues(client: Client, *, fmt: str) -> None:
 
 
 def _limit(value: str) -> int:
-    """Parse a queue's concurrency limit. `none` is returned as 0."""
+    """Parse a queue's concurrency limit. `none` is returned as `_NO_LIMIT`."""
     if value.lower() == "none":
-        return 0
+        return _NO_LIMIT
     is_number = value.isascii() and value.isdigit()
     # Nine digits are enough to see that a number is too large, and `int` rejects a very long one.
     if not is_number or not 1 <= int(value[:9]) <= limits.CONCURRENCY_MAX:
@@ -95,7 +96,7 @@ def set_queue(
     async def put(client: Client) -> Queue:
         current = next((one for one in await client.fetch_queues() if one["name"] == name), _DEFAULTS)
         new_limit = current["limit"] if limit is None else limit
-        if limit == 0:  # `--limit none`
+        if limit == _NO_LIMIT:
             new_limit = None
         return await client.put_queue(
             name,

@@ -50,12 +50,13 @@ def restore_backup(
                 f"the cluster of this backup is running at {running_url}",
                 hint="stop all its masters first; if a master lost its data, use `pistage cluster join`",
             )
+        is_test_restore = choices.is_trial or bool(running_url)
         with progress_meter() as progress:
             restored = recovery.restore(
                 settings.data_dir,
                 source.snapshot,
                 own,
-                choices=replace(choices, is_trial=choices.is_trial or bool(running_url)),
+                choices=replace(choices, is_trial=is_test_restore),
                 check=partial(_try_cluster_key, settings=settings, is_lost=is_key_lost),
                 fill=partial(contents.bring_back, progress=progress),
                 progress=progress,
@@ -68,15 +69,10 @@ def restore_backup(
         stdio.print_message(
             f"warning: the cluster of this backup is running at {running_url}, so this is a test restore", fg="yellow"
         )
-    if not (choices.is_trial or running_url):
-        return print_next_steps()
-    serve = f"pistage serve --role master --data-dir {shlex.quote(str(settings.data_dir))}"
-    stdio.print_message(
-        f"to inspect the test restore: `{serve}` with this configuration, and its own --listen and --advertise"
-    )
-    stdio.print_message(
-        f"it starts no runs, sends no notifications and deletes nothing; remove {settings.data_dir} afterwards"
-    )
+    if is_test_restore:
+        _print_how_to_inspect(settings.data_dir)
+    else:
+        print_next_steps()
     if choices.is_trial and contents.unreadable:
         raise PistageError(
             Code.STORAGE,
@@ -100,6 +96,14 @@ def print_next_steps() -> None:
         "then, for each other master: `pistage cluster join --replace` with its configuration, and start it"
     )
     stdio.print_message(f"then check the cluster: {CONFIRM}")
+
+
+def _print_how_to_inspect(data_dir: Path) -> None:
+    serve = f"pistage serve --role master --data-dir {shlex.quote(str(data_dir))}"
+    stdio.print_message(
+        f"to inspect the test restore: `{serve}` with this configuration, and its own --listen and --advertise"
+    )
+    stdio.print_message(f"it starts no runs, sends no notifications and deletes nothing; remove {data_dir} afterwards")
 
 
 def _print_contents(data_dir: Path, source: Path, contents: RestoredContents) -> None:
@@ -137,17 +141,17 @@ def _try_cluster_key(state: Path, *, settings: MasterConfig, is_lost: bool) -> N
     `is_lost` means that the user declared the key lost. In that case, skip the check and print how to start the master
     with a new key.
     """
-
-    if settings.cluster_key_file is not None and not is_lost:
+    if is_lost:
+        if needed := needed_keys(state):
+            stdio.print_message(
+                f"the secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",
+                fg="yellow",
+            )
+    elif settings.cluster_key_file is not None:
         try_keys(state, read_cluster_keys(settings.cluster_key_file), lost=settings.lost_cluster_keys)
     elif needed := needed_keys(state):
-        if not is_lost:
-            raise PistageError(
-                Code.USAGE,
-                f"the backup's secrets need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
-                hint="set it to the file with that key; if it is lost, add --without-key",
-            )
-        stdio.print_message(
-            f"the secrets are lost: start the master with a new key and lost_cluster_keys: {','.join(needed)}",
-            fg="yellow",
+        raise PistageError(
+            Code.USAGE,
+            f"the backup's secrets need the cluster key {' and '.join(needed)}, and cluster_key_file is not set",
+            hint="set it to the file with that key; if it is lost, add --without-key",
         )

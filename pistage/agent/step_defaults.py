@@ -67,12 +67,7 @@ class AgentDefaults(Frozen):
         inherited = _proxy_variables(environ) if defaults.inherit else {}
         configured = {**defaults.env, **_proxy_variables(defaults.env)}  # adds the other spelling of proxy variables
         is_behind_proxy = any(inherited.get(name) for name in PROXIES)
-        notes = []
-        if settings.runtime in WITH_IMAGES:
-            for name in PROXIES:
-                if name not in configured and _is_local(inherited.get(name, "")):
-                    del inherited[name], inherited[name.upper()]
-                    notes.append(_UNREACHABLE.format(name.upper()))
+        notes = _remove_local_proxies(inherited, configured) if settings.runtime in WITH_IMAGES else []
         env = inherited | configured
         if not any(env.get(name) for name in PROXIES):
             env = configured  # without a proxy, the inherited `no_proxy` is not passed on
@@ -83,14 +78,10 @@ class AgentDefaults(Frozen):
 
     @property
     def secrets(self) -> frozenset[str]:
-        """Return the strings to mask for the logins in the variables, including the form that HTTP sends."""
-        found = set()
+        """Return the strings to mask in logs, so that the logins in the variables stay secret."""
+        found: set[str] = set()
         for login, password in self._logins():
-            pair = unquote(login if ":" in login else f"{login}:")  # HTTP Basic sends this in Base64
-            found |= {password, unquote(password), login, pair, b64encode(pair.encode()).decode()}
-            found.add(re.split("[/?#]", login)[0])  # Git's errors show a login up to its first unescaped `/?#`
-            if len(password) < limits.MASK_CHARS_MIN:  # too short to be masked without its surroundings
-                found.add(f"//{login}@")
+            found.update(_forms_to_mask(login, password))
         return frozenset(found)
 
     def without_logins(self) -> AgentDefaults:
@@ -101,9 +92,7 @@ class AgentDefaults(Frozen):
                 passwords |= {password, unquote(password)}
         env = {}
         for name, value in self.env.items():
-            public = value
-            for login in _logins_in(name, value):
-                public = public.replace(f"{login}@", "").replace(f"/t/{login}/", "/")  # the second form is Conda's
+            public = _without_logins_in_urls(name, value)
             is_proxy_variable = name.lower() in (*PROXIES, NO_PROXY)  # kept even if its host contains a password's text
             if is_proxy_variable or not any(password in public for password in passwords):
                 env[name] = public
@@ -112,7 +101,9 @@ class AgentDefaults(Frozen):
     def _logins(self) -> Iterator[tuple[str, str]]:
         """Yield each login with its password. A login without a colon is a token, and counts as the password."""
         for name, value in self.env.items():
-            yield from ((login, login.split(":", 1)[-1]) for login in _logins_in(name, value))
+            for login in _logins_in(name, value):
+                _, colon, password = login.partition(":")
+                yield login, password if colon else login
 
 
 def load_system_bundle() -> bytes:
@@ -121,6 +112,43 @@ def load_system_bundle() -> bytes:
     if bundle:
         return bundle
     return "".join(map(ssl.DER_cert_to_PEM_cert, tls_trusting("").get_ca_certs(binary_form=True))).encode()
+
+
+def _remove_local_proxies(inherited: dict[str, str], configured: Mapping[str, str]) -> list[str]:
+    """Remove from `inherited` the proxies on this machine, which containers cannot reach. Return a note for each.
+
+    A proxy variable that is also in `configured` is left alone, because the configured value replaces it.
+    """
+    notes = []
+    for name in PROXIES:
+        if name not in configured and _is_local(inherited.get(name, "")):
+            del inherited[name], inherited[name.upper()]
+            notes.append(_UNREACHABLE.format(name.upper()))
+    return notes
+
+
+def _forms_to_mask(login: str, password: str) -> Iterator[str]:
+    """Yield the forms in which a login, such as `user:p%40ss`, or its password may appear in a log."""
+    yield password
+    yield unquote(password)
+    yield login
+    # HTTP Basic authentication sends "user:password" in Base64. A token is sent as a user without a password.
+    basic_pair = unquote(login if ":" in login else f"{login}:")
+    yield basic_pair
+    yield b64encode(basic_pair.encode()).decode()
+    # Git's errors show a login only up to its first unescaped `/`, `?` or `#`.
+    yield re.split("[/?#]", login)[0]
+    # A password that is too short to be masked on its own is masked together with its surroundings in the URL.
+    if len(password) < limits.MASK_CHARS_MIN:
+        yield f"//{login}@"
+
+
+def _without_logins_in_urls(name: str, value: str) -> str:
+    """Return a variable's value without the `LOGIN@` in its URLs, and without Conda's `/t/TOKEN`."""
+    public = value
+    for login in _logins_in(name, value):
+        public = public.replace(f"{login}@", "").replace(f"/t/{login}/", "/")
+    return public
 
 
 def _logins_in(name: str, value: str) -> list[str]:
@@ -153,10 +181,12 @@ def _is_local(proxy: str) -> bool:
 
 
 def _bundle(file: Path | None, trusted: list[str], *, is_behind_proxy: bool) -> bytes:
-    """Return the system's roots plus `trusted` and those in `file`, or b"" if steps need no bundle.
+    """Return a CA bundle with the system's root certificates, those in `trusted` and those in `file`.
 
-    Most tools replace their roots with the bundle, so it must include the public ones. Behind a proxy, the system's
-    roots alone are worth passing on, because they may include the proxy's CA.
+    The system's certificates are included because most tools trust only the bundle once they are given one.
+
+    Return b"" if steps need no bundle. They need one if `file` is set, if `trusted` has a certificate that the system
+    lacks, or if the agent is behind a proxy, whose CA may be among the system's certificates.
     """
     if file is not None:
         configured = read_certificates(file, what="step_defaults.ca")

@@ -6,7 +6,7 @@ directory. That file is a JSON object with these keys:
 - `invitation`: the join token
 - `secret`: the agent's secret
 - `is_admitted`: whether the masters have accepted the secret
-- `former`: until they have, the secret from an earlier join, or ""
+- `former`: the secret from an earlier join, or "". This key is removed once the masters have accepted the new secret.
 """
 
 from __future__ import annotations
@@ -52,14 +52,9 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
     stored = _read(file)
     if stored is None and not settings.join:
         return settings, token
-    if stored is None or (settings.join and stored["invitation"] != settings.join.strip()):
+    if stored is None or _has_new_join_token(settings, stored):
         invitation = parse_join_token(settings.join)
-        stored = {
-            "invitation": settings.join.strip(),
-            "secret": secrets.token_urlsafe(_SECRET_BYTES),
-            "is_admitted": False,
-            "former": _former_in(stored),
-        }
+        stored = _new_credential(settings, earlier=stored)
         with lock_directory(settings):
             _write(file, stored)
     else:
@@ -72,22 +67,49 @@ async def join_cluster(settings: AgentConfig, token: str | None) -> tuple[AgentC
             try:
                 await _accept(invitation, agent_id, stored["secret"], former, deadline)
             except PistageError as refusal:
-                # A conflict means that another agent has this id. Keep the id if this one has a journal of attempts.
-                if refusal.code is not Code.CONFLICT or (settings.data_dir / "journal").exists():
+                if not _should_renew_id(settings, refusal):
                     raise
                 log.warning("the data_dir was copied, so this agent gets a new id: %s", refusal.message)
-                await _accept(invitation, renew_id(settings), stored["secret"], "", deadline)
+                await _accept(invitation, renew_id(settings), stored["secret"], former="", deadline=deadline)
             _write(file, stored | {"is_admitted": True})
-    from_token: dict[str, Any] = {} if "masters" in settings.model_fields_set else {"masters": invitation.masters}
-    if invitation.authority and not settings.tls_ca:
-        from_token["tls_ca"] = invitation.authority
-    return settings.model_copy(update=from_token), str(stored["secret"])
+    return _completed_from(invitation, settings), str(stored["secret"])
 
 
 def has_joined(data_dir: Path) -> bool:
     """Return whether the masters have accepted the credential in an agent's data directory."""
     stored = _read(data_dir / _FILE)
     return stored is not None and bool(stored["is_admitted"])
+
+
+def _has_new_join_token(settings: AgentConfig, stored: dict[str, Any]) -> bool:
+    """Return whether the `join` setting has a different join token than the credential file."""
+    return bool(settings.join and stored["invitation"] != settings.join.strip())
+
+
+def _new_credential(settings: AgentConfig, earlier: dict[str, Any] | None) -> dict[str, Any]:
+    """Return the content of a credential file with a new secret. `earlier` is the content that it replaces."""
+    return {
+        "invitation": settings.join.strip(),
+        "secret": secrets.token_urlsafe(_SECRET_BYTES),
+        "is_admitted": False,
+        "former": _former_in(earlier),
+    }
+
+
+def _should_renew_id(settings: AgentConfig, refusal: PistageError) -> bool:
+    """Return whether a join was refused because another agent has this id, and this agent may take a new id.
+
+    An agent that has a journal may have attempts under its id, so it must keep that id.
+    """
+    return refusal.code is Code.CONFLICT and not (settings.data_dir / "journal").exists()
+
+
+def _completed_from(invitation: Invitation, settings: AgentConfig) -> AgentConfig:
+    """Return `settings` with the join token's URLs and CA filled in, unless the user has set them."""
+    from_token: dict[str, Any] = {} if "masters" in settings.model_fields_set else {"masters": invitation.masters}
+    if invitation.authority and not settings.tls_ca:
+        from_token["tls_ca"] = invitation.authority
+    return settings.model_copy(update=from_token)
 
 
 def _overridden(invitation: Invitation, settings: AgentConfig) -> Invitation:

@@ -4,8 +4,9 @@ The lease starts when the most recently acknowledged heartbeat was *sent*. It is
 keeps running while the machine is suspended, and is saved in a small file so that a restarted agent knows when it
 expires.
 
-The leader reassigns an agent's tasks 1.1 x 1.25 x lease + 1 s, by its own clock, after it last heard from the agent.
-That allows a quarter of a lease for the agent to stop its tasks, and a tenth for clock drift.
+The leader waits longer than the lease before it reassigns a silent agent's tasks. It adds a quarter of the lease for
+the agent to stop its tasks, then a tenth for clock drift, and then 1 s. With a lease of 40 s, the leader reassigns the
+tasks 40 x 1.25 x 1.1 + 1 = 56 s after it last heard from the agent.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Lease:
         self._boot = boot()
         self._from_s: float | None = None  # when the lease began, in seconds since boot; None before the first one
         self._length_s = 0.0
-        self._saved_at = -_SAVE_INTERVAL_S
+        self._saved_at = -_SAVE_INTERVAL_S  # long enough ago that the first renewal is saved at once
         self._is_save_pending = False  # a renewal came too soon after the last save, so `watch` saves it later
 
     @property
@@ -124,7 +125,8 @@ class Lease:
         late_s = self._now() - self._from_s - self._length_s
         if late_s < 0:
             return
-        self._on_end(Expiry(unanswered_s=late_s + self._length_s, grace_s=self._length_s * _GRACE_SHARE - late_s))
+        full_grace_s = self._length_s * _GRACE_SHARE
+        self._on_end(Expiry(unanswered_s=late_s + self._length_s, grace_s=full_grace_s - late_s))
 
     async def watch(self) -> None:
         """Check periodically, until cancelled, whether the agent has been out of contact with the masters for too long
@@ -132,13 +134,18 @@ class Lease:
         """
         while True:
             self.check()
-            left_s = _POLL_INTERVAL_S
-            if self._from_s is not None:
-                left_s = min(left_s, self._from_s + self._length_s - self._now())
-            # Continue checking after expiry, because work that arrives later must not run either.
-            await asyncio.sleep(left_s if left_s > 0 else _POLL_INTERVAL_S)
+            await asyncio.sleep(self._until_next_check_s())
             if self._is_save_pending:
                 self._save()
+
+    def _until_next_check_s(self) -> float:
+        """Return the poll interval, or the time until the lease expires if that is shorter."""
+        if self._from_s is None:
+            return _POLL_INTERVAL_S
+        until_expiry_s = self._from_s + self._length_s - self._now()
+        if until_expiry_s <= 0:  # continue checking after expiry, because work that arrives later must not run either
+            return _POLL_INTERVAL_S
+        return min(_POLL_INTERVAL_S, until_expiry_s)
 
     def _save(self) -> None:
         """Save when the agent's permission to run tasks (its lease) expires, so that a restarted agent knows it.

@@ -82,7 +82,11 @@ class MasterCalls:
         """Send a request and return the response body, retrying until a master responds.
 
         Raises PistageError if the request is rejected, or with the code `unavailable` if no master can serve it within
-        `wait_s`. Without `outlasts_outage`, an outage of the Git provider is raised once every master has been asked.
+        `wait_s`. The masters are tried in rounds, with a growing pause after each round.
+
+        A master may answer that the Git provider, such as GitHub, is down. By default, that is retried like any other
+        temporary error. If `outlasts_outage` is False, that error is raised at the end of the round.
+
         `slot` lets the caller limit concurrency: each try runs inside `slot(master)`, and the pauses between do not.
         """
         outage: PistageError | None = None
@@ -107,7 +111,7 @@ class MasterCalls:
                     outage = refusal
             log.info("master=%s request failed: %s", master, reason)
             failed.add(master)
-            if failed.issuperset(self._masters()):
+            if failed.issuperset(self._masters()):  # the round is over
                 failed.clear()
                 if outage is not None and not outlasts_outage:
                     raise outage
@@ -140,7 +144,8 @@ class MasterCalls:
     def _timed(self, master: URL) -> Iterator[None]:
         """Update the round-trip time with one request.
 
-        A request that is sent beside others may wait for them, so it can only lower the estimate.
+        A request that starts while others are in flight may be slowed down by them. Its duration is therefore used only
+        if it is shorter than the current estimate.
         """
         loop = asyncio.get_running_loop()
         began_s = loop.time()

@@ -15,7 +15,7 @@ from pistage.wire import EventReport
 #: Each report costs the masters one commit, so events are batched. While a report is unacknowledged, new events wait up
 #: to this long for its acknowledgement.
 _GATHER_MAX_S = 0.1
-#: Other events wait this long for an attempt's final event, so that a short attempt needs only one report.
+#: New events wait up to this long for a `Finished` event to follow, so that a short attempt needs only one report.
 _END_WAIT_S = 0.02
 _RESULTS_BYTES_MAX = limits.MIB
 
@@ -31,7 +31,7 @@ class Reports:
         self._events: deque[AttemptEvent] = deque()
         self._sent: deque[tuple[int, int]] = deque()  # (report number, event count)
         self._under_way = 0  # events sent but not acknowledged
-        self._number = 0
+        self._number = 0  # of the last report that was sent
         self._changed = asyncio.Event()
         self._answered = asyncio.Event()
         self._has_end = asyncio.Event()  # set while an unsent event is a `Finished`
@@ -77,7 +77,8 @@ class Reports:
         """Keep sending queued attempt events to the master in batches through `send`, until cancelled."""
         while True:
             self._changed.clear()
-            if len(self._events) == self._under_way:
+            is_all_sent = len(self._events) == self._under_way
+            if is_all_sent:
                 await self._changed.wait()
                 await self._gather()
                 continue
@@ -97,7 +98,8 @@ class Reports:
         batch: list[AttemptEvent] = []
         size = 0
         for event in islice(self._events, self._under_way, self._under_way + limits.REPORT_BATCH_MAX):
-            size += len(codec.to_json(Finished, event).encode(errors="replace")) if isinstance(event, Finished) else 0
+            if isinstance(event, Finished):
+                size += len(codec.to_json(Finished, event).encode(errors="replace"))
             if size > _RESULTS_BYTES_MAX and batch:
                 break
             batch.append(event)
@@ -117,8 +119,11 @@ class Reports:
         """
         self._answered.set()
         done: list[AttemptEvent] = []
-        while self._sent and self._sent[0][0] <= number:
-            _, count = self._sent.popleft()
+        while self._sent:
+            oldest_number, count = self._sent[0]
+            if oldest_number > number:
+                break
+            self._sent.popleft()
             self._under_way -= count
             done += [self._events.popleft() for _ in range(count)]
         return done

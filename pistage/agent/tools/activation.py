@@ -14,14 +14,15 @@ from pistage.value import replace
 
 _ACTIVATE: Final = load_shell_program("tools/activate.sh")
 #: Runs the program text in `$0` with bash if the image has it, and otherwise with the current shell. The activation
-#: scripts of some packages need bash. With -p, it does not read $BASH_ENV.
+#: scripts of some packages need bash. The option -p keeps bash from reading the file in $BASH_ENV.
 _BEST_SHELL: Final = '[ ! -x /bin/bash ] || exec /bin/bash -pc "$0" sh "$@"; eval "$0"'
 
 
 def with_tools(step: Step, command: StepCommand, *, logs_versions: bool, paths: Sequence[str] = ()) -> StepCommand:
     """Return a command that runs with the step's tools, if it has any.
 
-    `paths` comes from `paths_of`. Without it, all tools are in one environment, as Pistage 0.6 installed them.
+    `paths` is the result of `paths_of`. Empty `paths` select the legacy layout of Pistage 0.6, which installed all
+    tools in one environment.
     """
     if not step.tools:
         return command
@@ -32,13 +33,16 @@ def with_tools(step: Step, command: StepCommand, *, logs_versions: bool, paths: 
 
 
 def paths_of(places: ToolPlaces, links: Mapping[str, str]) -> list[str]:
-    """Return `DIRECTORY:PROGRAMS` for each tool: the directory that describes it, and the one to put on PATH.
+    """Return a string `DIRECTORY:PROGRAMS` for each of a step's tools, for activate.sh.
 
-    PROGRAMS is the tool's stable link from `links`, unless that leads to a copy of the tool in another environment.
+    DIRECTORY describes the tool, and PROGRAMS is the directory to put on PATH. `links` maps the container's symbolic
+    links to their targets. Each tool has one link to its programs, whose path is the same in every task, so that link
+    is preferred as PROGRAMS. If the container has the tool in two environments, the link can lead to only one of them.
+    A step that uses the other environment gets the real path instead.
     """
     paths = []
-    for tool, environment in sorted(places.items(), key=lambda one: one[0]):
-        directory = environment.directory_of(tool)
+    for tool in sorted(places):
+        directory = places[tool].directory_of(tool)
         has_link = links[programs_link(tool)] == f"{directory}/bin"
         programs = programs_link(tool) if has_link else f"{directory}/bin"
         paths.append(f"{directory}:{programs}")

@@ -1,7 +1,4 @@
-"""Installs conda environments in one container, and reads and writes their files there.
-
-Paths are absolute in the container, but `FileTree` takes them relative to its root. `path[1:]` drops the leading slash.
-"""
+"""Installs conda environments in one container, and reads and writes their files there."""
 
 from __future__ import annotations
 
@@ -71,7 +68,10 @@ class InstalledFiles:
 
 
 class ToolInstallation:
-    """Works in the container of `step` as its user, whose files are `tree`. All methods raise ExecutionError."""
+    """Installs tools in the container of `step`, as the step's user. All methods raise ExecutionError on failure.
+
+    `tree` gives access to the container's files. The installer is micromamba, which runs inside the container.
+    """
 
     def __init__(self, executor: Executor, context: Context, step: Step, tree: FileTree) -> None:
         self._executor = executor
@@ -96,12 +96,17 @@ class ToolInstallation:
         image_id = ""  # stays empty if the result must not be cached
         if isinstance(self._executor, ToolsHost) and not self._context.mounts:
             image_id = await self._executor.image_id(self._context)
-        known = _PLATFORMS.get(image_id) if image_id else None
-        if known:
-            code = 0
-            printed = known
-        else:
-            code, printed = await self._run(_PROBE, ())
+        cached_output = _PLATFORMS.get(image_id) if image_id else None
+        if cached_output:
+            self._read_platform(code=0, printed=cached_output)
+            return
+        code, printed = await self._run(_PROBE, ())
+        self._read_platform(code, printed)
+        if image_id:
+            _PLATFORMS.keep(image_id, printed, len(printed))
+
+    def _read_platform(self, code: int, printed: str) -> None:
+        """Set `machine` and `_libc` from the exit code and output of probe.sh. Raise if the image cannot run tools."""
         # The last line is the architecture and the C library, such as `x86_64 glibc 2.41`.
         last_line = printed.rpartition("\n")[2]
         self.machine, _, self._libc = last_line.partition(" ")
@@ -109,8 +114,6 @@ class ToolInstallation:
             reason = f"the image {self._context.image} cannot run them: they need /bin/sh and glibc on amd64 or arm64"
             hint = "use an image such as debian:13 instead of Alpine, or write `tools: {}` in its steps"
             raise ExecutionError(FailureClass.FAILURE, "; ".join(filter(None, (reason, printed, hint))))
-        if image_id and not known:
-            _PLATFORMS.keep(image_id, printed, len(printed))
 
     async def add_installer(self, micromamba: bytes, ca_bundle: bytes) -> None:
         """Prepare for `install`. All installations of the container share the installer's downloads."""
@@ -140,20 +143,23 @@ class ToolInstallation:
 
     async def list_files(self, environment: ToolEnvironment) -> InstalledFiles:
         # install.sh creates the file `began` when it first runs. Without it, all files count as newly installed.
-        began = await self.tree.look_at([f"{self._installer[1:]}/began"])
+        began = await self.tree.look_at([f"{_tree_path(self._installer)}/began"])
         began_ns = began[0].mtime_ns if began else 0
-        found = await self.tree.find(Selection([environment.prefix[1:]]))
+        found = await self.tree.find(Selection([_tree_path(environment.prefix)]))
         return await run_in_thread(InstalledFiles, self.tree, found.entries, began_ns)
 
     async def trust_in_java(self, environments: Iterable[ToolEnvironment], ca_bundle: bytes) -> None:
         """Replace the trust store of each JDK. Call this after caching the environments, because the CA may change."""
-        paths = [f"{one.prefix[1:]}/{store}" for one in environments for store in TRUST_STORES]
+        paths = [f"{_tree_path(one.prefix)}/{store}" for one in environments for store in TRUST_STORES]
         stores = [one.path for one in await self.tree.look_at(paths) if one.kind is not FileKind.DIRECTORY]
         if stores:
             await self.write(dict.fromkeys((f"/{one}" for one in stores), java_trust_store(ca_bundle)))
 
     async def link_libraries(self, libraries: Collection[tuple[str, str, str]]) -> None:
-        """Apply the result of `libraries_to_link`. Call this after caching the environments."""
+        """Let Python find the shared libraries of tools in other environments. Call this after caching environments.
+
+        Each item has Python's prefix, a tool's prefix and the names of that tool's libraries (see `libraries_to_link`).
+        """
         if libraries:
             await self._check(_LINK, [word for one in libraries for word in one])
 
@@ -164,20 +170,24 @@ class ToolInstallation:
             for content in filter(None, contents.values()):
                 yield content
 
-        entries = [BundleEntry(path=path[1:], mode=0o755, size=len(content)) for path, content in contents.items()]
-        entries += [BundleEntry(path=path[1:], kind=FileKind.LINK, target=to) for path, to in (links or {}).items()]
+        entries = [
+            BundleEntry(path=_tree_path(path), mode=0o755, size=len(content)) for path, content in contents.items()
+        ]
+        for path, target in (links or {}).items():
+            entries.append(BundleEntry(path=_tree_path(path), kind=FileKind.LINK, target=target))
         await self.tree.write(entries, chunks())
 
     async def read(self, path: str) -> bytes:
         """Return the content of a file, or b"" if there is none."""
-        return b"".join([await self._content_of(one) for one in await self.tree.look_at([path[1:]])])
+        found = await self.tree.look_at([_tree_path(path)])  # empty if the file does not exist
+        return b"".join([await self._content_of(one) for one in found])
 
     async def remove(self, paths: Collection[str]) -> None:
         if paths:
             await self._check('rm -rf "$@"', [*paths])
 
     async def _read_records(self, environment: ToolEnvironment) -> InstalledPackages:
-        found = await self.tree.find(Selection([f"{environment.prefix[1:]}/conda-meta/*.json"]))
+        found = await self.tree.find(Selection([f"{_tree_path(environment.prefix)}/conda-meta/*.json"]))
         records = []
         for entry in (one for one in found.entries if one.kind is FileKind.FILE):
             try:
@@ -200,6 +210,7 @@ class ToolInstallation:
         scripts = files("pistage.agent.tools")
         directory = f"{environment.prefix}/.pistage/.scripts"
         await self.write({f"{directory}/{one}": (scripts / one).read_bytes() for one in _SCRIPTS})
+        # `arrangement` is a generator, so its work happens when `list` consumes it in the thread.
         words: list[str] = await run_in_thread(list, packages.arrangement(named, engines))
         await self._check(_ARRANGE, [environment.prefix, *words])
 
@@ -243,6 +254,11 @@ class ToolInstallation:
         # Only whole lines are kept, because a part of a password would escape masking.
         _, _, whole_lines = text[-_EXCERPT_CHARS:].partition("\n")
         return ended.code, whole_lines
+
+
+def _tree_path(absolute_path: str) -> str:
+    """Drop the leading slash of a path in the container, because `FileTree` takes paths relative to its root."""
+    return absolute_path[1:]
 
 
 def _engine_in(manifest: bytes) -> str:

@@ -4,6 +4,8 @@ A set is the tools of one step. It is split into groups: tools that work only if
 example, `python`, `numpy` and `go` form the groups (`python`, `numpy`) and (`go`,). A group's environment is in the
 directory of its first tool, so `python` has the same path whichever libraries come with it. A layout maps each set to
 the environments of its tools.
+
+A tool "extends" a language if it must be installed in that language's environment, as `numpy` extends `python`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from pistage.value import Frozen
 
 #: A package and its version.
 Tool = tuple[str, str]
+_COMPILER_HOME = ""  # stands in for a package name in `_home_of`; no real package has this name
 
 
 class ToolEnvironment(Frozen):
@@ -50,16 +53,16 @@ def packages_in(tools: ToolSet) -> ToolSet:
 def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[ToolSet, ToolPlaces]:
     """Place the tools of a container's steps.
 
-    A tool has its own environment, which its libraries and extensions join. If steps need different libraries in one
-    environment, the later ones use the directory of their whole set.
+    Each group goes into the directory of its first tool. Two groups can compete for a directory, for example
+    (`python`, `numpy`) of one step and (`python`, `pandas`) of another. The first group gets the directory of `python`.
+    The second is "displaced" to a directory that is named after its step's whole set of tools.
     """
     taken: dict[str, ToolEnvironment] = {}  # by root directory
     layout: dict[ToolSet, ToolPlaces] = {}
-    groups = [(tools, group) for tools in sets for group in _groups_of(tools, facts)]
     displaced: dict[ToolSet, list[Tool]] = {}  # each set's tools whose directory is taken by a different environment
     # The largest groups go first, so that a smaller group can use an environment that already has its tools.
-    for tools, group in sorted(groups, key=lambda one: -len(one[1])):
-        root = tools_directory(group[:1])
+    for tools, group in _groups_largest_first(sets, facts):
+        root = tools_directory((group[0],))
         environment = taken.setdefault(root, ToolEnvironment(root=root, tools=tuple(sorted(group))))
         if set(group) <= set(environment.tools):
             layout.setdefault(tools, {}).update(dict.fromkeys(group, environment))
@@ -74,18 +77,19 @@ def lay_out(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> dict[
 def links_of(layout: Mapping[ToolSet, ToolPlaces], facts: Mapping[Tool, ToolFacts]) -> dict[str, str]:
     """Return the symbolic links of a container, with their targets.
 
-    The link `bin` in a tool's own directory points to its programs, so they have the same path even if the tool is in
-    another tool's environment. The link `env` in the directory of a whole set points to the environment with its
-    Python, because virtual environments that were created under Pistage 0.6 contain that path.
+    There are two kinds of link:
+
+    - `bin` in a tool's own directory points to the tool's programs. The programs therefore have the same path even if
+      the tool is installed in another tool's environment.
+    - `env` in the directory of a whole set points to the environment that has the set's Python. This is a legacy path:
+      Pistage 0.6 installed Python there, and virtual environments from that time still refer to it.
     """
     roots = {environment.root for places in layout.values() for environment in places.values()}
     links: dict[str, str] = {}
     for tools, places in layout.items():
         for tool, environment in places.items():
             links.setdefault(programs_link(tool), f"{environment.directory_of(tool)}/bin")
-        pythons = [tool for tool in places if _name_of(tool) == PYTHON]
-        if not pythons:  # use the environment of a tool that extends Python
-            pythons = [tool for tool in places if PYTHON in facts[tool].extends]
+        pythons = _tools_with_python(places, facts)
         if pythons and tools_directory(tools) not in roots:
             links[f"{tools_directory(tools)}/env"] = places[pythons[0]].prefix
     return links
@@ -110,8 +114,25 @@ def libraries_to_link(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> li
     return missing
 
 
+def _tools_with_python(places: ToolPlaces, facts: Mapping[Tool, ToolFacts]) -> list[Tool]:
+    """Return a step's `python` tools. If it has none, return the tools that extend Python and so bring it along."""
+    pythons = [tool for tool in places if _name_of(tool) == PYTHON]
+    return pythons or [tool for tool in places if PYTHON in facts[tool].extends]
+
+
+def _groups_largest_first(sets: Collection[ToolSet], facts: Mapping[Tool, ToolFacts]) -> list[tuple[ToolSet, ToolSet]]:
+    """Return a (set, group) pair for every group of every set, ordered by the size of the group."""
+
+    def group_size(pair: tuple[ToolSet, ToolSet]) -> int:
+        _, group = pair
+        return len(group)
+
+    pairs = [(tools, group) for tools in sets for group in _groups_of(tools, facts)]
+    return sorted(pairs, key=group_size, reverse=True)
+
+
 def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]:
-    """Split a step's tools into those that must be installed together. The first of each group gives it its path.
+    """Split a step's tools into groups that must be installed together. A group's first tool determines its path.
 
     A library that extends no language could be needed by any of the tools, so it is added to every group.
     """
@@ -129,12 +150,13 @@ def _groups_of(tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> list[ToolSet]
 def _home_of(tool: Tool, tools: ToolSet, facts: Mapping[Tool, ToolFacts]) -> str:
     """Return a tool's home: the name of the package whose environment it joins, which may be its own name.
 
-    C compilers search only their own environment, so they share the home "" with all tools that have headers.
+    For example, the home of both `python` and `numpy` is "python". C compilers search only their own environment, so
+    they share `_COMPILER_HOME` with all tools that have C headers.
     """
     own = facts[tool]
     has_compiler = any(facts[one].reads_headers for one in tools)
     if has_compiler and (own.reads_headers or own.has_headers):
-        return ""
+        return _COMPILER_HOME
     for host in tools:
         if _name_of(host) in own.extends and not facts[host].is_library:
             # Join the host's home. Leaving this tool out ends the recursion if two tools extend each other.

@@ -470,11 +470,7 @@ def recover(*, force_new: bool, settings: MasterConfig) -> None:
         with progress_meter() as progress:
             progress("checking the state", 0, 0)  # only a label, without the amounts done and in total
             files = _recoverable(settings.data_dir)
-        others = {url for url in (*files.masters.values(), *settings.peers) if url.rstrip("/") != own_url}
-        log_end = (files.last_term, files.last_index)
-        group_id = files.identity.group_id
-        token = read_token(settings)
-        signals.run(group_status.refuse_if_alive(sorted(others), group_id, log_end, token, _authorities(settings)))
+        _check_other_masters(settings, files, own_url)
         _explain_recovery(settings.data_dir, files)
         if not force_new:
             raise PistageError(
@@ -508,6 +504,15 @@ def _recoverable(data_dir: Path) -> MasterFiles:
     if files is None or not files.membership.members:
         raise recovery.no_master_in(data_dir)
     return files
+
+
+def _check_other_masters(settings: MasterConfig, files: MasterFiles, own_url: str) -> None:
+    """Ask the cluster's other masters, and raise PistageError if their answers rule out recovering this one."""
+    others = {url for url in (*files.masters.values(), *settings.peers) if url.rstrip("/") != own_url}
+    log_end = (files.last_term, files.last_index)
+    group_id = files.identity.group_id
+    token = read_token(settings)
+    signals.run(group_status.refuse_if_alive(sorted(others), group_id, log_end, token, _authorities(settings)))
 
 
 def _explain_recovery(data_dir: Path, files: MasterFiles) -> None:

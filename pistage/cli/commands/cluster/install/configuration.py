@@ -36,31 +36,34 @@ def missing_files(machine: LocalMachine, options: InstallOptions) -> Iterator[In
     """Yield a step for each missing file. Raises PistageError if an existing one contradicts `options`."""
     directory = machine.config_dir
     key, authority = _read_key(machine, options)
-    # Each of these is a mode and an owner.
-    private = (0o600, f"{USER}:{USER}")
-    shared = (0o640, f"root:{USER}")
-    public = (0o644, "root:root")
+    write_private = partial(machine.write, mode=0o600, owner=f"{USER}:{USER}")
+    write_shared = partial(machine.write, mode=0o640, owner=f"root:{USER}")
+    write_public = partial(machine.write, mode=0o644, owner="root:root")
+    # Each file has its text, and the function that writes it with the right mode and owner.
     files = {
-        machine.key_file: (key, private),
-        directory / "token": (secrets.token_hex(TOKEN_BYTES) + "\n", private),
-        directory / "master.yaml": (_master_file(machine, options), shared),
-        directory / "agent.yaml": (_agent_file(machine, options), shared),
+        machine.key_file: (key, write_private),
+        directory / "token": (secrets.token_hex(TOKEN_BYTES) + "\n", write_private),
+        directory / "master.yaml": (_master_file(machine, options), write_shared),
+        directory / "agent.yaml": (_agent_file(machine, options), write_shared),
     }
+    has_systemd = not options.phase  # --phase is only for machines without systemd
     for name, text in _units(options):
-        if not options.phase:  # phases are for machines without systemd
-            files[machine.unit_dir / name] = (text, public)
+        if has_systemd:
+            files[machine.unit_dir / name] = (text, write_public)
     client = {"server": options.local_url, "token_file": directory / "token"}
     if not options.is_behind_proxy:
-        files[directory / "ca.pem"] = (as_pem(authority), public)
+        files[directory / "ca.pem"] = (as_pem(authority), write_public)
         client["tls_ca"] = directory / "ca.pem"
-    files[directory / "client.yaml"] = (_as_yaml(client), shared)
+    files[directory / "client.yaml"] = (_as_yaml(client), write_shared)
     missing = [file for file in files if not file.exists()]
-    if not (directory / "master.yaml").exists():  # the directory may have been made for the certificate
+    # On a first installation, set the directory's mode and owner even if it exists. The administrator may have created
+    # it beforehand, to hold the TLS certificate.
+    if not (directory / "master.yaml").exists():
         title = f"create {directory}, for root and the group {USER}"
         yield InstallStep(title=title, apply=partial(machine.make_directory, directory, 0o750, f"root:{USER}"))
     for file in missing:
-        text, (mode, owner) = files[file]
-        yield InstallStep(title=f"write {file}", apply=partial(machine.write, file, text, mode, owner))
+        text, write = files[file]
+        yield InstallStep(title=f"write {file}", apply=partial(write, file, text))
 
 
 def _read_key(machine: LocalMachine, options: InstallOptions) -> tuple[str, str]:
@@ -70,7 +73,7 @@ def _read_key(machine: LocalMachine, options: InstallOptions) -> tuple[str, str]
     if has_files(machine.master_dir) and not machine.key_file.exists():
         message = f"{machine.master_dir} has the data of a cluster, but {machine.key_file} is missing"
         raise PistageError(Code.CONFLICT, message, hint="restore that cluster's key, or move its data away")
-    if dev_key_file and key_file and read_cluster_keys(dev_key_file)[0].fingerprint not in _fingerprints_in(key_file):
+    if dev_key_file and key_file and not _has_current_key_of(key_file, dev_key_file):
         message = f"{key_file} is not the key of `pistage dev`, so its secrets would be unreadable"
         raise PistageError(Code.CONFLICT, message, hint="omit --from-dev, or move the existing installation away")
     with TemporaryDirectory() as scratch:
@@ -81,12 +84,17 @@ def _read_key(machine: LocalMachine, options: InstallOptions) -> tuple[str, str]
         return decode_text(key_file.read_bytes()), authority
 
 
-def _fingerprints_in(key_file: Path) -> list[str]:
-    return [key.fingerprint for key in read_cluster_keys(key_file)]
+def _has_current_key_of(key_file: Path, dev_key_file: Path) -> bool:
+    """Return whether `key_file` contains the current key of `pistage dev`, which is the first in `dev_key_file`."""
+    dev_key = read_cluster_keys(dev_key_file)[0]
+    return dev_key.fingerprint in [key.fingerprint for key in read_cluster_keys(key_file)]
 
 
 def _master_file(machine: LocalMachine, options: InstallOptions) -> str:
-    """Return the text of master.yaml. An existing file must agree on the `chosen` settings, but not on the defaults."""
+    """Return the text of master.yaml.
+
+    If the file exists, raise PistageError unless it has the `chosen` settings. Its values for `defaults` may differ.
+    """
     file = machine.config_dir / "master.yaml"
     is_behind_proxy = options.is_behind_proxy
     chosen = {

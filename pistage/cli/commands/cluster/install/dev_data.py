@@ -17,15 +17,17 @@ from pistage.cli.local.home import LocalDataDir
 from pistage.errors import Code, PistageError
 
 _MOVED: Final = "master.moved"
-_RECORD: Final = "from-dev"  # in the configuration directory; names the directory whose copy is complete
+# This file in the configuration directory is written once the copy is complete. It holds the path of the `pistage dev`
+# directory, escaped with `ascii()`.
+_RECORD: Final = "from-dev"
 
 
 def has_taken_over(machine: LocalMachine, dev_dir: Path) -> bool:
     """Return whether an earlier installation has completely copied the data in `dev_dir`."""
     record = machine.config_dir / _RECORD
-    return (
-        has_files(machine.master_dir) and record.exists() and record.read_text(encoding="ascii") == ascii(str(dev_dir))
-    )
+    if not has_files(machine.master_dir) or not record.exists():
+        return False
+    return record.read_text(encoding="ascii") == ascii(str(dev_dir))
 
 
 def pending_takeover(machine: LocalMachine, dev_dir: Path) -> Iterator[InstallStep]:
@@ -41,13 +43,11 @@ def pending_takeover(machine: LocalMachine, dev_dir: Path) -> Iterator[InstallSt
     for path in (home.master_dir, moved, dev_dir / "lock"):
         if path.is_symlink():
             raise PistageError(Code.USAGE, f"{path} is a symbolic link", hint="replace it with what it points to")
-    if home.is_used():
+    if home.is_used():  # the master's data is still in its place; otherwise an interrupted takeover has renamed it
         if moved.exists():
             message = f"{dev_dir} has the data of two clusters, in master and {_MOVED}"
             raise PistageError(Code.CONFLICT, message, hint="move away the one that you do not want")
-        if (dev_dir / "lock").exists():  # taking the lock would create this file, and planning must change nothing
-            with _stopped(home):  # raises if the cluster is running
-                pass
+        _refuse_if_running(home)
         yield InstallStep(title=f"rename {home.master_dir} to {_MOVED}", apply=partial(_retire, home, moved))
     yield InstallStep(title=f"copy {moved} to {machine.master_dir}", apply=partial(_copy, machine, moved))
 
@@ -58,8 +58,16 @@ def read_dev_agent(dev_dir: Path) -> str:
     return file.read_text(encoding="ascii", errors="replace").strip() if file.is_file() else ""
 
 
+def _refuse_if_running(home: LocalDataDir) -> None:
+    """Raise PistageError if `pistage dev` is running. Create no lock file, because planning must change nothing."""
+    if (home.path / "lock").exists():
+        with _stopped(home):
+            pass
+
+
 @contextmanager
 def _stopped(home: LocalDataDir) -> Iterator[None]:
+    """Hold the lock of the data directory. Raise PistageError if another process has it."""
     with home.lock() as is_free:
         if not is_free:
             hint = "wait for its runs to finish, stop it, and repeat the command"

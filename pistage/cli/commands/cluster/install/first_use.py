@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from pistage.agent.session.credential import has_joined, join_cluster
@@ -39,6 +39,7 @@ def join_agent(machine: LocalMachine, options: InstallOptions) -> None:
     former_id = read_dev_agent(options.dev_dir) if options.dev_dir else ""
 
     async def invite(client: Client) -> str:
+        """Remove the agent of `pistage dev`, which the new agent replaces, and return a new join token."""
         if any(one["id"] == former_id for one in (await client.fetch_agents())["items"]):
             await client.remove_agent(former_id, is_forced=True)
         return (await client.make_agent_token())["line"]
@@ -56,6 +57,7 @@ def invite_administrator(machine: LocalMachine, name: str) -> None:
     """Print an invitation link for the first administrator. Change nothing once an administrator can log in."""
 
     async def invite(client: Client) -> str:
+        """Return the invitation link, or "" if there is nothing to do."""
         if not (await client.fetch_login_options())["takes_cluster_token"]:
             stdio.print_message("  nothing to do: a cluster administrator has retired the cluster token")
             return ""
@@ -70,9 +72,7 @@ def invite_administrator(machine: LocalMachine, name: str) -> None:
             stdio.print_message(f"  to replace a forgotten password: {again}")
             return ""
         if not any(one["name"] == name for one in administrators):
-            if any(one["name"] == name for one in users):
-                message = f"the user {name} exists, and is not a cluster administrator"
-                raise PistageError(Code.CONFLICT, message, hint="choose another name with --admin")
+            _refuse_if_name_is_taken(name, users)
             await _make_strict(client)
             await client.add_user(name, is_operator=True)
         return (await client.invite_user(name))["url"]
@@ -82,7 +82,14 @@ def invite_administrator(machine: LocalMachine, name: str) -> None:
         terminal.echo(terminal.one_line(link))
 
 
+def _refuse_if_name_is_taken(name: str, users: Iterable[Mapping[str, Any]]) -> None:
+    if any(user["name"] == name for user in users):
+        message = f"the user {name} exists, and is not a cluster administrator"
+        raise PistageError(Code.CONFLICT, message, hint="choose another name with --admin")
+
+
 async def _make_strict(client: Client) -> None:
+    """Switch the default project to strict mode, which has safer defaults for teams, and print what that changes."""
     for line in lines_of((await client.fetch_strictness(_PROJECT))["items"], "effect"):
         stdio.print_message(f"  in strict mode: {terminal.one_line(line)}", fg="yellow")
     await client.put_project(_PROJECT, {"is_strict": True})

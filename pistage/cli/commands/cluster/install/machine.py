@@ -51,7 +51,10 @@ class LocalMachine:
         self.refuse_if_hidden(self.program, hint="install Pistage elsewhere, such as in /opt/pistage")
 
     def check_privileged(self, port: int) -> None:
-        """Raise PistageError `usage` if any user may listen on `port`. Kernels without the setting reserve it."""
+        """Raise PistageError `usage` if unprivileged users may listen on `port`, which is below 1024.
+
+        An old kernel has no setting for this, and always reserves those ports for root.
+        """
         setting = self.root / "proc/sys/net/ipv4/ip_unprivileged_port_start"
         if not setting.exists():
             return

@@ -39,7 +39,9 @@ class InstallOptions(Frozen):
         host = address.hostname or ""
         if is_loopback(host):
             return self.url
-        return f"https://{'[::1]' if ':' in host else '127.0.0.1'}:{address.port}"
+        is_ipv6 = ":" in host
+        loopback = "[::1]" if is_ipv6 else "127.0.0.1"
+        return f"https://{loopback}:{address.port}"
 
     def check(self) -> None:
         """Raise PistageError if the options contradict each other, or if the certificate is unusable."""

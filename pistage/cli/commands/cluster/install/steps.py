@@ -42,7 +42,21 @@ def install(machine: LocalMachine, options: InstallOptions, *, is_dry: bool) -> 
 
 
 def _plan(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallStep]:
-    """Yield the steps that remain. With a `phase`, there is no systemd, so something else starts the services."""
+    """Yield the steps that remain.
+
+    A machine without systemd is set up by two commands, and something else starts the services. `--phase files` runs
+    before the master starts, and only writes files. `--phase cluster` runs while the master is up.
+    """
+    yield from _plan_user_and_files(machine, options)
+    if options.phase != "files":
+        yield from _plan_running_cluster(machine, options)
+    elif not has_files(machine.master_dir):
+        create = partial(machine.make_directory, machine.master_dir, 0o700, f"{USER}:{USER}")
+        yield InstallStep(title=f"create {machine.master_dir}", apply=create)
+
+
+def _plan_user_and_files(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallStep]:
+    # `dev_dir` is the directory of --from-dev, unless an earlier installation has already copied its data.
     dev_dir = options.dev_dir if options.dev_dir and not has_taken_over(machine, options.dev_dir) else None
     takeover = list(pending_takeover(machine, dev_dir)) if dev_dir else []
     has_user, _ = machine.call("id", USER)
@@ -52,16 +66,15 @@ def _plan(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallSte
     for file in filter(None, (options.tls_cert, options.tls_key)):
         yield InstallStep(title=f"check that {USER} can read {file}", apply=partial(machine.check_readable, file))
     yield from takeover
-    if options.phase == "files":
-        if not has_files(machine.master_dir):
-            create = partial(machine.make_directory, machine.master_dir, 0o700, f"{USER}:{USER}")
-            yield InstallStep(title=f"create {machine.master_dir}", apply=create)
-        return
-    if not options.phase:
+
+
+def _plan_running_cluster(machine: LocalMachine, options: InstallOptions) -> Iterator[InstallStep]:
+    has_systemd = not options.phase
+    if has_systemd:
         yield from _start(machine, "pistage-master")
     if first_use.needs_join(machine):
         yield InstallStep(title="join the local agent", apply=partial(first_use.join_agent, machine, options))
-    if not options.phase:
+    if has_systemd:
         yield from _start(machine, "pistage-agent")
     title = f"make the project strict and invite {options.admin}, unless the cluster has an administrator"
     yield InstallStep(title=title, apply=partial(first_use.invite_administrator, machine, options.admin))
@@ -72,7 +85,11 @@ def _start(machine: LocalMachine, unit: str) -> Iterator[InstallStep]:
         machine.run("systemctl", "daemon-reload")
         machine.run("systemctl", "enable", "--now", unit, hint=f"see `journalctl -u {unit}`, and repeat the command")
 
-    if not all(machine.call("systemctl", question, unit)[0] for question in ("is-enabled", "is-active")):
+    def answers_yes(question: str) -> bool:
+        has_succeeded, _output = machine.call("systemctl", question, unit)
+        return has_succeeded
+
+    if not (answers_yes("is-enabled") and answers_yes("is-active")):
         yield InstallStep(title=f"enable and start {unit}", apply=start)
 
 

@@ -1,4 +1,8 @@
-"""The `environment ls|show|set|freeze|unfreeze|resume|rollback|stop|rm` commands, for deployment environments."""
+"""The `environment ls|show|set|freeze|unfreeze|resume|rollback|stop|rm` commands, for deployment environments.
+
+A "pause" holds back an environment's deployments. Its cause is a freeze, a rollback, a restore or a lost deployment.
+In this module, `shown` is an environment as the API returns it.
+"""
 
 from __future__ import annotations
 
@@ -39,8 +43,8 @@ _repository_option = click.option(
 @stdio.format_option()
 @connected()
 async def list_environments(client: Client, *, fmt: str) -> None:
-    # Turns a column of a deployment into a column of an environment, which shows its current deployment.
     def of_current(cell: stdio.Cell) -> stdio.Cell:
+        """Wrap a cell that formats a deployment, so that it formats an environment's current deployment."""
         return lambda one: cell(one["current"]) if one["current"] else "-"
 
     columns: dict[str, stdio.Cell] = {
@@ -84,17 +88,23 @@ async def show_environment(client: Client, *, name: str, fmt: str, repository: s
         terminal.echo(terminal.one_line(f"frozen by {freeze['by']}: {freeze['reason']}"))
     for pause in (one for one in shown.get("pauses", ()) if one["kind"] != PauseKind.FREEZE):
         terminal.echo(terminal.one_line(pause["reason"]))
-    targets: list[tuple[str, Any]] = [("a rollback can deploy", one) for one in shown.get("rollback_choices", ())]
-    if not targets:
-        targets = [("a rollback deploys", shown["rollback_to"])]
-    for label, one in (("current", shown["current"]), *targets):
-        about = f"{_run_of(one)}, {_state_of(one)}, commit {_commit_of(one)}" if one else "nothing"
-        terminal.echo(terminal.one_line(f"{label}: {about}"))
+    _print_deployment("current", shown["current"])
+    if choices := shown.get("rollback_choices", ()):
+        for choice in choices:
+            _print_deployment("a rollback can deploy", choice)
+    else:
+        _print_deployment("a rollback deploys", shown["rollback_to"])
     terminal.echo("")
     stdio.print_items(shown["history"], _columns() | {"REASON": lambda one: with_project(one["reason"])}, fmt=fmt)
 
 
+def _print_deployment(label: str, one: Any) -> None:
+    about = f"{_run_of(one)}, {_state_of(one)}, commit {_commit_of(one)}" if one else "nothing"
+    terminal.echo(terminal.one_line(f"{label}: {about}"))
+
+
 def _columns() -> dict[str, stdio.Cell]:
+    """Return the columns of a table of deployments."""
     return {
         "RUN": _run_of,
         "STATE": _state_of,
@@ -133,7 +143,7 @@ def _commit_of(deployment: Any) -> str:
 def _rule_line(shown: Any) -> str:
     text = "no rule; once a default branch has deployed here, only that branch and its tags may deploy"
     if shown["rule"] is not None:
-        # A rule's text may start with "any", and then "only" is dropped.
+        # If the rule's text starts with "any", drop the "only": "only any … may deploy" would read badly.
         text = f"only {EnvironmentRule(**shown['rule']).text} may deploy".replace("only any", "any")
     if approvers := " or ".join(shown.get("approved_by", ())):
         text += f", if approved by {approvers}"
@@ -322,7 +332,21 @@ async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running
     `shown` is the environment as the API returns it. With `cancel_running`, also cancel a running deployment of the
     same repository.
     """
-    run_id = run["id"]
+    lines = _pause_lines(shown, run["id"])
+    current = shown["current"]
+    if current and current["state"] == "running" and current["run_id"] != run["id"]:
+        repository = (run.get("git") or {}).get("repository") or None
+        cancels = cancel_running and current["repository"] == repository
+        if cancels:
+            await client.cancel_run(current["run_id"], task=current["task"])
+        remedy = "cancelling it" if cancels else f"wait, or stop it with `pistage cancel {current['run_id']}`"
+        lines.append(f"{_run_of(current)} is still deploying; {remedy}")
+    for line in lines:
+        stdio.print_message(with_project(terminal.one_line(line)), fg="yellow")
+
+
+def _pause_lines(shown: Any, run_id: str) -> list[str]:
+    """Explain how to end the pauses that matter to the rollback `run_id`: its own, and that of a lost deployment."""
     # The scope is a repository's name, unless the environment is shared or no repository has used it yet (`SUBMITTED`).
     belongs_to_repository = shown.get("scope") not in {None, SHARED, SUBMITTED}
     scope = ["--repo", shown["scope"]] if belongs_to_repository else []
@@ -333,16 +357,7 @@ async def _clear_the_way(client: Client, shown: Any, run: Any, *, cancel_running
             lines.append(f"other deployments wait until `{resume}`")
         elif pause["kind"] == PauseKind.LOST:
             lines.append(f"it is {pause['reason']}; once that has stopped, confirm with `{resume} --only {run_id}`")
-    current = shown["current"]
-    if current and current["state"] == "running" and current["run_id"] != run_id:
-        repository = (run.get("git") or {}).get("repository") or None
-        cancels = cancel_running and current["repository"] == repository
-        if cancels:
-            await client.cancel_run(current["run_id"], task=current["task"])
-        remedy = "cancelling it" if cancels else f"wait, or stop it with `pistage cancel {current['run_id']}`"
-        lines.append(f"{_run_of(current)} is still deploying; {remedy}")
-    for line in lines:
-        stdio.print_message(with_project(terminal.one_line(line)), fg="yellow")
+    return lines
 
 
 @environment_verb.command("stop", help="Retire the preview of a pull request. Its next commit deploys it again.")

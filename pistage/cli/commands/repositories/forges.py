@@ -39,10 +39,12 @@ async def list_forges(client: Client, *, fmt: str) -> None:
     }
     forges = await all_items(client.fetch_forges)
     stdio.print_items(forges, columns, fmt=fmt, name="name")
-    for followed in (f"{forge['name']}/{one}" for forge in forges for one in forge.get("followed", ())):
-        stdio.print_message(f"following {followed}")
-    for warning in (one for forge in forges for one in forge.get("warnings", ())):
-        stdio.print_message(warning, fg="yellow")
+    for forge in forges:
+        for pattern in forge.get("followed", ()):
+            stdio.print_message(f"following {forge['name']}/{pattern}")
+    for forge in forges:
+        for warning in forge.get("warnings", ()):
+            stdio.print_message(warning, fg="yellow")
 
 
 def _first_expiry(forge: Any) -> str:

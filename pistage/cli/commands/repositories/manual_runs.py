@@ -77,10 +77,11 @@ async def run_and_follow(config: Config[ClientConfig], target: str, body: dict[s
 async def start_repository_pipeline(client: Client, target: str, body: dict[str, Any]) -> Run | None:
     """Start the pipeline named REPOSITORY/PIPELINE. Return None if `target` does not start with a repository's name."""
     names = (one["name"] for one in await all_items(client.fetch_repositories))
+    # A repository's name can contain slashes, so take the longest match: "shop/prices" rather than "shop".
     repository = max((name for name in names if target.startswith(f"{name}/")), key=len, default="")
     if not repository:
         return None
-    if body.keys() & {"start_node", "only", "mounts", "untrusted"}:
+    if body.keys() & {"start_node", "only", "mounts", "untrusted"}:  # "start_node" comes from the option --from
         raise PistageError(
             Code.USAGE, "--only, --from, --mount and --untrusted cannot be used with a repository's pipeline"
         )

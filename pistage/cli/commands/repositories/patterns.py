@@ -15,7 +15,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.api_types.forges import AddedRepository, AvailableRepository
 
-_WAITS_MAX: Final = 3  # for the Git provider's rate limit, for each repository
+_WAITS_MAX: Final = 3  # how often adding one repository may wait for the Git provider's rate limit
 
 
 async def add_matching(client: Client, body: Mapping[str, Any], *, follows: bool, fmt: str) -> None:
@@ -82,6 +82,7 @@ async def _add(client: Client, one: AvailableRepository, body: Mapping[str, Any]
 
 
 def _notes_of(added: AddedRepository) -> list[str]:
+    """Return what the user should know about an added repository: webhook problems, warnings and errors in files."""
     hook = added["hook"]
     polled = [f"the masters poll it: {hook['problem']}", hook["hint"]] if hook and not hook["has_arrived"] else []
     errors: list[str] = []

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from pistage.api_types.forges import AddedHook, AddedRepository
 
 _TOKEN_REFS = "Limit --token-write to matching {}; repeatable. Replaces the list; '' clears it."
+# Tells the user why `repo add` needs a running cluster, instead of a temporary one inside this process.
+_LASTING = "a repository can start runs at any time"
 
 
 @click.command(
@@ -120,10 +122,13 @@ def add_repository(
     body: dict[str, Any] = {"forks": forks, "poll_s": poll_s}
     if is_move:
         body["move"] = True
-    lists = {"untrusted_branches": branches, "untrusted_authors": authors, "token_write": token_write}
-    lists |= {"token_branches": token_branch, "token_tags": token_tag}
-    # An omitted option keeps its list. The value '' sends an empty list, which clears it.
-    body |= {key: list(filter(None, values)) for key, values in lists.items() if values}
+    body |= _changed_lists(
+        untrusted_branches=branches,
+        untrusted_authors=authors,
+        token_write=token_write,
+        token_branches=token_branch,
+        token_tags=token_tag,
+    )
     flags = {"reuse_merged": reuse_merged, "comments": comments, "waive_second_approval": waive_second_approval}
     body |= {key: flag for key, flag in flags.items() if flag is not None}
     body |= {"username": username or "", "password": read_token_file(password_file) if password_file else ""}
@@ -132,20 +137,32 @@ def add_repository(
         body["forge"], body["path"] = _forge_and_path(target)
     else:
         body["url"] = url
-    lasting = "a repository can start runs at any time"  # why a temporary, in-process cluster will not do
-    is_pattern = "*" in target
-    if is_pattern or follows:
-        is_for_one_repository = url or name or is_move
-        if not is_pattern or is_for_one_repository:
-            raise PistageError(Code.USAGE, "expected a pattern such as 'git/shop/*', without --url, --name and --move")
-        call_cluster(config, lambda client: add_matching(client, body, follows=follows, fmt=fmt), lasting=lasting)
-        return
-    repository = name or body.get("path", target)  # with --url there is no path, and `target` is the name
+    if "*" in target or follows:
+        _require_pattern(target, has_single_repository_option=bool(url or name or is_move))
+        call_cluster(config, lambda client: add_matching(client, body, follows=follows, fmt=fmt), lasting=_LASTING)
+    else:
+        repository = name or body.get("path", target)  # with --url there is no path, and `target` is the name
+        _add_one(config, repository, body, fmt)
 
+
+def _changed_lists(**values_by_key: tuple[str, ...]) -> dict[str, list[str]]:
+    """Return the request's fields for the repeatable options.
+
+    An omitted option sends no field, so the stored list is kept. The value '' sends an empty list, which clears it.
+    """
+    return {key: list(filter(None, values)) for key, values in values_by_key.items() if values}
+
+
+def _require_pattern(target: str, *, has_single_repository_option: bool) -> None:
+    if "*" not in target or has_single_repository_option:
+        raise PistageError(Code.USAGE, "expected a pattern such as 'git/shop/*', without --url, --name and --move")
+
+
+def _add_one(config: Config[ClientConfig], repository: str, body: dict[str, Any], fmt: str) -> None:
     async def put(client: Client) -> tuple[AddedRepository, list[str]]:
         return await client.put_repository(repository, body), await fetch_risks(client)
 
-    added, risks = call_cluster(config, put, lasting=lasting)
+    added, risks = call_cluster(config, put, lasting=_LASTING)
     stdio.print_message(f"repository {repository}: {'added' if added['is_new'] else 'updated'}, at {added['url']}")
     stdio.print_result(added, fmt=fmt)
     _say_added(added, risks)

@@ -1,7 +1,8 @@
 """The `repo ls|show` commands, which show the status of repositories, their refs and their recent events.
 
 A "head" is a branch, tag or pull request with its latest commit. A repository's own `head` is the branch whose status
-is shown, normally the default branch. A "delivery" is an event that the repository has received.
+is shown, normally the default branch. A "delivery" is an event that the repository has received. A "stop" explains why
+a repository starts no more runs. Its `stops_at` is the time at which that will happen, or None if it already has.
 """
 
 from __future__ import annotations
@@ -139,6 +140,8 @@ def _problem_of(repository: Any) -> str:
 
 
 def _unposted(repository: Any) -> Iterator[_Unposted]:
+    """Yield the repository's commit statuses and comments that the Git provider has not accepted."""
+
     def described(label: str, subject: str, item: Any) -> _Unposted:
         outcome = "could not be posted" if item["is_given_up"] else "is not posted yet"
         return _Unposted(label, f"{subject} {_short_commit(item)} {outcome}: {item['problem']}", item["is_given_up"])

@@ -7,7 +7,7 @@ import os
 import platform
 import shutil
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
@@ -163,7 +163,6 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
 
     Images are checked with the runtime that a run would use.
     """
-    from pistage.agent.runtimes.common import apparmor
     from pistage.agent.runtimes.oci.cgroups import would_move_processes
     from pistage.agent.runtimes.oci.tools import find_programs
 
@@ -175,6 +174,19 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     may_use_oci = oci is None or oci.is_usable
     has_runtime = engine.is_usable or may_use_oci or sandbox.is_usable
     verdict_if_missing: Literal["note", "bad"] = "note" if has_runtime else "bad"
+    for check in _engine_checks(engine, verdict_if_missing):
+        yield check
+    for check in _oci_checks(oci, verdict_if_missing):
+        yield check
+    yield _sandbox_check(sandbox, verdict_if_missing)
+    for image in images:
+        if may_use_oci and not engine.is_usable:
+            yield _image(image, await oci_probes.check_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES")
+        else:
+            yield _image(image, await probes.probe_image(image), "load it into the engine")
+
+
+def _engine_checks(engine: probes.Probe, verdict_if_missing: Literal["note", "bad"]) -> Iterator[Check]:
     if engine.is_usable:
         yield Check(name="engine", verdict="fine", text=engine.reason)
         for lack in engine.lacks:
@@ -182,6 +194,12 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
     else:
         hint = "the docker runtime needs a Docker-compatible engine: install docker.io or podman, or set DOCKER_HOST"
         yield Check(name="engine", verdict=verdict_if_missing, text=engine.reason, hint=engine.hint or hint)
+
+
+def _oci_checks(oci: probes.Probe | None, verdict_if_missing: Literal["note", "bad"]) -> Iterator[Check]:
+    """Report the probe of the oci runtime. `oci` is None if the probe was skipped."""
+    from pistage.agent.runtimes.common import apparmor
+
     if oci is None:
         text = "not tried: it would first move the processes of this container to another cgroup"
         yield Check(name="oci", verdict="note", text=text, hint="`pistage run --runtime oci` does that")
@@ -195,16 +213,13 @@ async def _runtimes(directory: Path, images: Sequence[str]) -> AsyncIterator[Che
         )
         hint = "; ".join(filter(None, (apparmor.restriction_hint(), needs)))
         yield Check(name="oci", verdict=verdict_if_missing, text=oci.reason, hint=hint)
+
+
+def _sandbox_check(sandbox: probes.Probe, verdict_if_missing: Literal["note", "bad"]) -> Check:
     if sandbox.is_usable:
-        yield Check(name="sandbox", verdict="fine", text=f"available, using {sandbox.reason}")
-    else:
-        hint = sandbox.hint or "install bubblewrap, and allow unprivileged user namespaces"
-        yield Check(name="sandbox", verdict=verdict_if_missing, text=sandbox.reason, hint=hint)
-    for image in images:
-        if may_use_oci and not engine.is_usable:
-            yield _image(image, await oci_probes.check_oci_image(settings, image), "name it in PISTAGE_IMAGE_ARCHIVES")
-        else:
-            yield _image(image, await probes.probe_image(image), "load it into the engine")
+        return Check(name="sandbox", verdict="fine", text=f"available, using {sandbox.reason}")
+    hint = sandbox.hint or "install bubblewrap, and allow unprivileged user namespaces"
+    return Check(name="sandbox", verdict=verdict_if_missing, text=sandbox.reason, hint=hint)
 
 
 async def _engine_alone(images: Sequence[str]) -> AsyncIterator[Check]:
@@ -220,7 +235,11 @@ async def _engine_alone(images: Sequence[str]) -> AsyncIterator[Check]:
 
 
 def _image(image: str, probe: probes.Probe, by_hand: str) -> Check:
-    """Report the probe of an image. `by_hand` ends the hint with how to give the runtime an image from an archive."""
+    """Report the probe of an image.
+
+    If the image is unavailable, the hint suggests saving it to an archive. `by_hand` completes that hint with what to
+    do with the archive, such as "load it into the engine".
+    """
     if probe.lacks:
         return Check(name=f"image {image}", verdict="note", text="; ".join((probe.reason, *probe.lacks)))
     if probe.is_usable:
@@ -305,7 +324,10 @@ async def _project_checks(client: Client, project: str, accessible: Sequence[str
 
 
 async def _stops(client: Client, project: str) -> list[Check]:
-    """Report what has stopped or will stop because its owner loses their role, and expiring tokens and certificates."""
+    """Report a project's "stops": things that have stopped working, or will stop soon.
+
+    A schedule, for example, stops when its owner loses their role. A token or a certificate stops when it expires.
+    """
     from pistage.client import all_items
 
     try:

@@ -122,8 +122,8 @@ def _converted(
 
     The importer returns three kinds of `ImportedFile`:
 
-    - The pipeline of a CI file has neither a `name` nor a `source`. It comes first.
-    - A workflow that it calls has both.
+    - The main pipeline of a CI file has neither a `name` nor a `source`. It comes first.
+    - A workflow that the main pipeline calls has both a `name` and a `source`.
     - A crontab entry has only a `name`.
     """
     from pistage.importers.crontab import CronMachine
@@ -153,23 +153,37 @@ def _converted(
     items: list[dict[str, Any]] = []
     read = partial(_file_in, top)
     for one in import_foreign_file(_text_of(name), origin, read=read, machine=machine, image=image, is_free=is_free):
-        notes = [{"kind": note.kind, "line": note.at.line, "message": note.message} for note in one.remarks]
         if not one.text:
-            why = "is_only_called" if one.is_only_called else "is_dropped"
-            items.append({"source": origin, why: True, "remarks": notes, "secrets": []})
+            items.append(_unconverted_item(one, origin))
             continue
         is_called = bool(one.source)
         if is_called and "error" in items[0]:  # its caller, which is the first item, could not be written
             continue
         target = target_of(one)
-        made: dict[str, Any] = {"file": str(target), "remarks": notes}
-        made |= {key: list(getattr(one, key)) for key in _LEFT}
+        source = one.source or origin
         if is_called and exists_unchanged(one):
-            made["is_kept"] = True
+            items.append(_file_item(one, source, target) | {"is_kept": True})
         elif problem := _write_pipeline(target, one.text, schema, is_called=is_called):
-            made = {"error": problem}
-        items.append({"source": one.source or origin, **made})
+            items.append({"source": source, "error": problem})
+        else:
+            items.append(_file_item(one, source, target))
     return items
+
+
+def _unconverted_item(imported: ImportedFile, source: str) -> dict[str, Any]:
+    """Return the item of a source that was skipped or dropped."""
+    why = "is_only_called" if imported.is_only_called else "is_dropped"
+    return {"source": source, why: True, "remarks": _remarks_of(imported), "secrets": []}
+
+
+def _file_item(imported: ImportedFile, source: str, target: Path) -> dict[str, Any]:
+    """Return the item of a source whose pipeline file is at `target`."""
+    still_to_provide = {key: list(getattr(imported, key)) for key in _LEFT}
+    return {"source": source, "file": str(target), "remarks": _remarks_of(imported), **still_to_provide}
+
+
+def _remarks_of(imported: ImportedFile) -> list[dict[str, Any]]:
+    return [{"kind": note.kind, "line": note.at.line, "message": note.message} for note in imported.remarks]
 
 
 def _write_pipeline(target: Path, text: str, schema: EditorSchema, *, is_called: bool) -> str | None:
@@ -228,7 +242,7 @@ def _write(file: Path, text: str) -> str | None:
 
 
 def _mark_ignored(items: list[dict[str, Any]]) -> None:
-    """Set `is_ignored` for each written file, which no push would contain if Git ignores it."""
+    """Set each item's `is_ignored` to whether Git ignores its file. An ignored file is never pushed, and never runs."""
     from pistage.cli.local.working_tree import list_ignored
 
     for item in items:

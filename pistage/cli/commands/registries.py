@@ -109,40 +109,74 @@ def log_in(
     **restrictions: tuple[str, ...],
 ) -> None:
     host = registry_host(host)
-    rule = {key: list(values) for key, values in restrictions.items() if values}
+    rule = {key: list(values) for key, values in restrictions.items() if values}  # such as {"branches": ["main"]}
     if push and untrusted:
         raise click.UsageError("--untrusted cannot be used with --push")
     if is_new and not push:
         raise click.UsageError("--new needs --push; a registry has only one login for pulls")
     if rule and not push:
         raise click.UsageError("restrictions such as --repo need --push; every trusted run may pull")
-    if username is None and source and source.startswith("helper:"):
-        username = ""  # the credential helper supplies it
-    else:
-        if username is None:
-            username = _asked_username(host)
-        check_registry_username(username)
-    external = {"source": source} if source else {}
-    password = "" if source else _password(username, host)
+    username = _username_to_store(username, host, source)
+    password = "" if source else _password(username, host)  # with --from, the masters read the password on demand
     if push:
-        # Omitted restrictions keep their stored values, but --branch and --tag form one: either replaces both lists.
-        restricts_refs = "branches" in rule or "tags" in rule
-        refs: dict[str, list[str]] = {"branches": [], "tags": []} if restricts_refs else {}
-        sent = {**refs, **rule, **external, "value": f"{username}:{password}"}
-        secret = call_cluster(
-            config, lambda client: client.put_secret(PUSH_LOGIN + host, sent, is_new=is_new), may_found=True
-        )
-        stdio.print_message(f"{_push_login_line(secret)}; pulls use the login that is stored without --push")
-        for finding in secret.get("warnings") or []:
-            stdio.print_message(findings.line(finding, host), fg="yellow")
-        stdio.print_result(secret, fmt=fmt)
-        return
-    credential = external if source else {"password": password}
+        _store_push_login(config, host, username, password, source=source, rule=rule, is_new=is_new, fmt=fmt)
+    else:
+        _store_pull_login(config, host, username, password, source=source, untrusted=untrusted, fmt=fmt)
+
+
+def _store_push_login(
+    config: Config[ClientConfig],
+    host: str,
+    username: str,
+    password: str,
+    *,
+    source: str | None,
+    rule: dict[str, list[str]],
+    is_new: bool,
+    fmt: str,
+) -> None:
+    """Store a login for pushes as the secret `push:HOST`, and print the result. `rule` restricts who may use it."""
+    # Omitted restrictions keep their stored values. However, --branch and --tag count as one restriction, so giving
+    # only one of them clears the stored list of the other.
+    restricts_refs = "branches" in rule or "tags" in rule
+    refs: dict[str, list[str]] = {"branches": [], "tags": []} if restricts_refs else {}
+    external = {"source": source} if source else {}
+    sent = {**refs, **rule, **external, "value": f"{username}:{password}"}
+    secret = call_cluster(
+        config, lambda client: client.put_secret(PUSH_LOGIN + host, sent, is_new=is_new), may_found=True
+    )
+    stdio.print_message(f"{_push_login_line(secret)}; pulls use the login that is stored without --push")
+    for finding in secret.get("warnings") or []:
+        stdio.print_message(findings.line(finding, host), fg="yellow")
+    stdio.print_result(secret, fmt=fmt)
+
+
+def _store_pull_login(
+    config: Config[ClientConfig],
+    host: str,
+    username: str,
+    password: str,
+    *,
+    source: str | None,
+    untrusted: bool,
+    fmt: str,
+) -> None:
+    """Store the login with which agents pull images from `host`, and print the result."""
+    credential = {"source": source} if source else {"password": password}
     body = {"username": username, **credential, "untrusted": untrusted}
     login = call_cluster(config, lambda client: client.put_registry(host, body), may_found=True)
     user = login["username"] or username or f"the user of {source}"
     stdio.print_message(f"{login['name']}: images are pulled as {user}, for {_pull_scope(login)}")
     stdio.print_result(login, fmt=fmt)
+
+
+def _username_to_store(given: str | None, host: str, source: str | None) -> str:
+    """Return the user name from -u or from a prompt, or "" if a Docker credential helper supplies the name."""
+    if given is None and source and source.startswith("helper:"):
+        return ""
+    username = _asked_username(host) if given is None else given
+    check_registry_username(username)
+    return username
 
 
 def _asked_username(host: str) -> str:

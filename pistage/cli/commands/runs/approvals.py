@@ -22,7 +22,7 @@ from pistage.errors import Code, PistageError
 if TYPE_CHECKING:
     from pistage.client import Run
 
-_WITH_CHANGES_MAX = 10  # most deployments whose commits are listed; each costs the leader a `git log`
+_WITH_CHANGES_MAX = 10  # list the commits of at most this many deployments; each costs the leader a `git log`
 
 
 @click.command(
@@ -138,7 +138,7 @@ async def _decide(
         else:
             with _naming_the_option():
                 run = await client.approve_task(run["id"], task, inputs=inputs, comment=comment)
-        if task in (run.get("awaits_approval") or ()):
+        if task in (run.get("awaits_approval") or ()):  # the task needs two approvers
             outcome = "has your approval, and waits for a second"
         else:
             outcome = "is rejected" if is_rejected else "is approved"

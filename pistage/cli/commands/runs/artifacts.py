@@ -119,7 +119,7 @@ async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[st
     known = await all_items(partial(client.fetch_artifacts, run))
     if not wanted:
         return known
-    for key in (_title, itemgetter("name"), itemgetter("task")):
+    for key in (_title, itemgetter("name"), itemgetter("task")):  # the first reading that selects anything wins
         found = [one for one in known if key(one) == wanted]
         if found:
             return found
@@ -130,8 +130,11 @@ async def _artifacts(client: Client, run: str, wanted: str = "") -> list[dict[st
 
 
 def _of_group(artifacts: list[dict[str, Any]], tree: TaskTree, wanted: str) -> list[dict[str, Any]]:
-    """Return the artifacts that `wanted` selects as GROUP or GROUP/NAME. A group is a call or a matrix."""
-    # Both readings of `wanted` are tried: all of it as the group, and the part before its last slash.
+    """Return the artifacts that `wanted` selects as GROUP or GROUP/NAME.
+
+    A group is a task that contains other tasks: a matrix, or a call of another pipeline. For example, `test/report`
+    selects all artifacts in a group named `test/report`, and also each artifact named `report` in the group `test`.
+    """
     group, _, name = wanted.rpartition("/")
     tasks_of_wanted = {task["name"] for task in tree.leaves(wanted)}
     tasks_of_group = {task["name"] for task in tree.leaves(group)}
@@ -157,7 +160,8 @@ def _kept(artifact: dict[str, Any]) -> str:
     until = artifact["kept_until"] or ""
     if not until:
         return "with the run"
-    return "forever" if until.startswith(_LAST_YEAR) else f"until {until[:10]}"
+    date = until[: len("YYYY-MM-DD")]
+    return "forever" if until.startswith(_LAST_YEAR) else f"until {date}"
 
 
 def _subdirectories(artifacts: list[dict[str, Any]]) -> list[str]:
@@ -183,8 +187,8 @@ def _subdirectories(artifacts: list[dict[str, Any]]) -> list[str]:
 def _directory(name: str) -> str:
     """Percent-encode a name so that it is a single, safe directory name."""
     is_only_dots = not name.strip(".")  # such as `..`
-    name = name.replace(".", "%2E") if is_only_dots else name.replace("%", "%25").replace("/", "%2F")
-    return windows_file_name(name) if IS_WINDOWS else name
+    encoded = name.replace(".", "%2E") if is_only_dots else name.replace("%", "%25").replace("/", "%2F")
+    return windows_file_name(encoded) if IS_WINDOWS else encoded
 
 
 def _files(number: int) -> str:

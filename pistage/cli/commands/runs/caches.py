@@ -78,6 +78,7 @@ def remove_caches(
 
 
 def _ref_in(*, branch: str | None = None, tag: str | None = None, pull_request: int | None = None) -> str | None:
+    """Return the Git ref that the options of `_ref_options` name, such as `refs/heads/main`, or None."""
     named = ((BRANCHES, branch), (TAGS, tag), (PULL_REQUESTS, pull_request))
     refs = [f"{kind}{name}" for kind, name in named if name is not None]
     if len(refs) > 1:
@@ -86,7 +87,13 @@ def _ref_in(*, branch: str | None = None, tag: str | None = None, pull_request: 
 
 
 def _scope_text(cache: dict[str, Any]) -> str:
-    """Describe whose cache this is, for the SCOPE column."""
+    """Describe whose cache this is, for the SCOPE column.
+
+    - `stranger` names the external contributor whose untrusted runs use the cache.
+    - `is_apart` marks a cache that is isolated from the others. Its task was affected by an approval, or by an action
+      (a reusable pipeline) that no admin has accepted.
+    - `is_of_action` marks a cache that is private to the action that stored it.
+    """
     if cache["is_untrusted"]:
         return f"untrusted: {cache['stranger'] or 'any'}"
     if cache.get("is_apart"):

@@ -343,7 +343,7 @@ def _run_lines(run: Run, reports: Sequence[Any] = (), selected_task: str | None 
 
 def _was_retried_by_default(task: Task) -> bool:
     attempts = task.get("attempts") or []
-    # Each attempt but the last was retried. So is the last, if the task is queued again.
+    # Every attempt except the last was followed by a retry. If the task is queued again, the last is being retried too.
     retried = attempts if task["state"] == "queued" else attempts[:-1]
     # `is_not_yet` marks a poll of `wait.every` whose condition was not met yet. Repeating that uses no retry.
     failures = (one.get("failure") for one in retried if not one.get("is_not_yet"))
@@ -353,7 +353,8 @@ def _was_retried_by_default(task: Task) -> bool:
 def _tasks_with_reports(run: Run, reports: Sequence[Any], selected_task: str | None) -> Iterator[str]:
     """Yield the lines of each listed task, followed by the summary of its test reports."""
     summaries = {one["task"]: one["summary"] for one in reports}  # test summaries of each task's last attempt
-    # The summaries of the jobs of each matrix or `split` task, by that task's name. Other tasks end up under None.
+    # A task with a matrix or with `split` runs as several jobs, and each job's `leg_of` names that parent task. Group
+    # the jobs' summaries by parent. Tasks that are not jobs end up under None, which is never looked up.
     summaries_by_matrix: dict[str | None, list[Any]] = {}
     for task in run.get("tasks") or []:
         summaries_by_matrix.setdefault(task.get("leg_of"), []).append(summaries.get(task["name"], {}))
@@ -377,9 +378,9 @@ def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
     """Yield the tasks to list, each with its indentation.
 
     A small call is listed in full. Of a large call, only the first `_CALLED_SHOWN` tasks that need attention are
-    listed, in this order: failed or lost, running, pending with a reason or an approval, and queued.
+    listed.
     """
-    for top in tree.uncalled:
+    for top in tree.uncalled:  # the tasks that are not within any call
         if not top.get("call"):
             yield "", top
             continue
@@ -389,12 +390,17 @@ def _overview(tree: TaskTree) -> Iterator[tuple[str, Any]]:
             yield from tree.walk(top["name"])
             continue
         yield "", top
-        notable = [one for one in called if one["state"] in {"failed", "lost"}]
-        notable += [one for one in called if one["state"] == "running"]
-        pending = [one for one in called if one["state"] == "pending"]
-        notable += [one for one in pending if one["reason"] or one.get("approval")]
-        notable += [one for one in called if one["state"] == "queued"]
-        yield from (("  ", one) for one in notable[:_CALLED_SHOWN])
+        yield from (("  ", one) for one in _needing_attention(called)[:_CALLED_SHOWN])
+
+
+def _needing_attention(tasks: Sequence[Any]) -> list[Any]:
+    """Return the tasks that need attention, the most urgent first."""
+    failed = [one for one in tasks if one["state"] in {"failed", "lost"}]
+    running = [one for one in tasks if one["state"] == "running"]
+    pending = [one for one in tasks if one["state"] == "pending"]
+    blocked = [one for one in pending if one["reason"] or one.get("approval")]
+    queued = [one for one in tasks if one["state"] == "queued"]
+    return [*failed, *running, *blocked, *queued]
 
 
 def _call_lines(call: Task, tree: TaskTree, title: str, *, is_expanded: bool) -> Iterator[str]:
@@ -442,9 +448,10 @@ def _tests_of(run: Run) -> str:
     incomplete = [task for task, tests in reports if tests.get("is_incomplete")]
     if not incomplete:
         return summary
+    # Some test reports could not be read completely, and the run's notes say why.
     read = f"{summary} in what was read" if passed or failed or skipped else "no test was read"
     warning = f"incomplete: {read}; see the notes"
-    # `kept_from` names the earlier run whose result a retry has kept. The notes are in that run.
+    # When a run is retried, some tasks keep their results. `kept_from` then names the earlier run, which has the notes.
     if all(task.get("kept_from") for task in incomplete):
         warning += f" of the run {incomplete[0]['kept_from']}"
     return warning
@@ -543,7 +550,8 @@ def _notice_line(notice: NoticeOfRun) -> str:
 
 
 def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
-    pauses = attempt.get("holds") or []
+    """Yield the lines of an attempt's images, steps and services."""
+    pauses = attempt.get("holds") or []  # a "hold" is the pause of a failed step for debugging
     current_pauses = {pause["step"]: pause for pause in pauses if pause["outcome"] is None}  # by step id
     services: list[Step] = [{**one, "name": f"service {one['name']}"} for one in attempt.get("services") or []]
     for used in attempt.get("images") or []:
@@ -555,14 +563,9 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
             about = terminal.styled(holds.held_text(current_pauses[step["id"]]), fg=stdio.STATE_COLOURS["held"])
             yield f"{indent}{terminal.one_line(step['name'] + image)}  {about}"
             continue
-        printed = (step.get("stdout_bytes") or 0) + (step.get("stderr_bytes") or 0)
-        missing = (step.get("stdout_missing") or 0) + (step.get("stderr_missing") or 0)
         notes = [step.get("reason") or "", step.get("note") or ""]
         notes += holds.notes_of_step(pauses, step["id"])
-        if printed:
-            notes.append(f"{stdio.size(printed)} of logs")
-        if missing:
-            notes.append(f"{stdio.size(missing)} of it not stored")
+        notes += _log_size_notes(step)
         if usage := step.get("usage"):
             notes.append(_usage_text(usage))
         about = ", ".join(note for note in notes if note)
@@ -572,6 +575,15 @@ def _step_lines(attempt: Attempt, indent: str) -> Iterator[str]:
         yield _line(f"{indent}{step['name']}{image}", state, stdio.elapsed_of(step), about)
         if usage and usage["hint"]:
             yield terminal.styled(f"{indent}  hint: {terminal.one_line(usage['hint'])}", fg="yellow")
+
+
+def _log_size_notes(step: Step) -> Iterator[str]:
+    printed = (step.get("stdout_bytes") or 0) + (step.get("stderr_bytes") or 0)
+    missing = (step.get("stdout_missing") or 0) + (step.get("stderr_missing") or 0)
+    if printed:
+        yield f"{stdio.size(printed)} of logs"
+    if missing:
+        yield f"{stdio.size(missing)} of it not stored"
 
 
 def _usage_text(usage: ShownUsage) -> str:

@@ -62,10 +62,11 @@ async def _debug(
 
     async with connect(config) as connection:
         run, named = await references.find_task(connection.client, what)
-        # If the argument names the whole run, a matrix or a call, pick the one task in it that can be debugged.
-        task = _only_task(run, named) if named is None or named in TaskTree(run["tasks"]).members else named
+        task = _task_to_debug(run, named)
         title = f"{references.title_of(run)}/{task}"
-        if connection.is_embedded and run["state"] == "running":  # the embedded cluster was started without an agent
+        # "Embedded" means that this command has started a local master in its own process. That master has no agent,
+        # so nothing is executing the run's steps.
+        if connection.is_embedded and run["state"] == "running":
             hint = f"continue the run in another terminal: pistage watch {shlex.quote(references.title_of(run))}"
             raise PistageError(Code.UNAVAILABLE, f"the process that ran {title} has ended", hint=hint)
         await _wait_for_agent(connection.client, run, task)
@@ -98,6 +99,14 @@ async def _wait_for_agent(client: Client, run: Run, task: str) -> None:
             message = f"attempt {number} of {title}/{task} has ended: {attempt['reason'] or attempt['state']}"
             again = "the task is retried from its first step; " if attempt["retried_at"] else ""
             raise PistageError(Code.UNAVAILABLE, message, hint=again + hint_without_hold(title, explanation["state"]))
+
+
+def _task_to_debug(run: Run, named: str | None) -> str:
+    """Return the task that the user has named. If the user has named a whole run or group, choose a task in it."""
+    if named is None:
+        return _only_task(run)
+    is_group = named in TaskTree(run["tasks"]).members  # a matrix, or a call of another pipeline
+    return _only_task(run, named) if is_group else named
 
 
 def _only_task(run: Run, group: str | None = None) -> str:

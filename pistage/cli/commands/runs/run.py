@@ -261,9 +261,7 @@ async def _run(
     `is_now` starts a run even if the pipeline has triggers. `again` is the full command line that would do the same.
     """
     open_paths = [one["source"] for one in body.get("mounts", ())]
-    run_now_hint = _at_once(target, (), (), None, ())  # without the options, because one may contain a secret
-    if run_now_hint != again:
-        run_now_hint += " (with the same options)"
+    run_now_hint = _run_now_hint(target, again)
     async with connect(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
@@ -291,13 +289,21 @@ async def _run(
         return await follow_or_detach(connection, result, follow)
 
 
+def _run_now_hint(target: str, again: str) -> str:
+    """Return the command line `again` without its options, because an option may contain a secret."""
+    run_now_hint = _at_once(target, pairs=(), with_files=(), start_node=None, mounts=())
+    if run_now_hint != again:
+        run_now_hint += " (with the same options)"
+    return run_now_hint
+
+
 def _print_triggers(triggers: Triggers, run_now_hint: str, fmt: str) -> None:
     from pistage.cli.commands.triggers import afters, schedules
     from pistage.cli.screen.trigger_changes import print_changes
 
     print_changes(triggers.changes)
-    # Both calls can print the hint, so leave it to the second if there are schedules. The first prints none if it gets
-    # an empty `again` and the target "-".
+    # The hint must appear only once. If there are schedules, `schedules.print_registered` prints it. In that case,
+    # `afters.print_registered` gets an empty `again` and the target "-" (stdin), for which it prints no hint.
     afters.print_registered(triggers.after, "-", again="" if triggers.schedules else run_now_hint, fmt=fmt)
     schedules.print_registered(triggers.schedules, again=run_now_hint, fmt=fmt)
     stdio.print_result(
@@ -367,14 +373,11 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
     ) as connection:
         require_detachable(connection, follow)
         agent_dir = LocalDataDir(files.config.settings.data_dir).agent_dir
-        open_tree(agent_dir, top)  # this also settles the working tree's name, which `with_name` reads below
+        # Let the local agent use the working tree. This also gives the tree the name that `with_name` reads below.
+        open_tree(agent_dir, top)
         bodies = {file: body_of(with_name(commit, agent_dir)) | more for file, commit in files.commits.items()}
-        if len(bodies) > 1 or must_ask:  # check all before starting any
-            for file, body in bodies.items():
-                with pipeline_files.naming_file_in_errors(file):
-                    planned = await connection.client.plan(body)
-                if must_ask:
-                    confirm_effects(planned["plan"])
+        if len(bodies) > 1 or must_ask:
+            await _check_all_plans(connection.client, bodies, must_ask=must_ask)
         for file, body in bodies.items():
             with pipeline_files.naming_file_in_errors(file):
                 run = await connection.client.submit_run(body)
@@ -382,7 +385,8 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
                 stdio.print_message(findings.line(finding, file), fg="yellow")
                 lacks_secrets |= finding["code"] == "no-secret"
             codes[file] = await follow_or_detach(connection, run, follow)
-            if files.choice.run is not None and not codes[file]:  # a run with --like succeeded
+            reproduces_earlier_run = files.choice.run is not None  # the option --like
+            if reproduces_earlier_run and codes[file] == 0:
                 codes[file] = check_reproduction(
                     files, await connection.client.fetch_run(run["id"]), more.get("only", ())
                 )
@@ -390,6 +394,15 @@ async def _run_tree(top: Path, files: TreeFiles, more: dict[str, Any], follow: F
     if lacks_secrets:
         stdio.print_message("incomplete: steps that need a missing secret were skipped; see the warnings", fg="yellow")
     return code
+
+
+async def _check_all_plans(client: Client, bodies: Mapping[str, dict[str, Any]], *, must_ask: bool) -> None:
+    """Plan the request of each file, so that an error or a declined confirmation comes before any run starts."""
+    for file, body in bodies.items():
+        with pipeline_files.naming_file_in_errors(file):
+            planned = await client.plan(body)
+        if must_ask:
+            confirm_effects(planned["plan"])
 
 
 def _load_screen() -> None:

@@ -98,6 +98,7 @@ def script_verb(
         start_logging(verbose, quiet=True)
     _refuse_undecodable(args)
     code, name = _read_script(file)
+    # `given` has the remaining options, such as `language` and `image`, under their keys in the request.
     body = {key: value for key, value in given.items() if value} | {"script": code, "file": name, "args": list(args)}
     body["env"] = pipeline_files.parse_pairs(pairs, flag="--env")
     body["agent"] = list(labels)
@@ -146,15 +147,15 @@ def _report_end(run: Run, *, is_verbose: bool) -> int:
     last = (last_task.get("attempts") or [{}])[-1]  # the last attempt, or empty if there was none
     code = last.get("exit_code")
     reason = last.get("reason") or run.get("reason") or run["state"]
-    if run["state"] == "failed" and last.get("failure") in {"failure", "oom"} and code:
-        is_script_error = last["failure"] == "failure" and f"exit code {code}" in reason
+    failure = last.get("failure") if run["state"] == "failed" else None
+    if failure in {"failure", "oom"} and code:
+        is_script_error = failure == "failure" and f"exit code {code}" in reason
         if not is_script_error or is_verbose or sys.stderr.isatty():
             stdio.print_message(f"{title}: {reason}", fg=None if is_script_error else "red")
         return int(code)
     if run["state"] != "succeeded" or is_verbose:
         stdio.print_message(f"{title}: {reason}", fg="red" if run["state"] != "succeeded" else None)
-    has_timed_out = run["state"] == "failed" and last.get("failure") == "timeout"
-    return TIMED_OUT if has_timed_out else EXIT_CODES.get(run["state"], 1)
+    return TIMED_OUT if failure == "timeout" else EXIT_CODES.get(run["state"], 1)
 
 
 def _read_script(file: str) -> tuple[str, str]:

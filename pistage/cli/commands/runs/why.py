@@ -101,7 +101,7 @@ async def _fetch(client: Client, what: str) -> tuple[Why, bool]:
 async def _fetch_of_commit(client: Client, commit: str, branch: str) -> list[Why]:
     """Explain the latest run of each pipeline and ref for a commit, failures first."""
     listed = (await client.fetch_runs(git={"commit": commit}, limit=_LISTED_RUNS))["items"]
-    # The run for a closed pull request has the default branch's commit, but is no result of it.
+    # The run for a closed pull request checks out the default branch's commit, but says nothing about that commit.
     runs = [run for run in listed if run["git"]["event"] != "pull_request_closed"]
     runs = _with_remote_runs(runs, await _fetch_remote_runs(client, commit, branch))
     if not runs:
@@ -117,7 +117,7 @@ async def _fetch_of_commit(client: Client, commit: str, branch: str) -> list[Why
 
 
 async def _fetch_remote_runs(client: Client, commit: str, branch: str) -> list[Any]:
-    """Return the caller's remote runs of working trees with this commit and branch, newest first."""
+    """Return the caller's runs from `pistage run --remote` with this commit and branch, newest first."""
     listed = (await client.fetch_runs(git={"mine": "true"}, limit=_LISTED_OWN_RUNS))["items"]
     remote_runs = [run for run in listed if (run.get("git") or {}).get("remote")]
     return [run for run in remote_runs if (run["git"]["commit"], run["git"]["branch"]) == (commit, branch)]
@@ -180,6 +180,11 @@ def _lines(explanation: Why, *, is_of_task: bool) -> Iterator[str]:
     for top in tree.uncalled:  # tasks that a `call` added are listed under their caller
         for indent, task in tree.walk(top["name"]):
             yield from (indent + line for line in _task_lines(task, title))
+    yield from _closing_lines(explanation, title, is_of_task=is_of_task)
+
+
+def _closing_lines(explanation: Why, title: str, *, is_of_task: bool) -> Iterator[str]:
+    """Yield the notes below a run's tasks, such as how to see the tasks that were left out."""
     if any(map(_was_retried_by_default, explanation["tasks"])):
         yield f"  {RETRIES}"
     failed = [task for task in explanation["tasks"] if task["state"] == "failed" and task["attempts"]]
@@ -256,10 +261,7 @@ def _holds(task: Any, title: str) -> Iterator[str]:
 
 
 def _wait_reasons(task: Any) -> Iterator[str]:
-    """Yield the reasons why a task is waiting: general reasons first, then those of each agent.
-
-    Agents with the same reasons share a line.
-    """
+    """Yield the reasons why a task is waiting: general reasons first, then those of each agent."""
     if absent := absent_agent(task):
         yield f"{absent}: {AGENT_RECONNECT_NOTE}"
     running = task.get("running") or {}
@@ -273,17 +275,27 @@ def _wait_reasons(task: Any) -> Iterator[str]:
     if turn := waiting.get("turn"):
         behind = f", behind tasks of {turn['behind']}" if turn.get("behind") else ""
         yield f"queue position {turn['place']} of {turn['count']}{behind}"
+    yield from _reasons_of_agents(waiting)
+    yield from _closing_wait_lines(waiting)
+
+
+def _reasons_of_agents(waiting: Any) -> Iterator[str]:
+    """Yield why each agent has not taken the task. Agents with the same reasons share a line."""
     agents_by_reasons: dict[str, list[str]] = {}
     for agent in waiting["agents"]:
         name = f"{agent['name']} (own agent)" if agent.get("is_own") else agent["name"]
         agents_by_reasons.setdefault(", ".join(agent["reasons"]) or _NO_OBSTACLE, []).append(name)
     for reasons, agents in agents_by_reasons.items():
         yield f"{', '.join(agents)}: {reasons}"
+
+
+def _closing_wait_lines(waiting: Any) -> Iterator[str]:
+    """Yield the lines that follow the agents' reasons: why no other agent is available, and what the user can do."""
     # `agents` has only the agents that accept tasks of this project. `other_agents` says why the rest do not.
     if others := waiting.get("other_agents"):
         yield others
     elif not waiting["agents"]:
-        if not waiting["holds"] and waiting.get("brief"):
+        if not waiting["holds"] and waiting.get("brief"):  # `brief` is the master's one-line summary of the wait
             yield waiting["brief"]
         else:
             yield "no agent has registered"

@@ -64,17 +64,21 @@ class LogOptions:
         By default it strips all control sequences. `--ansi` keeps colours, and `--raw` keeps everything.
         """
         if self.is_raw:
-            return str
+            return str  # leaves a line unchanged
         return terminal.coloured if self.has_colours else terminal.clean
 
     def contradiction(self, *, has_run: bool) -> str | None:
         """Return an error message if the options conflict with each other, otherwise None."""
         if not has_run and self.grep is None:
             return "name a RUN, or search all runs with --grep TEXT"
-        need_a_run = {"--follow": self.is_followed, "--tail": self.tail is not None, "--order": self.order is not None}
-        need_no_run = {"--name": self.name, "--state": self.state, "--cursor": self.cursor}
-        unsuitable = need_no_run if has_run else need_a_run
-        for flag, is_given in unsuitable.items():
+        only_for_run = {
+            "--follow": self.is_followed,
+            "--tail": self.tail is not None,
+            "--order": self.order is not None,
+        }
+        only_for_search = {"--name": bool(self.name), "--state": bool(self.state), "--cursor": bool(self.cursor)}
+        forbidden_flags = only_for_search if has_run else only_for_run
+        for flag, is_given in forbidden_flags.items():
             if is_given:
                 return f"{flag} needs {'a search without RUN' if has_run else 'a RUN'}"
         return next((message for message, applies in self._contradictions() if applies), None)

@@ -80,13 +80,14 @@ async def _logs(config: Config[ClientConfig], what: str, wanted: LogOptions) -> 
         progress = RunProgress(run, await client.fetch_plan(run["id"]))
         selection, is_single = _select(progress, rest, wanted)
         is_over = run["state"] in FINISHED_STATES
-        if wanted.tail == 0 and (is_over or not wanted.is_followed):
+        awaits_new_lines = wanted.is_followed and not is_over
+        if wanted.tail == 0 and not awaits_new_lines:  # `--tail 0` asks only for lines that are yet to come
             return
         if wanted.is_all and wanted.fmt == "text":
             for note in log_gaps.notes_of_steps(run, progress, selection):
                 stdio.print_message(note)
         with Workers(client) as workers:
-            if wanted.is_followed and not is_over:
+            if awaits_new_lines:  # meanwhile, tell the user if the run waits for an approval or is paused
                 workers.start(lambda worker_client, _: run_follower.report_pending_actions(worker_client, run))
             await _print(client, run, progress, selection, wanted, is_single=is_single)
 
@@ -101,8 +102,10 @@ async def _print(
             await _print_lines(client, progress, selection, wanted, is_single=is_single)
         else:
             count = await _print_bytes(client, progress, selection, wanted)
-            ended = run if run["state"] in FINISHED_STATES else await client.fetch_run(run["id"])
-            for warning in log_gaps.gap_warnings(ended, progress, selection, count if wanted.is_all else None):
+            latest_run = run if run["state"] in FINISHED_STATES else await client.fetch_run(run["id"])
+            # The number of printed bytes can be compared with the run's records only if no filter has removed any.
+            unfiltered_count = count if wanted.is_all else None
+            for warning in log_gaps.gap_warnings(latest_run, progress, selection, unfiltered_count):
                 stdio.print_message(warning, fg="yellow")
     finally:
         sys.stdout.flush()
@@ -150,10 +153,10 @@ async def _print_lines(
     looked_up: set[str] = set()
     async with aclosing(source) as items:
         async for item in items:
-            # A call can add tasks during the run. Fetch the run again, once for each unknown task.
+            # A task with `call` can add tasks while the run is going. Fetch the run again, once for each unknown task.
             if item.step and progress.task(item.task) is None and item.task not in looked_up:
                 looked_up.add(item.task)
-                with suppress(PistageError):  # only the names of steps depend on it
+                with suppress(PistageError):  # the run is needed only to show the names of steps
                     progress.add_tasks_of(await client.fetch_run(progress.id))
             sys.stdout.writelines(printer.lines(item))
             if wanted.is_followed:
@@ -186,14 +189,15 @@ def _select(progress: RunProgress, rest: str, wanted: LogOptions) -> tuple[Selec
     is_for_people = wanted.fmt == "text" and _is_decorated(wanted)
     is_streamed = wanted.is_followed or wanted.grep is not None
     is_merged = not is_single and is_for_people and not is_streamed
-    return Selection(
+    selection = Selection(
         task=task,
         step=step,
         stream=wanted.stream,
         since=wanted.since,
         until=wanted.until,
         is_by_time=is_merged if wanted.order is None else wanted.order == "time",
-    ), is_single
+    )
+    return selection, is_single
 
 
 def _task_and_step(progress: RunProgress, rest: str) -> tuple[str, str | None]:

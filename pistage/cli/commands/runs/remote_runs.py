@@ -29,8 +29,9 @@ if TYPE_CHECKING:
     from pistage.cli.follow_options import FollowOptions
     from pistage.client import Client, Run
 
-#: Blocks can be lost between the upload and the submission, as when a master fails.
+#: How often the tree is uploaded at most. Parts of it can be lost before the submission, such as when a master fails.
 _UPLOADS_MAX: Final = 3
+_NOT_UPLOADED: Final = ""  # stands for the id of the uploaded tree (its "bundle") before the upload
 
 
 async def run_remotely(files: TreeFiles, more: dict[str, Any], follow: FollowOptions, *, repository: str | None) -> int:
@@ -54,7 +55,7 @@ async def run_remotely(files: TreeFiles, more: dict[str, Any], follow: FollowOpt
         runs = await submissions.start(TreeUpload(client, source, limit))
         codes = await _follow(connection, files, runs, follow, more.get("only", ()))
     code = print_failed_files(codes)
-    print_withheld(list(runs.values()))
+    print_withheld(list(runs.values()))  # names the tasks that were skipped because the runs are remote
     return code
 
 
@@ -73,7 +74,8 @@ class _Submissions:
         checkouts: set[Checkout] = set()
         for file in self._commits:
             with pipeline_files.naming_file_in_errors(file, is_file=False), needs_remote_runs():
-                tasks = (await self._client.plan(self._body(file, bundle="")))["plan"]["tasks"]
+                response = await self._client.plan(self._body(file, bundle=_NOT_UPLOADED))
+                tasks = response["plan"]["tasks"]
             checkouts.update(codec.from_plain(Checkout, task["checkout"]) for task in tasks if task.get("checkout"))
         return checkouts
 
@@ -87,7 +89,7 @@ class _Submissions:
                     if not error.details.get("is_incomplete"):
                         raise
                     stdio.print_message("note: the masters have lost part of the upload; sending it again")
-            return await self._submit(self._send(upload))
+            return await self._submit(self._send(upload))  # the last try, whose error is raised
         except (PistageError, KeyboardInterrupt):
             _print_unfollowed(list(self._runs.values()))
             raise
@@ -108,7 +110,7 @@ class _Submissions:
         return self._runs
 
     def _body(self, file: str, bundle: str) -> dict[str, Any]:
-        """Build the request body for a file. `bundle` identifies the uploaded tree, and is "" before the upload."""
+        """Build the request body for a file. `bundle` identifies the uploaded tree."""
         body = body_of(self._commits[file])
         tree = {key: value for key, value in body["working_tree"].items() if key not in {"directory", "tree"}}
         tree["remote"] = {"repository": self._repository, "bundle": bundle}
@@ -120,15 +122,18 @@ async def _follow(
 ) -> dict[str, int]:
     """Follow the runs in turn, and return the exit code of each file."""
     codes: dict[str, int] = {}
-    for number, (file, run) in enumerate(runs.items(), 1):
+    for index, (file, run) in enumerate(runs.items()):
         try:
             for finding in run.get("warnings") or []:
                 stdio.print_message(findings.line(finding, file), fg="yellow")
             codes[file] = await follow_or_detach(connection, run, follow, prints_withheld=False)
         except (PistageError, KeyboardInterrupt):
-            _print_unfollowed(list(runs.values())[number:])
+            later_runs = list(runs.values())[index + 1 :]
+            _print_unfollowed(later_runs)
             raise
-        if files.choice.run is not None and codes[file] == 0:  # with `--like`, check that the failed steps have run
+        # `--like RUN` tries to reproduce an earlier run. A success counts only if the steps that failed there have run.
+        has_like_option = files.choice.run is not None
+        if has_like_option and codes[file] == 0:
             codes[file] = check_reproduction(files, await connection.client.fetch_run(run["id"]), only)
     return codes
 

@@ -49,24 +49,32 @@ async def _resume(config: Config[ClientConfig], what: str, step: str | None, *, 
         task = named or _only_held(run)
         title = references.title_of(run)
         step_id = None if step is None else _id_of(run, task, step)
-        absent = absent_agent((await connection.client.fetch_why(run["id"], task=task))["tasks"][0])
+        diagnosis = await connection.client.fetch_why(run["id"], task=task)
+        absent = absent_agent(diagnosis["tasks"][0])  # "the agent NAME is not connected", or "" if it is connected
         run = await connection.client.resume_task(run["id"], task, step=step_id, is_failed=is_failed)
         how = "no agent is running here; to continue" if connection.is_embedded else "to follow it"
         done = "will fail" if is_failed else "is resumed"
         stdio.print_message(terminal.one_line(f"{title}/{task} {done}; {how}: pistage watch {shlex.quote(title)}"))
-        has_check = (run.get("git") or {}).get("repository")
-        if not is_failed and run.get("debugged") and has_check:
-            clean = f"to get a passing check, push the fix, or run: pistage retry {shlex.quote(title)}"
-            stdio.print_message(
-                terminal.one_line(f"note: the run was debugged in a shell, so its check cannot turn green; {clean}"),
-                fg="yellow",
-            )
+        if not is_failed:
+            _warn_if_check_cannot_pass(run, title)
         if absent and not connection.is_embedded:
             stdio.print_message(f"note: {absent}, so nothing happens yet; {AGENT_RECONNECT_NOTE}", fg="yellow")
         return run
 
 
+def _warn_if_check_cannot_pass(run: Run, title: str) -> None:
+    """Warn that a debugged run cannot pass its check, which is the commit status shown by the Git provider."""
+    has_check = (run.get("git") or {}).get("repository")  # only the runs of a repository have a check
+    if run.get("debugged") and has_check:
+        clean = f"to get a passing check, push the fix, or run: pistage retry {shlex.quote(title)}"
+        stdio.print_message(
+            terminal.one_line(f"note: the run was debugged in a shell, so its check cannot turn green; {clean}"),
+            fg="yellow",
+        )
+
+
 def _only_held(run: Run) -> str:
+    """Return the name of the run's only paused task. Raise PistageError if there is none, or more than one."""
     title = references.title_of(run)
     names = run.get("held") or []
     if not names:

@@ -88,8 +88,9 @@ def _parse_size(value: str) -> int:
 def _parse_run_count(value: str) -> int:
     if value.lower() == "none":
         return _NO_LIMIT
-    # Nine digits are enough to exceed RUNS_MAX, and `int` rejects very long strings.
     is_number = value.isascii() and value.isdigit()
+    # Only the first nine digits are parsed here, because `int` rejects very long strings. They suffice for the range
+    # check, since RUNS_MAX has fewer digits.
     if not (is_number and 1 <= int(value[:9]) <= RUNS_MAX):
         raise ValueError(f"expected a number of runs, 1 to {RUNS_MAX:,}, or none; got {value!r}")
     return int(value)
@@ -129,14 +130,15 @@ def _parse_run_count(value: str) -> int:
 def set_retention(*, name: str, config: Config[ClientConfig], fmt: str = "table", **bounds: float | None) -> None:
     if all(bound is None for bound in bounds.values()):
         raise click.UsageError("nothing to set: give --age, --size, --runs, --history or --history-runs")
-    # The history limits are sent only if their options were given. The limits on logs are always sent, so `put` fills
-    # in their current values. In the request, None means no limit.
+    # The history limits are sent only if their options were given.
     history: dict[str, Any] = {}
-    for option, key in (("history", "history_age_s"), ("history_runs", "history_runs_max")):
-        if bounds[option] is not None:
-            history[key] = None if bounds[option] == _NO_LIMIT else bounds[option]
+    if bounds["history"] is not None:
+        history["history_age_s"] = _as_request_value(bounds["history"])
+    if bounds["history_runs"] is not None:
+        history["history_runs_max"] = _as_request_value(bounds["history_runs"])
 
     async def put(client: Client) -> Retention:
+        # The limits on logs must always be sent, so those that were not given are filled in from the current policy.
         listed = {one["name"]: one for one in await client.fetch_retention()}
         current = listed.get(name) or listed[ALL_PIPELINES]
         return await client.put_retention(
@@ -229,6 +231,11 @@ def _chosen(value: Any, current: Any) -> Any:
     """
     if value is None:
         return current
+    return _as_request_value(value)
+
+
+def _as_request_value(value: Any) -> Any:
+    """Convert the value of a given option for the API, in which None means "no limit"."""
     return None if value == _NO_LIMIT else value
 
 
@@ -252,7 +259,8 @@ def _describe(policy: Retention) -> str:
         limits.append(f"for the newest {_runs_text(policy['runs_max'])}")
     logs_text = f"logs are kept {', '.join(limits)}" if limits else "all logs are kept"
     history = _history_text(policy)
-    return logs_text if history == "-" else f"{logs_text}; runs are kept for {history}"
+    has_history_limits = history != "-"
+    return f"{logs_text}; runs are kept for {history}" if has_history_limits else logs_text
 
 
 def _age_text(seconds: float | None) -> str:

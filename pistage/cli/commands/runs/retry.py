@@ -97,6 +97,7 @@ async def _retry(
 
 
 def _kept(run: Run) -> str:
+    """Return a suffix such as ": 3 of 5 tasks are kept" for the tasks that are not rerun, or "" if all are."""
     tasks = TaskTree(run.get("tasks") or []).leaves()
     count = sum(task.get("kept_from") is not None for task in tasks)
     return f": {count} of {len(tasks)} tasks are kept" if count else ""

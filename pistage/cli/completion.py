@@ -27,9 +27,13 @@ Fetch = Callable[["Client"], Awaitable["Page | list[Any]"]]
 def complete_run(context: Context, parameter: Parameter, begun: str) -> list[CompletionItem]:
     """Complete runs as `name#number`, newest first. A run is offered by id if its name would need quoting."""
     runs = _fetch_items(context, lambda client: client.fetch_runs(limit=_RUNS_MAX))
-    titles = [(f"{run['name']}#{run['number']}", run) for run in runs]
-    named = [(run["id"] if " " in title else title, f"{title} {run['state']}") for title, run in titles]
-    return [CompletionItem(value, help=about) for value, about in named if value.startswith(begun)]
+    items = []
+    for run in runs:
+        title = f"{run['name']}#{run['number']}"
+        value = run["id"] if " " in title else title
+        if value.startswith(begun):
+            items.append(CompletionItem(value, help=f"{title} {run['state']}"))
+    return items
 
 
 def _names_of(fetch: Fetch) -> Complete:
@@ -85,7 +89,8 @@ def complete_definition(context: Context, parameter: Parameter, begun: str) -> l
 def _fetch_items(context: Context, fetch: Fetch) -> list[dict[str, Any]]:
     """Fetch the candidates for shell completion, such as runs, from a running cluster without retrying.
 
-    The typed connection options apply. Return an empty list if no cluster is running or the request fails.
+    Connection options that the user has already typed, such as `--server`, apply. Return an empty list if no cluster is
+    running or the request fails.
     """
     from pistage.cli.connection import find  # Imported here so that commands that need no cluster start faster.
     from pistage.client import Client

@@ -139,7 +139,8 @@ async def connect(
 
     The following arguments apply to a local cluster. Set `needs_agent` if the command starts runs or waits for
     unfinished runs. Set `may_found` to allow creating a new cluster in an unused data directory. `open_paths` are the
-    directories that steps may mount. `runtime` is that of a new cluster, and is checked against a running one.
+    directories that steps may mount. `runtime` is the runtime for a cluster that this command starts. If a cluster is
+    already running, `runtime` is checked against that cluster's runtime.
     """
     settings = config.settings
     if settings.server:
@@ -173,8 +174,7 @@ async def connect(
                 return
             endpoint = await home.endpoint(needs_agent=needs_agent)
             guest = stack.enter_context(ExitStack())  # a stack of its own, so that the lock can be released early
-            # The guest lock keeps the owner from shutting down. Check the owner after taking it, as it may have exited.
-            if endpoint is not None and guest.enter_context(home.guest_lock()) and home.is_owned_at(endpoint):
+            if endpoint is not None and _try_to_become_guest(guest, home, endpoint):
                 open_to_agent(home.agent_dir, open_paths)
                 token = given_token or _token_if_readable(endpoint.token_file) or read_token(settings)
                 client = await stack.enter_async_context(client_of((endpoint.url,), token, project=settings.project))
@@ -184,6 +184,15 @@ async def connect(
                     yield connection
                 return
         await pause(POLL_S)  # the owner has exited or is exiting: try again
+
+
+def _try_to_become_guest(guest: ExitStack, home: LocalDataDir, endpoint: Endpoint) -> bool:
+    """Take the guest lock, which keeps the owner from shutting down until the stack `guest` is closed.
+
+    Return False if the lock is unavailable, or if the owner at `endpoint` exited before the lock was taken.
+    """
+    has_lock = guest.enter_context(home.guest_lock())
+    return has_lock and home.is_owned_at(endpoint)
 
 
 def _no_cluster(config: Config[ClientConfig]) -> PistageError:

@@ -48,20 +48,24 @@ class EditorSchema:
 
 
 def _served_url() -> str | None:
-    """Return the schema's URL on the first configured master, if it loads as in an editor.
+    """Return the schema's URL on the first configured master, or None if an editor could not load it from there.
 
-    An editor has no token and does not know the cluster's own CA. Masters before 0.5.0 require a token.
+    An editor has no token and does not know the cluster's own CA, so the test request uses neither. It also fails on
+    masters older than 0.5.0, which require a token.
     """
     import http.client
     import urllib.request
 
     with suppress(PistageError, OSError, ValueError, http.client.HTTPException):
         servers = load_client(None, {}).settings.server
-        if servers:
-            url = servers[0].rstrip("/") + _ROUTE
-            if url.startswith(("http://", "https://")) and "@" not in url:  # a password must not reach the file
-                with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
-                    schema = json.loads(response.read(_BYTES_MAX))
-                if isinstance(schema, dict) and schema.get("title") == "Pistage":
-                    return url
+        if not servers:
+            return None
+        url = servers[0].rstrip("/") + _ROUTE
+        may_have_password = "@" in url  # it must not be written into the pipeline file
+        if may_have_password or not url.startswith(("http://", "https://")):
+            return None
+        with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
+            schema = json.loads(response.read(_BYTES_MAX))
+        if isinstance(schema, dict) and schema.get("title") == "Pistage":
+            return url
     return None

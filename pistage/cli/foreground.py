@@ -36,7 +36,8 @@ async def follow_or_detach(
 ) -> int:
     """Follow a run that was just submitted, or detach from it. Return the command's exit code.
 
-    Turn off `prints_withheld` if the caller ends with the line that names what a remote run has skipped.
+    A remote run is a run of an uploaded working tree (`pistage run --remote`). After such a run, a line lists what the
+    run has skipped. Pass `prints_withheld=False` if the caller prints that line itself.
     """
     title = f"{run['name']}#{run['number']}"
     if follow.is_detached:
@@ -114,6 +115,7 @@ async def follow_to_end(connection: Connection, run: Run, follow: FollowOptions)
 
 
 async def _end_orphaned(client: Client, orphaned: Event, title: str) -> None:
+    """Wait until the other process that runs the local cluster has exited. Then raise an error to stop following."""
     while not orphaned.is_set():
         await client.pause(_ORPHANED_S)
     raise PistageError(

@@ -245,13 +245,22 @@ async def _chosen(
     if platforms.IS_MACOS:
         return await _chosen_on_macos(asked, may_wait=may_wait)
     if asked == "docker" and not may_wait:
-        engine = await probes.probe_engine()
-        if not engine.is_usable:
-            hint = "start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` shows details"
-            raise PistageError(Code.UNAVAILABLE, f"--runtime docker: {engine.reason}", hint=engine.hint or hint)
+        await _require_engine()
     if asked is not None:
         assert asked in RUNTIMES
         return RuntimeChoice(runtime=asked, ignores_images=asked not in WITH_IMAGES, note=_note(asked, ""))
+    return await _first_usable(home, open_paths)
+
+
+async def _require_engine() -> None:
+    engine = await probes.probe_engine()
+    if not engine.is_usable:
+        hint = "start a Docker engine, set DOCKER_HOST, or omit --runtime; `pistage doctor` shows details"
+        raise PistageError(Code.UNAVAILABLE, f"--runtime docker: {engine.reason}", hint=engine.hint or hint)
+
+
+async def _first_usable(home: LocalDataDir | None, open_paths: Sequence[str]) -> RuntimeChoice:
+    """Choose the first of docker, oci and sandbox that works. The choice's note says why the earlier ones do not."""
     engine = await probes.probe_engine()
     if engine.is_usable:
         return RuntimeChoice(runtime="docker", ignores_images=False)
@@ -292,6 +301,7 @@ async def _chosen_on_macos(asked: str | None, *, may_wait: bool) -> RuntimeChoic
 
 
 def _note(runtime: str, reason: str) -> str:
+    """Return the warning for a runtime that ignores images, or "". `reason` is why containers are unavailable."""
     because = f" ({reason})" if reason else ""
     match runtime:
         case "sandbox":

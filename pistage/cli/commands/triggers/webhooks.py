@@ -49,6 +49,7 @@ async def list_webhooks(client: Client, *, fmt: str) -> None:
 
 
 def _conditions(rule: bool | dict[str, list[Any]]) -> str:
+    """Format a rule that matches all payloads (True), none (False), or certain values, such as `ref="main"|"dev"`."""
     if isinstance(rule, bool):
         return "all" if rule else ""
     return ", ".join(f"{path}={'|'.join(map(json.dumps, values))}" for path, values in rule.items())
@@ -176,7 +177,10 @@ async def remove_webhook(client: Client, *, name: str, fmt: str = "table") -> No
 
 
 async def _keeps_secret(client: Client, name: str) -> bool:
-    """Return whether a webhook `name` exists whose secret its replacement keeps. A stopped one does not count."""
+    """Return whether the webhook `name` already has a secret that stays in use when the webhook is replaced.
+
+    This is false if no such webhook exists, or if it has stopped because its creator was removed.
+    """
     try:
         return not (await client.fetch_webhook(name)).get("stopped")
     except PistageError as error:
@@ -206,13 +210,13 @@ def _values_matching(text: str) -> list[Any]:
     from pistage.core.values.parameters import value_of_flag
     from pistage.core.values.scalars import Boolean, Number
 
-    with suppress(ValueError):
+    with suppress(ValueError):  # text with an unbalanced quote is not JSON, and is handled below
         if text.startswith('"') or text in {"true", "false", "null"}:
             return [json.loads(text)]
     match value_of_flag(text):
         case Boolean() | Number() as written if math.isfinite(written.value):
             return [written.value, text]
-        case None:
+        case None:  # `text` is another way to write null
             return [None, text]
         case _:
             return [text]

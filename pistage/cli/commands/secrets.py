@@ -80,10 +80,7 @@ def scope_text(secret: Any) -> str:
 
 def _runs_text(secret: Any) -> str:
     """Describe a secret's actions and repositories, as in "every run", "runs of shop" or "action deploy in shop"."""
-    runs = f"action {' or '.join(secret['actions'])}" if secret["actions"] else "every run"
-    if secret.get("reach") == "no_repository":
-        prefix = f"{runs} in " if secret["actions"] else ""
-        runs = f"{prefix}runs without a repository (the project is strict)"
+    runs = _runs_text_without_repositories(secret)
     repositories = secret.get("repositories")
     if not repositories:
         return runs
@@ -91,6 +88,15 @@ def _runs_text(secret: Any) -> str:
     text = f"{subject} {' or '.join(repositories)}"
     refs = refs_text(secret["branches"], secret["tags"])
     return f"{text} ({refs})" if refs else text
+
+
+def _runs_text_without_repositories(secret: Any) -> str:
+    """Describe the runs that may use a secret, apart from its list of repositories."""
+    actions = f"action {' or '.join(secret['actions'])}" if secret["actions"] else ""
+    if secret.get("reach") == "no_repository":  # a strict project gives repositories only the secrets that name them
+        prefix = f"{actions} in " if actions else ""
+        return f"{prefix}runs without a repository (the project is strict)"
+    return actions or "every run"
 
 
 @secret_verb.command(
@@ -200,26 +206,31 @@ def set_secret(
         if given or is_cleared:
             body[key] = list(given)
     body |= _rule_of_repositories(**of_repositories)
-    value: str | None = None  # stays None if the secret keeps its value or has an external source
     if source is not None:
         body["source"] = source
-    else:
-        # Without any restriction to change, the command can only be meant to set a value.
-        value = _value(name, file, is_needed=is_new or not body)
-        if value is None and sys.stdin.isatty() and _selects_value(config, name, body):
-            value = _prompted(name, may_keep=True) or None
-        if value is not None:
-            body["value"] = value
+    elif (value := _new_value(config, name, file, body, is_new=is_new)) is not None:
+        body["value"] = value
 
     try:
         secret = call_cluster(config, lambda client: client.put_secret(name, body, is_new=is_new), may_found=True)
     except PistageError as error:  # a new secret needs a value, but only the master knows whether it is new
         if not is_unknown_secret(error, name) or not sys.stdin.isatty():
             raise
-        body["value"] = value = _prompted(name)
+        body["value"] = _prompted(name)
         secret = call_cluster(config, lambda client: client.put_secret(name, body), may_found=True)
-    _print_outcome(name, secret, value)
+    _print_outcome(name, secret, body.get("value"))
     stdio.print_result(secret, fmt=fmt)
+
+
+def _new_value(
+    config: Config[ClientConfig], name: str, file: Path | None, restrictions: dict[str, Any], *, is_new: bool
+) -> str | None:
+    """Get the value for `secret set` from the user. Return None if the secret keeps its current value."""
+    # Without any restriction to change, the command can only be meant to set a value.
+    value = _value(name, file, is_needed=is_new or not restrictions)
+    if value is None and sys.stdin.isatty() and _selects_value(config, name, restrictions):
+        return _prompted(name, may_keep=True) or None
+    return value
 
 
 def _print_outcome(name: str, secret: Any, value: str | None) -> None:

@@ -68,17 +68,22 @@ def _resolved(role: str, file: Path | None, flags: Mapping[str, object]) -> tupl
 
 
 def _printable(key: str, value: Any) -> Any:
-    """Convert a setting to plain data, with credentials masked. `key` is "" for a value nested in a setting."""
+    """Convert the value of the setting `key` to plain data, with credentials masked."""
     if key == "token" and value is not None:
         return "***"
     if key == "step_defaults":  # the values may contain passwords
         return value.model_dump(mode="json", exclude_none=True) | {"env": dict.fromkeys(value.env, "***")}
+    return _plain(value)
+
+
+def _plain(value: Any) -> Any:
+    """Convert paths, models and tuples to data that JSON and YAML can hold."""
     if isinstance(value, Path):
         return str(value)
     if hasattr(value, "model_dump"):
         return value.model_dump(mode="json", exclude_none=True)
     if isinstance(value, dict):  # the values may be pydantic models
-        return {name: _printable("", one) for name, one in value.items()}
+        return {name: _plain(one) for name, one in value.items()}
     return list(value) if isinstance(value, tuple) else value
 
 

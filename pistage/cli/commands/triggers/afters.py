@@ -32,7 +32,7 @@ after_verb = CommandGroup(
 async def list_afters(client: Client, *, fmt: str) -> None:
     columns: dict[str, stdio.Cell] = {
         "PIPELINE": lambda one: str(one["name"]),
-        "AFTER": _afters,
+        "AFTER": _describe_rules,
         "OWNER": lambda one: str(one.get("owner") or "-"),
         "LAST": lambda one: _describe_latest(one["latest"][0]) if one["latest"] else "-",
     }
@@ -57,25 +57,33 @@ def print_registered(after: Mapping[str, Any] | None, target: str, *, again: str
     The message also suggests the command line `again` for running the pipeline immediately. The default is `pistage run
     --now TARGET`, where `target` is the user's pipeline argument. There is no default for the target "-" (stdin).
     """
-    if after is not None:
-        stdio.print_message(f"{after['name']}: runs after {_afters(after)}")
-        if fmt == "table":
-            terminal.echo(after["name"])
-        if again or target != "-":
-            stdio.print_message(f"nothing ran; to run it now: {again or f'pistage run --now {shlex.quote(target)}'}")
+    if after is None:
+        return
+    stdio.print_message(f"{after['name']}: runs after {_describe_rules(after)}")
+    if fmt == "table":
+        terminal.echo(after["name"])
+    if again or target != "-":
+        command = again or f"pistage run --now {shlex.quote(target)}"
+        stdio.print_message(f"nothing ran; to run it now: {command}")
 
 
-def _afters(one: Any) -> str:
-    return ", ".join(f"{after['pipeline']} {after['state']}{_refs(after)}" for after in one["after"])
+def _describe_rules(trigger: Any) -> str:
+    """Describe what a pipeline runs after, as in "build succeeded, lint failed"."""
+    return ", ".join(f"{rule['pipeline']} {rule['state']}{_refs(rule)}" for rule in trigger["after"])
 
 
-def _refs(after: Any) -> str:
-    refs = refs_text(after.get("branches", ()), after.get("tags", ()))
+def _refs(rule: Any) -> str:
+    refs = refs_text(rule.get("branches", ()), rule.get("tags", ()))
     return f" on {refs}" if refs else ""
 
 
 def _describe_latest(latest: Any) -> str:
+    """Describe the last time that a trigger fired: the run that it started, or else why it started none."""
     run = latest["run"]
-    what = f"{latest['outcome']}: {latest['reason']}" if latest["reason"] else str(latest["outcome"])
-    result = what if run is None else f"{run['name']}#{run['number']} {run['state']}"
+    if run is not None:
+        result = f"{run['name']}#{run['number']} {run['state']}"
+    elif latest["reason"]:
+        result = f"{latest['outcome']}: {latest['reason']}"
+    else:
+        result = str(latest["outcome"])
     return f"{format_timestamp(latest['at'])} {result}"

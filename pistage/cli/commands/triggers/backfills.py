@@ -59,6 +59,8 @@ def backfill_verb(
     fmt: str = "table",
     **more: Any,
 ) -> None:
+    # `more` has the options `only`, `parallel`, `stop_on_failure`, `resume` and `dry_run`, which are also API fields.
+    # The body has only the options that were given. It is empty if the user just follows or cancels a backfill.
     body = {key: value for key, value in {"from": first, "to": last, **more}.items() if value}
     has_times = more["resume"] or (first and last)
     if body and (cancel or not has_times):
@@ -78,10 +80,7 @@ def backfill_verb(
     backfill = call_cluster(config, begin, lasting="a backfill runs on the server")
     stdio.print_result(backfill, fmt=fmt)
     if more["dry_run"]:
-        if fmt == "table":
-            for at in backfill["times"]:
-                terminal.echo(at)
-        stdio.print_message(f"{name}: times to run: {backfill['total']}; nothing was started")
+        _print_dry_run(name, backfill, fmt)
         return
     stdio.print_message(f"{name}: backfill {progress_of(backfill)}")
     if is_followed and (backfill["failed"] or backfill["state"] != "finished"):
@@ -98,7 +97,15 @@ def progress_of(one: Backfill) -> str:
     return f"{one['from']} to {one['to']} {one['state']} ({counts}{last}){reason}"
 
 
+def _print_dry_run(name: str, backfill: Backfill, fmt: str) -> None:
+    if fmt == "table":
+        for at in backfill["times"]:
+            terminal.echo(at)
+    stdio.print_message(f"{name}: times to run: {backfill['total']}; nothing was started")
+
+
 async def _latest(client: Client, name: str) -> Backfill:
+    """Fetch the latest backfill of the schedule `name`."""
     backfill = (await client.fetch_schedule(name, count=1, gaps=0)).get("backfill")
     if backfill is None:
         raise PistageError(Code.NOT_FOUND, f"{name} has had no backfill", hint="start one with --from and --to")
@@ -109,6 +116,7 @@ async def _follow(client: Client, name: str, backfill: Backfill) -> Backfill:
     """Print each change of a backfill's progress until it and its runs have finished, and return its final state."""
     last_printed = ""
     followed_id = backfill["id"]
+    # `running` lists the unfinished runs. There may still be some after the backfill has stopped starting new runs.
     while backfill["state"] == "running" or backfill["running"]:
         progress = progress_of(backfill)
         if progress != last_printed:

@@ -34,6 +34,7 @@ _CRON_FIELD_COUNTS = range(5, 8)  # valid field counts of a cron expression
 _GAPS_SHOWN = 10
 _ALL_GAPS = 1_000_000  # a limit so high that the server returns all gaps
 _NO_TIME = ": no future date matches"
+_LABEL_WIDTH = 10  # of the labels in `schedule show`
 
 
 cron_verb = CommandGroup(
@@ -86,7 +87,7 @@ async def show_schedule(client: Client, *, name: str, fmt: str = "table") -> Non
         "backfill": f"by {one['backfill']['owner']}, {progress_of(one['backfill'])}" if one.get("backfill") else "-",
         "gaps": _gaps_cell(one.get("gaps", [])),
     }
-    stdio.print_result(one, fmt=fmt, text="\n".join(f"{label:<10}{text}" for label, text in facts.items()))
+    stdio.print_result(one, fmt=fmt, text="\n".join(f"{label:<{_LABEL_WIDTH}}{text}" for label, text in facts.items()))
     if fmt == "table":
         _suggest_backfills(one)
 
@@ -165,7 +166,8 @@ def print_registered(schedules: Sequence[Schedule], target: str = "-", *, again:
     if schedules:
         name = schedules[0]["name"]
         verb = f"run --now {shlex.quote(target)}" if target != "-" else f"schedule run {shlex.quote(name)}"
-        stdio.print_message(f"nothing ran; to run it now: {again or f'pistage {verb}'}")
+        command = again or f"pistage {verb}"
+        stdio.print_message(f"nothing ran; to run it now: {command}")
 
 
 @cron_verb.command("rm", help="Delete a schedule. Existing runs are kept.")
@@ -279,7 +281,8 @@ def _times_of(expression: str, timezone: str, count: int) -> list[datetime]:
 @stdio.format_option()
 @connected()
 async def show_history(client: Client, *, name: str, count: int, fmt: str) -> None:
-    # An entry covers `count` occurrences, from the scheduled time `nominal` to `until`.
+    # One entry can stand for several scheduled times. Its field `count` says how many, `nominal` is the first of these
+    # times, and `until` is the last.
     columns: dict[str, stdio.Cell] = {
         "TIME": lambda one: format_timestamp(one["nominal"]),
         "UNTIL": lambda one: "-" if one["until"] == one["nominal"] else format_timestamp(one["until"]),
@@ -301,19 +304,26 @@ def _suggest_backfills(schedule: Schedule) -> None:
     failed = [gap for gap in recent if gap["state"] != "missing"]
     for only, gaps in (("missing", missing), ("failed", failed)):
         if gaps:
-            # A gap has the `date` of its first occurrence, and lasts from the timestamp `previous` to `at`.
-            last_gap = gaps[-1]
-            end_day = last_gap["at"][:10]  # the YYYY-MM-DD of a timestamp
-            dates = f"--from {gaps[0]['date']} --to {max(last_gap['date'], end_day)}"
+            dates = _date_options(gaps)
             command = f"pistage schedule backfill {shlex.quote(schedule['name'])} {dates} --only {only}"
             stdio.print_message(f"to run the {only} times: {command}")
+
+
+def _date_options(gaps: Sequence[Any]) -> str:
+    """Return the options for a backfill that covers all `gaps`, such as "--from 2026-03-01 --to 2026-03-04".
+
+    A gap's `date` is the date of its first scheduled time, and its `at` is the timestamp at which it ends.
+    """
+    last_gap = gaps[-1]
+    end_day = last_gap["at"][: len("YYYY-MM-DD")]
+    return f"--from {gaps[0]['date']} --to {max(last_gap['date'], end_day)}"
 
 
 def _gaps_cell(gaps: list[dict[str, str]]) -> str:
     lines = [f"{gap['previous']} to {gap['at']} {gap['state']} (from date {gap['date']})" for gap in gaps]
     if len(lines) > _GAPS_SHOWN:
         lines = ["there are earlier gaps; --json lists all", *lines[-_GAPS_SHOWN:]]
-    indent = " " * 10  # the width of the labels in `schedule show`
+    indent = " " * _LABEL_WIDTH
     return f"\n{indent}".join(lines) or "-"
 
 
@@ -351,6 +361,7 @@ def _why_not(one: Any) -> str:
 
 
 def _last_cell(fire: Any) -> str:
+    """Describe the last time that a schedule was due: the run that it started, or else the outcome."""
     run = fire["run"]
     return f"{format_timestamp(fire['nominal'])} {fire['outcome'] if run is None else _describe_run(run)}"
 

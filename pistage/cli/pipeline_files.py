@@ -91,11 +91,11 @@ def _definition_in(file: str, script_name: str | None) -> tuple[bool, str]:
     from pistage.core.definition import script_document
     from pistage.core.plans.languages import DEFAULTS, detected
 
-    is_script = detected(text, file, DEFAULTS) is not None
+    language = detected(text, file, DEFAULTS)
+    if language is None:
+        return False, text
     keys = {"file": Path(file).name if file != "-" else None, "name": script_name}
-    if is_script:
-        return True, script_document(text, keys)
-    return False, text
+    return True, script_document(text, keys)
 
 
 def mount(text: str) -> dict[str, object]:
@@ -115,8 +115,9 @@ def mount(text: str) -> dict[str, object]:
 def naming_file_in_errors(target: str, *, is_file: bool = True) -> Iterator[None]:
     """Add the file name to any PistageError raised in the block, because the master does not know the name.
 
-    A `target` that names no existing file is sent as an action's name. If there is no such action either, the hint
-    covers the file that the user may have meant, unless `is_file` is false.
+    If no file has the name `target`, it is sent to the master as the name of an action. The master may then answer that
+    it has no such action, although the user meant a file. That error gets a hint, such as "did you mean the file
+    ci.yaml?" for the target `ci`. Pass `is_file=False` to leave the hint unchanged.
     """
     try:
         yield
@@ -214,7 +215,7 @@ def local_actions(directory: Path | None) -> Catalogue:
             return None
         text, is_predefined = found
         sha256 = hashlib.sha256(text.encode()).hexdigest()
-        # Only registered actions have version numbers.
+        # Version 0 means "no version". Only actions that are registered in a cluster have version numbers.
         return ActionText(name=name, text=text, version=0, sha256=sha256, is_predefined=is_predefined)
 
     return Catalogue(look_up, texts.keys, knows_acceptance=False)

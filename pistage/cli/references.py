@@ -43,6 +43,7 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
     name is used, such as `CI#4` for `shop/prices/CI#4`.
     """
     parts = what.split("/")
+    # Both lists hold (error, reference, rest). `abbreviations` has the misses for which the master suggested a run.
     misses = []
     abbreviations = []
     for count in range(1, len(parts) + 1):
@@ -57,7 +58,7 @@ async def find_run(client: Client, what: str, *, is_reading: bool = False) -> tu
             # In shop/prices/CI#9, the prefix `shop` must not be taken for the newest run of a pipeline called `shop`.
             if error.details.get("candidates") and not _RUN_NUMBER.search(rest):
                 abbreviations.append((error, reference, rest))
-    # Without an abbreviation, the error about the whole argument is the one to report.
+    # Use the longest abbreviation. If there is none, use the last miss, whose error is about the whole argument.
     missed, reference, rest = abbreviations[-1] if abbreviations else misses[-1]
     return await client.fetch_run(_only_candidate(missed, reference, is_reading=is_reading)), rest
 
@@ -76,8 +77,10 @@ def _only_candidate(error: PistageError, reference: str, *, is_reading: bool) ->
     is_numbered = bool(_RUN_NUMBER_AT_END.search(reference))
     if is_reading:
         stdio.print_message(f"note: using {title}" if is_numbered else f"note: using the newest run, {title}")
-    elif not (is_numbered and terminal.is_interactive() and terminal.confirms(f"Do you mean {title}?")):
-        raise error
+    else:
+        may_ask = is_numbered and terminal.is_interactive()
+        if not (may_ask and terminal.confirms(f"Do you mean {title}?")):
+            raise error
     return candidates[0]["id"]
 
 

@@ -17,9 +17,10 @@ _AGENT_WAIT_S: Final = 15.0  # `pistage dev` accepts commands before its agent h
 
 
 async def check_local_runtime(client: Client, runtime: str | None) -> None:
-    """Print a note if the local cluster of another process has another runtime than `runtime`.
+    """Compare `runtime`, the value of `--runtime`, with the local cluster that another process is running.
 
-    Raise PistageError if it would run the steps on `host`, without the isolation that the user asked for.
+    Print a note if that cluster uses a different runtime. If the user asked for an isolating runtime such as `docker`,
+    raise PistageError unless the cluster is known to isolate steps too.
     """
     if runtime is None:
         return
@@ -46,7 +47,10 @@ def _refuse_unless_isolated(runtime: str, running: set[str]) -> None:
 
 
 async def _fetch_runtimes(client: Client) -> set[str]:
-    """Return the runtimes of the connected agents. An agent that is away may return with another runtime."""
+    """Return the runtimes of the connected agents, waiting a while for the first agent to connect.
+
+    Disconnected agents do not count, because they may come back with a different runtime.
+    """
     deadline = time.monotonic() + _AGENT_WAIT_S
     while True:
         agents = (await client.fetch_agents())["items"]

@@ -268,7 +268,7 @@ def _call_verb(words: list[str]) -> Any:
     if os.environ.get("_PISTAGE_COMPLETE"):
         cli.main(words, prog_name="pistage")  # prints the completions and exits
     command = without_leading_options(words)
-    if command[:1] == ["help"]:
+    if command[:1] == ["help"]:  # `pistage help run` means `pistage run --help`
         words = [*(word for word in command if word != "help"), "--help"]  # `help help` also shows the overview
     # Avoid `cli.main`, which has its own messages and exit codes for Ctrl-C, EOFError and a closed pipe.
     with cli.make_context("pistage", words) as context:
@@ -279,13 +279,18 @@ def _show_click_error(error: click.ClickException) -> None:
     context = error.ctx if isinstance(error, click.UsageError) else None
     if "unexpected extra argument" not in error.message:
         error.show()
-    elif context and context.parent and (context.parent.command.name, context.command.name) == ("secret", "set"):
+    elif context and _is_secret_set_command(context):
         # Click's message would repeat the argument, which is probably the secret.
         message = "expected only NAME; the value is read from a prompt, standard input or --file"
         click.UsageError(message, context).show()
     else:
         error.show()
         terminal.echo("A name with spaces needs quotes: " + for_this_shell("'Night Build#7'"), err=True)
+
+
+def _is_secret_set_command(context: click.Context) -> bool:
+    parent = context.parent
+    return parent is not None and parent.command.name == "secret" and context.command.name == "set"
 
 
 def _report_error(error: BaseException) -> int:
@@ -314,7 +319,8 @@ def _show(error: PistageError) -> None:
     found = findings.of(error)
     for finding in found:
         terminal.echo(findings.line(finding, str(error.details.get("file", ""))), err=True)
-    # If the diagnostics explain the error, a summary of them replaces its message and its hint.
+    # Findings are the errors and warnings about a pipeline file. If they include an error, they explain the failure
+    # already, so a summary of them is printed instead of the error's own message and hint.
     is_explained = findings.has_error(found)
     message = findings.verdict(found, str(error.details.get("file", ""))) if is_explained else error.message
     terminal.echo(f"{terminal.styled('error', fg='red', bold=True)}: {with_project(terminal.clean(message))}", err=True)

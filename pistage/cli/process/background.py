@@ -30,6 +30,7 @@ def run_service_in_thread(
     except BaseException:
         # A failing service closes its sockets before its exception arrives here, so wait for its thread to finish.
         running.leave(is_failed=True)
+        # If the service failed first, it has probably caused the block's exception, so raise the service's instead.
         if running.failure is not None and not running.has_outlasted_block:
             raise running.failure from None
         raise
@@ -50,9 +51,7 @@ class _ServiceThread(Generic[T]):
     def __init__(self, service: AbstractAsyncContextManager[T], when_failed: Callable[[BaseException], object]) -> None:
         self.made: Future[T] = Future()  # the value that the service yields
         self.failure: BaseException | None = None
-        # Whether the service was still running when the `with` block ended. If so, the service did not cause an
-        # exception in the block, and that exception takes precedence over `failure`.
-        self.has_outlasted_block = False
+        self.has_outlasted_block = False  # whether the service was still running when the `with` block ended
         self.thread = threading.Thread(target=self._run, name="service", daemon=True)
         self._service = service
         self._when_failed = when_failed

@@ -20,12 +20,7 @@ def start_logging(verbose: int, *, quiet: bool = False, is_brief: bool = False, 
     `quiet` shows only warnings and errors, which suits a command that runs an embedded cluster. `is_brief` selects a
     short log format that matches ordinary CLI messages. A nonzero `verbose` overrides both `quiet` and `is_brief`.
     """
-    if not verbose:
-        level = logging.WARNING if quiet else logging.INFO
-    elif verbose == 1 and quiet:
-        level = logging.INFO
-    else:
-        level = logging.DEBUG
+    level = _level_of(verbose, quiet=quiet)
     text_format = _BRIEF if is_brief and not verbose else _FULL
     handler = logging.StreamHandler()
     handler.setFormatter(JsonFormatter() if is_json else SafeFormatter(text_format))
@@ -50,5 +45,18 @@ class SafeFormatter(logging.Formatter):
         line = self.formatMessage(record)
         traceback = line_and_traceback[len(line) :]
         lines = [masked_log.masked(line), *filter(None, masked_log.masked(traceback).split("\n"))]
-        # `ascii` writes a control character as an escape such as '\x1b', and the slice removes the quotes.
-        return "\n  ".join(_CONTROL.sub(lambda found: ascii(found[0])[1:-1], one) for one in lines)
+        return "\n  ".join(_CONTROL.sub(_escaped, one) for one in lines)
+
+
+def _level_of(verbose: int, *, quiet: bool) -> int:
+    """Return the log level. It starts at WARNING or INFO, and each `-v` lowers it by one level, down to DEBUG."""
+    if not verbose:
+        return logging.WARNING if quiet else logging.INFO
+    if verbose == 1 and quiet:
+        return logging.INFO
+    return logging.DEBUG
+
+
+def _escaped(control: re.Match[str]) -> str:
+    quoted = ascii(control[0])  # such as '\x1b', with the quotes
+    return quoted[1:-1]

@@ -322,7 +322,7 @@ def _is_skipped(task: Task) -> bool:
 
 
 def _failed_tasks(run: Run) -> list[Task]:
-    """Return the failed tasks, without the calls that have failed because of them."""
+    """Return the failed tasks. A task that calls another pipeline is left out if one of the called tasks has failed."""
     failed = [task for task in _tasks_of(run) if task["state"] in {"failed", "lost"}]
     calls = {task.get("called_by") for task in failed}
     return [task for task in failed if task["name"] not in calls]

@@ -29,7 +29,8 @@ def explained_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
     if approval and explanation:
         yield f"{explanation['who']} {explanation['why']}"
         yield from (f"hint: {one['hint']}" for one in explanation["remedies"])
-        approval = {**approval, "unknown_starter": ""}  # the explanation replaces that line
+        # The explanation already covers an unknown starter, so keep `approval_lines` from adding a "starter:" line.
+        approval = {**approval, "unknown_starter": ""}
     yield from approval_lines(approval)
 
 
@@ -60,21 +61,25 @@ def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:
 
     The lines contain untrusted text, so sanitize them with `terminal.one_line` before printing.
     """
-    commits = changes["commits"]
-    count = f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
     if current := changes["current"]:
         short_commit = (current["commit"] or "")[:COMMIT_CHARS]
         yield f"deployed now: {current['name']}#{current['number']} {short_commit} {current['state']}"
-        heading = f"commits {'that it reverts' if changes['is_rollback'] else 'since that deployment'}: {count}"
-    else:
-        heading = "nothing is deployed yet; the latest commits:"
-    if changes.get("is_retirement"):
-        heading = "this task retires the environment"
-    yield f"cannot list the commits: {changes['problem']}" if changes["problem"] else heading
-    yield from map(_commit_line, commits)
+    yield _commits_heading(changes)
+    yield from map(_commit_line, changes["commits"])
     if dropped := changes.get("dropped"):
         yield "deployed commits that it drops:"
         yield from map(_commit_line, dropped)
+
+
+def _commits_heading(changes: Mapping[str, Any]) -> str:
+    if changes["problem"]:
+        return f"cannot list the commits: {changes['problem']}"
+    if changes.get("is_retirement"):
+        return "this task retires the environment"
+    if not changes["current"]:
+        return "nothing is deployed yet; the latest commits:"
+    count = f"{len(changes['commits'])}{'+' if changes['has_more'] else ''}"
+    return f"commits {'that it reverts' if changes['is_rollback'] else 'since that deployment'}: {count}"
 
 
 def _commit_line(commit: Mapping[str, str]) -> str:

@@ -1,4 +1,7 @@
-"""Formats the runs that a task's `wait` accepted."""
+"""Formats the runs that a task has waited for.
+
+With the key `wait`, a task can wait for runs of other pipelines. The runs that satisfied the wait are "accepted".
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ _NAMED_MAX: Final = 31  # per pipeline
 
 
 def awaited_run_lines(task: Task) -> Iterator[str]:
-    """Yield one line for each awaited pipeline."""
+    """Yield one line for each awaited pipeline, such as "accepted Extract#12 of 2025-03-01"."""
     titles: dict[str, list[str]] = {}
     for run in task.get("awaited_runs") or []:
         titles.setdefault(run["pipeline"], []).append(_title(run))

@@ -18,8 +18,9 @@ def caption_of(run: Mapping[str, Any]) -> str:
     The text is the run's title. Without a title, the text lists the run's scheduled time, parameters and schedule name.
     Return "" if the run has none of these.
     """
-    by = run.get("started_by") or {}
-    schedule = f"({by['name']})" if by.get("kind") == "schedule" and by["name"] != run["name"] else ""
+    starter = run.get("started_by") or {}
+    has_named_schedule = starter.get("kind") == "schedule" and starter["name"] != run["name"]
+    schedule = f"({starter['name']})" if has_named_schedule else ""
     return run.get("title") or " ".join(filter(None, (_scheduled_time(run), _parameters(run), schedule)))
 
 

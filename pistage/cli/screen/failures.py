@@ -26,7 +26,7 @@ def failure_lines(failure: Any) -> Iterator[str]:
         yield from problem_lines({"items": [problem]})
         if "default_branch" in problem:
             yield f"  {_on_default_branch(problem['default_branch'])}"
-    yield from problem_lines({"items": [], "omitted": failure["omitted"]})
+    yield from problem_lines({"items": [], "omitted": failure["omitted"]})  # only the note on omitted problems
     step = f" of step {failure['step']}" if failure["step"] else ""
     yield from _section(f"log{step}:", [f"| {line}" for line in failure["log"]])
     if failure["log_error"]:

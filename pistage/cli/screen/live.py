@@ -39,6 +39,9 @@ _GLYPHS: Final = {
     "skipped": "↷",
 }
 _CURRENT: Final = frozenset({"running", "held", "failed"})  # a long list of steps scrolls to a step in these states
+#: If not all tasks fit on the screen, those whose state has the lowest number are shown.
+_URGENCY: Final = {"running": 0, "failed": 1, "lost": 1, "queued": 2}
+_LEAST_URGENT: Final = 3  # for all other states
 _SPINNER: Final = "⠋⠙⠹⠸⠼⠴⠦⠧⠇⠏"
 _PANEL_WIDTH_MIN: Final = 30
 _PANEL_WIDTH_MAX: Final = 56
@@ -217,12 +220,9 @@ class LiveScreen:
         If there are too many tasks even for that, running and failed tasks take priority.
         """
         tasks = [task for level in levels for task in level]
-        ranks = {"running": 0, "failed": 1, "lost": 1, "queued": 2}  # lowest first; any other state ranks 3
         shown = tasks
         if len(tasks) > height:
-            order = sorted(range(len(tasks)), key=lambda index: (ranks.get(tasks[index].state, 3), index))
-            most_urgent = order[: max(1, height - 1)]  # one line remains for the count of the others
-            shown = [tasks[index] for index in sorted(most_urgent)]  # in their original order
+            shown = _most_urgent(tasks, count=max(1, height - 1))  # one line remains for the count of the others
         lines = [self._task_line(task, now) for task in shown]
         if len(shown) < len(tasks):
             lines.append(Text(f"… and {len(tasks) - len(shown)} more tasks", style="bright_black"))
@@ -249,6 +249,12 @@ def _fit(level: list[TaskProgress], width: int) -> list[list[TaskProgress]]:
     """Split the tasks of one graph level into rows of panels, according to the terminal's width."""
     count = max(1, width // _PANEL_WIDTH_MIN)
     return [level[start : start + count] for start in range(0, len(level), count)]
+
+
+def _most_urgent(tasks: list[TaskProgress], *, count: int) -> list[TaskProgress]:
+    """Choose `count` tasks by `_URGENCY`, and return them in their original order."""
+    by_urgency = sorted(range(len(tasks)), key=lambda index: _URGENCY.get(tasks[index].state, _LEAST_URGENT))
+    return [tasks[index] for index in sorted(by_urgency[:count])]
 
 
 def _visible_rows(task: TaskProgress) -> list[Row]:
@@ -311,8 +317,8 @@ def _notable_legs(task: TaskProgress) -> list[TaskProgress]:
 def _height(task: TaskProgress) -> int:
     """Return the number of lines inside a task's panel."""
     # A task with legs has one summary line above them.
-    shown = 1 + len(_notable_legs(task)) if task.legs else len(_visible_rows(task))
-    return shown + bool(_has_reason_to_show(task))
+    shown = (1 + len(_notable_legs(task))) if task.legs else len(_visible_rows(task))
+    return shown + 1 if _has_reason_to_show(task) else shown
 
 
 def _glyph(work: ProgressItem, now: datetime) -> str:

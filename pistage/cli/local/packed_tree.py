@@ -1,6 +1,10 @@
 """Packs a working tree for `pistage run --remote`, in the layout of `pistage.wire.uploaded_tree`.
 
-The files are those of a local run, and most are read where they are. Nothing is written to the tree or its repository.
+The upload has the same working files that a local run would get, and the Git data to rebuild the repository and its
+submodules on an agent. Most files are read in place. Nothing is written to the tree or its repository.
+
+The upload is a list of files ("entries"), whose concatenated contents are cut into blocks. A later upload sends only
+the blocks that have changed. A "listing" maps each path in a repository to a row with its Git mode and object id.
 """
 
 from __future__ import annotations
@@ -28,6 +32,8 @@ from pistage.wire.bundles import BLOCK_BYTES_MAX, BundleEntry, FileKind
 from pistage.wire.uploaded_tree import FILES, LFS_CONTENTS, LISTING, MANIFEST, TreeManifest, git_file
 
 _GIT_S: Final = 600.0
+_MAIN_REPOSITORY: Final = 0  # repositories are numbered, and the submodules come after this one
+_FULL_HISTORY: Final = 0  # as a checkout depth
 # The average block sizes from which `lengths_by_path` chooses. They start small, because even a single edit resends one
 # block of the files, one of the listing and some of the history.
 _FILE_AVERAGES: Final = (128 * limits.KIB, 256 * limits.KIB, limits.MIB, BLOCK_BYTES_MAX)
@@ -84,7 +90,7 @@ class PackedTree:
                 del rest[:length]
 
     def _add_git_files(self, number: int, repository: PackedRepository) -> None:
-        if number:  # repository 0 is the main one, whose listing is the first entry
+        if number != _MAIN_REPOSITORY:  # the main repository's listing has already been added as the first entry
             self._add_rows(git_file(number, LISTING), listing_lines(repository.listing))
         self._add_rows(git_file(number, "committed"), listing_lines(repository.committed))
         for one in repository.histories:
@@ -94,12 +100,13 @@ class PackedTree:
                 path = git_file(number, f"pack-{one.depth}")
                 self._add(path, one.pack.parts, partial(_read_pack, one.pack))
                 history = f"{os.fsdecode(repository.described.prefix)}.git for checkout.depth: {one.depth}"
-                self.sizes[history] = self.sizes.pop(path)  # messages show this name instead of the internal path
+                self.sizes[history] = self.sizes.pop(path)  # messages show `history` instead of the internal path
 
     def _add_rows(self, path: str, rows: Mapping[bytes, bytes]) -> None:
         """Add a file that consists of the values of `rows`. The keys only name the parts for `_add`."""
         sizes = {key: len(row) for key, row in rows.items()}
-        self._add(path, sizes, partial(iter, [b"".join(rows.values())]))
+        content = b"".join(rows.values())
+        self._add(path, sizes, lambda: [content])
 
     def _add(self, path: str, parts: Mapping[bytes, int], source: _Source) -> None:
         """Add a file that consists of `parts`, given as names and sizes.
@@ -197,16 +204,16 @@ async def _pack_repositories(
         submodules = packed[-1].submodules
         for path in submodules.fetched:
             commit = await LocalRepository(repository.top / path, _GIT_S).head()
-            depths = submodule_depths if submodules.is_shallow(path) else frozenset({0})  # 0: the full history
+            depths = submodule_depths if submodules.is_shallow(path) else frozenset({_FULL_HISTORY})
             waiting.append(want(prefix=f"{wanted.prefix}{path}/", commit=commit, remote_name="origin", depths=depths))
     return packed
 
 
 def _with_submodule_changes(repositories: Sequence[PackedRepository]) -> Listing:
-    """Return the main listing, in which a submodule with changes has an id of its own, as it would after a commit.
+    """Return the main repository's listing, with a made-up commit id for each submodule that has uncommitted changes.
 
-    That id names no real commit. It is a hash of the submodule's recorded id and of the listings of all repositories
-    within it, so it changes whenever their files do.
+    A listing has only a commit id for a submodule, so it would otherwise not reflect an edit inside the submodule. The
+    made-up id is a hash of the submodule's recorded id and of the listings of the submodule and its own submodules.
     """
     main, *submodules = repositories
     algorithm = "sha256" if main.described.is_sha256 else "sha1"
@@ -215,8 +222,11 @@ def _with_submodule_changes(repositories: Sequence[PackedRepository]) -> Listing
         inside = [one for one in submodules if one.described.prefix.startswith(path + b"/")]
         # `committed` is the difference from HEAD. A repository without commits has no HEAD, and counts as changed.
         if any(one.committed or not one.described.commit for one in inside):
-            lines = (line for one in inside for line in (one.described.prefix, *listing_lines(one.listing).values()))
-            changes = b"".join([listing[path], *lines])
+            lines = [listing[path]]
+            for one in inside:
+                lines.append(one.described.prefix)
+                lines.extend(listing_lines(one.listing).values())
+            changes = b"".join(lines)
             listing[path] = row_of(SUBMODULE.encode(), object_id(algorithm, b"commit", len(changes), [changes]))
     return listing
 

@@ -50,8 +50,10 @@ async def probe_engine(address: str = "", *, checks_limits: bool = False) -> Pro
         lacks = (await engine.describe(version)).lacks if checks_limits else ()
     except TimeoutError:
         return Probe(is_usable=False, reason=f"the engine at {engine.address} does not answer")
-    except EngineGoneError as error:  # for a socket, aiodocker's message would name a host that does not exist
-        return Probe(is_usable=False, reason=f"no engine answers at {found}{'' if socket else f' ({error})'}")
+    except EngineGoneError as error:
+        # Leave out the error for a socket, because aiodocker's message would name a host that does not exist.
+        detail = "" if socket else f" ({error})"
+        return Probe(is_usable=False, reason=f"no engine answers at {found}{detail}")
     except (EngineError, ValueError) as error:
         return Probe(is_usable=False, reason=f"the engine at {engine.address} refused: {error}")
     finally:

@@ -6,12 +6,14 @@ import re
 import shlex
 import tomllib
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 from typing import Final
 
 #: Reads a file of the project by its relative path, and returns None if it does not exist.
 Read = Callable[[str], str | None]
 
+_TEST_NAMES: Final = ("test", "tests", "testing")
+_DEV_NAMES: Final = ("dev", "develop", "development")
 _FILES: Final = ("requirements-{}.txt", "requirements_{}.txt", "{}-requirements.txt", "{}_requirements.txt")
 _FILES_BELOW: Final = ("requirements/{}.txt", "{}/requirements.txt")
 
@@ -41,11 +43,8 @@ def declared_for_tests(read: Read) -> DeclaredTestDependencies:
     groups = {*table_at(project, "dependency-groups"), *table_at(project, "tool", "poetry", "group")}
     extras = {*table_at(project, "project", "optional-dependencies"), *table_at(project, "tool", "poetry", "extras")}
     for text in (read("setup.cfg") or "", read("setup.py") or ""):
-        if "extras_require" in text:
-            # Take every key in the file for an extra. A wrong guess only causes a warning from pip.
-            # The pattern finds `test` in `test =`, `"test":` and `extras["test"] =`.
-            extras.update(re.findall(r"""(?m)(?:^|["'(, ])(\w+)["']?]? *[:=]""", text))
-    for names in (("test", "tests", "testing"), ("dev", "develop", "development")):
+        extras.update(_guess_extras(text))
+    for names in (_TEST_NAMES, _DEV_NAMES):
         files = (pattern.format(name) for name in names for pattern in (*_FILES, *_FILES_BELOW))
         found = DeclaredTestDependencies(
             extras=tuple(name for name in names if name in extras),
@@ -58,7 +57,7 @@ def declared_for_tests(read: Read) -> DeclaredTestDependencies:
         if any(astuple(found)):  # some field is not empty
             return found
     tox = _list_at(project, "tool", "tox", "env_run_base", "deps") + _tox_packages(read("tox.ini") or "")
-    return replace(found, packages=_plain_requirements(tox))
+    return DeclaredTestDependencies(extras=(), groups=(), files=(), packages=_plain_requirements(tox))
 
 
 def parse_or_none(loads: Callable[[str], object], text: str | None) -> object:
@@ -74,6 +73,17 @@ def table_at(document: object, *keys: str) -> dict[str, object]:
     for key in keys:
         document = document.get(key) if isinstance(document, dict) else None
     return document if isinstance(document, dict) else {}
+
+
+def _guess_extras(setup: str) -> list[str]:
+    """Return the names that may be extras in the text of a setup.cfg or setup.py.
+
+    If the file mentions `extras_require`, every key in it is returned. A wrong guess only causes a warning from pip.
+    """
+    if "extras_require" not in setup:
+        return []
+    # The pattern finds `test` in `test =`, `"test":` and `extras["test"] =`.
+    return re.findall(r"""(?m)(?:^|["'(, ])(\w+)["']?]? *[:=]""", setup)
 
 
 def _list_at(document: object, *keys: str) -> list[object]:
@@ -95,13 +105,17 @@ def _listed_for(name: str, project: object, setup: str) -> Iterator[object]:
             yield from _list_at(tool, "hatch", "envs", environment, key)
     yield from _list_at(tool, "pdm", "dev-dependencies", name)
     yield from _list_at(tool, "rye", f"{name}-dependencies") + _list_at(tool, "uv", f"{name}-dependencies")
-    if name != "dev":
-        return
-    # Find `tests_require = [...]` in setup.py. The list ends at a bracket before `,`, `)`, `#` or the end of a line, so
-    # that the bracket in "coverage[toml]" does not end it.
+    if name == "dev":
+        yield from _tests_require(setup)
+
+
+def _tests_require(setup: str) -> Iterator[str]:
+    """Yield the strings in the list `tests_require = [...]` of a setup.py, and "" for each comment in the list."""
+    # The list ends at a bracket before `,`, `)`, `#` or the end of a line, so that the bracket in "coverage[toml]" does
+    # not end it.
     listed = re.search(r"(?ms)\btests_require *= *\[(.*?)] *(?:[,)#]|$)", setup)
     if listed:
-        # Take the quoted strings. A comment matches too, so that quotes in it are skipped, and yields "".
+        # The pattern matches either a comment or a quoted string. That way, quotes inside a comment are skipped.
         yield from (text for _, text in re.findall(r"""#.*|(["'])(.*?)\1""", listed[1]))
 
 

@@ -82,13 +82,23 @@ def poetry(read: Read) -> Recipe:
 
 
 def node(read: Read, *, tool: str = "npm") -> Recipe:
+    """Return a recipe that uses the package manager `tool`: npm, pnpm or yarn. A lock file of Bun overrides `tool`."""
     package = parse_or_none(json.loads, read("package.json"))
-    scripts = table_at(package, "scripts")
     version = int(version_of("node", read))
-    # Node.js bundles Corepack only until version 24.
-    corepack = "corepack enable" if version < 25 else "npm install --global --force corepack"
     is_bun = any(read(lock) is not None for lock in _BUN_LOCKS)
     tool = "bun" if is_bun else tool
+    install, cached = _node_install(read, tool, version)
+    build = (f"{tool} run build",) if "build" in table_at(package, "scripts") else ()
+    recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)
+    if is_bun:
+        recipe = replace(recipe, tools=(("bun", "1"),), locks=_BUN_LOCKS)
+    return _with_node_test(recipe, package, tool, version)
+
+
+def _node_install(read: Read, tool: str, version: int) -> tuple[tuple[str, ...], str]:
+    """Return the install commands and the cached paths of the package manager `tool`, on this version of Node.js."""
+    # Node.js bundles Corepack only until version 24.
+    corepack = "corepack enable" if version < 25 else "npm install --global --force corepack"
     install_and_cache_by_tool: dict[str, tuple[tuple[str, ...], str]] = {
         "bun": (("bun install --frozen-lockfile",), "~/.bun/install/cache"),
         "npm": (("npm install" if read("package-lock.json") is None else "npm ci",), "~/.npm/_cacache"),
@@ -100,17 +110,19 @@ def node(read: Read, *, tool: str = "npm") -> Recipe:
         # These versions have no Corepack. Their images include Yarn, but another installation of Node.js may not.
         _corepack, *without_corepack = install
         install = ("command -v yarn || npm install --global yarn@1", *without_corepack)
-    build = (f"{tool} run build",) if "build" in scripts else ()
-    recipe = Recipe(image=f"node:{version}", install=install, install_cache=cached, build=build)
-    if is_bun:
-        recipe = replace(recipe, tools=(("bun", "1"),), locks=_BUN_LOCKS)
+    return install, cached
+
+
+def _with_node_test(recipe: Recipe, package: object, tool: str, version: int) -> Recipe:
+    """Add a command that runs the `test` script to `recipe`, if the parsed package.json has a real one."""
+    scripts = table_at(package, "scripts")
     if "test" not in scripts:
         return recipe
     script = str(scripts["test"])
     if "no test specified" in script:  # the placeholder that `npm init` writes
         return recipe
     test = f"{tool} run test"
-    if "reporter" not in script:  # a reporter of the script's own could conflict with another
+    if "reporter" not in script:  # if the script already chooses a reporter, a second one could conflict with it
         has_jest_junit = "jest-junit" in table_at(package, "devDependencies")
         test = _with_junit_reporter(test, script, tool=tool, version=version, has_jest_junit=has_jest_junit)
     return replace(recipe, test=(test,), reports=_REPORT if "junit" in test else "")
@@ -134,7 +146,7 @@ def go(read: Read) -> Recipe:
     download = ("go mod download",) if read("vendor/modules.txt") is None else ()
     version = version_of("go", read)
     # `go install` of the reporter needs Go 1.16. An older module gets the default version, which still builds it.
-    is_too_old = [*map(int, version.split("."))] < [1, 16]
+    is_too_old = [int(number) for number in version.split(".")] < [1, 16]
     to_junit = '"$(go env GOPATH)/bin/go-junit-report" -iocopy -out junit.xml'
     return Recipe(
         image=f"golang:{DEFAULT_VERSIONS['go'] if is_too_old else version}",
@@ -197,7 +209,10 @@ def composer(read: Read) -> Recipe:
 
 
 def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
-    """Return a recipe that tests with a Make target. The languages of `others` become tools in its image."""
+    """Merge the recipes of a project with several languages into one that tests with `make TARGET`.
+
+    `recipe` is for the main language, and provides the image. The languages of `others` are installed as tools.
+    """
     every = (recipe, *others)
     tools = []
     for other in others:
@@ -220,7 +235,10 @@ def with_make(recipe: Recipe, others: Sequence[Recipe], target: str) -> Recipe:
 
 
 def _python(read: Read, install: list[str], runner: str, cached: str, locks: tuple[str, ...] = ()) -> Recipe:
-    """Return a Python recipe that tests with tox, Django's runner or pytest. `runner` is "" for plain pip."""
+    """Return a Python recipe that tests with tox, Django's test runner or pytest.
+
+    `runner` is the prefix for commands that need the installed packages, such as "poetry run ", or "" for plain pip.
+    """
     image = f"python:{version_of('python', read)}"
     recipe = Recipe(image=image, install=tuple(install), install_cache=cached, locks=locks, runner=runner)
     if not runner and _TOX_COMMANDS.search(read("tox.ini") or ""):

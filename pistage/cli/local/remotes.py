@@ -41,7 +41,8 @@ def read_remotes(top: Path) -> Remotes:
     settings, listed = asyncio.run(ask())
     configured = filter(None, map(_CONFIGURED.fullmatch, settings.split("\0")))
     remotes: dict[str, list[str]] = {}
-    for name, address in dict.fromkeys(found.groups() for found in (*configured, *_REWRITTEN.finditer(listed))):
+    pairs = [found.groups() for found in (*configured, *_REWRITTEN.finditer(listed))]
+    for name, address in dict.fromkeys(pairs):  # in order, without duplicates
         remotes.setdefault(name, []).append(address)
     return remotes
 
@@ -95,9 +96,11 @@ def _is_alias_of(address: str, repository: RepositoryState) -> bool:
 
 def _is_address_of(address: str, repository: RepositoryState) -> bool:
     """Return whether `address` is a spelling of the repository's clone URL or of the URL of its web page."""
-    if address.startswith("."):  # a directory, which only `.gitmodules` may resolve against a URL
+    # For a remote, `../lib` is a local directory. `submodule_url` would wrongly resolve it against the URL.
+    if address.startswith("."):
         return False
     page = repository.get("page_url", "")
+    # The Git provider's URL is the page's URL without the path: `https://host/team/app` gives `https://host`.
     provider = page.removesuffix(f"/{quote(repository.get('path', ''))}")
     for known in filter(None, (repository["url"], page)):
         for spelling in _with_either_scheme(address):

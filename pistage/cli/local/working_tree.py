@@ -36,7 +36,7 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
     PistageError if the tree has no pipeline file.
     """
     git, status_letters = asyncio.run(_ask_git(top))
-    listed = [path for path in status_letters if path.endswith(ENDINGS)]
+    listed = [path for path in status_letters if path.endswith(ENDINGS)]  # the files with a pipeline file's extension
     paths = {path for path in listed if os.path.lexists(top / path)}
     absent = [path for path in listed if path not in paths]
     sparse = sorted(path for path in absent if status_letters[path] == _SKIP_WORKTREE)
@@ -49,19 +49,15 @@ def read_tree(top: Path, named: str | None = None) -> Commit:
         paths.add(named)
     commit = Commit(git=git, files=_definitions(top, sorted(paths)))
     if named is None and not commit.pipelines:
-        hidden = [path for path in list_ignored(top, DIRECTORY) if path.endswith(ENDINGS)]
-        if hidden:
-            message = f"Git ignores {hidden[0]!r}, so there is no pipeline file in {top / DIRECTORY}"
-            raise PistageError(Code.NOT_FOUND, message, hint=UNIGNORE)
-        hint = "create one with pistage init, or name a FILE"
-        raise PistageError(Code.NOT_FOUND, f"there is no pipeline file in {top / DIRECTORY}", hint=hint)
+        raise _no_pipeline_error(top)
     return commit
 
 
 def list_ignored(top: Path, *paths: str) -> list[str]:
     """Return the untracked files at or below `paths` that Git ignores, relative to the working tree at `top`."""
     words = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard", "--", *paths)
-    return asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).decode(errors="replace").split("\0")[:-1]
+    output = asyncio.run(run_git_in_tree(top, *words, timeout_s=_GIT_S)).decode(errors="replace")
+    return output.split("\0")[:-1]  # every path ends with a NUL, so the last part is empty
 
 
 def merge_base(git: GitFacts, branch: str) -> str:
@@ -99,15 +95,15 @@ def reason_to_leave_out(commit: Commit) -> str | None:
     if git.simulated is not None and git.simulated.event is GitEvent.SCHEDULE:
         return None if has_schedule(commit.files[git.file]) else "it has no 'schedule'"
     if git.simulated is not None and git.simulated.event is not GitEvent.LOCAL:
-        return reason_for_no_run(replace(commit, git=git.as_seen))
+        return reason_for_no_run(replace(commit, git=git.as_seen))  # `as_seen` has the facts of the simulated event
+    # No event is simulated, so try a made-up pull request, and then a push.
     pull_request = PullRequest(number=0, branch=git.branch, base=git.default_branch or git.branch or "HEAD")
-    push = replace(git, event=GitEvent.PUSH, branch=git.branch or "HEAD")
-    if (
-        reason_for_no_run(replace(commit, git=replace(git, event=GitEvent.PULL_REQUEST, pull_request=pull_request)))
-        is None
-    ):
+    as_pull_request = replace(git, event=GitEvent.PULL_REQUEST, pull_request=pull_request)
+    as_push = replace(git, event=GitEvent.PUSH, branch=git.branch or "HEAD")
+    runs_for_pull_request = reason_for_no_run(replace(commit, git=as_pull_request)) is None
+    if runs_for_pull_request:
         return None
-    return reason_for_no_run(replace(commit, git=push))
+    return reason_for_no_run(replace(commit, git=as_push))
 
 
 def body_of(commit: Commit) -> dict[str, Any]:
@@ -123,6 +119,16 @@ def body_of(commit: Commit) -> dict[str, Any]:
     if git.simulated:
         facts["simulated"] = codec.to_json(SimulatedEvent, git.simulated)
     return {"definition": decoded(commit.files[git.file], git.file), "working_tree": {**facts, "files": texts}}
+
+
+def _no_pipeline_error(top: Path) -> PistageError:
+    """Build the error for a working tree without pipeline files. If Git ignores such a file, the error says so."""
+    hidden = [path for path in list_ignored(top, DIRECTORY) if path.endswith(ENDINGS)]
+    if hidden:
+        message = f"Git ignores {hidden[0]!r}, so there is no pipeline file in {top / DIRECTORY}"
+        return PistageError(Code.NOT_FOUND, message, hint=UNIGNORE)
+    hint = "create one with pistage init, or name a FILE"
+    return PistageError(Code.NOT_FOUND, f"there is no pipeline file in {top / DIRECTORY}", hint=hint)
 
 
 async def _ask_git(top: Path) -> tuple[GitFacts, dict[str, str]]:

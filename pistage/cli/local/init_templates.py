@@ -34,8 +34,7 @@ class StarterTask:
     recipe: Recipe | None = None  # splits the commands into steps; without it they form one step
 
     def fits(self, top: Path) -> bool:
-        text = _read(top, self.marker)
-        return text is not None and re.search(f"(?m)^{self.has}", text) is not None
+        return _has_line(top, self.marker, self.has)
 
 
 #: Task name, marker file, `has` pattern and recipe. For each task name, the first matching row is used.
@@ -68,6 +67,7 @@ _LAST_ROWS: Final[tuple[_Row, ...]] = (
     ),
     ("make", "Makefile", "", Recipe(image="gcc:14", build=("make",))),
 )
+#: The placeholder for a project that nothing else matches.
 _ANY: Final = StarterTask("test", "", "alpine", ("ls", 'echo "write the commands that test this project here"'))
 _IMAGE: Final = StarterTask("image", "Dockerfile", "", ())
 _TOP: Final = """\
@@ -116,8 +116,9 @@ def _first_matches(top: Path, table: tuple[_Row, ...]) -> list[StarterTask]:
 
 def _with_make(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
     """Replace the tasks by one that runs `make test`, if the target exists and one container can have all languages."""
-    # The last language provides the image. Python and Node.js come first, and can be added to it as `tools`, except
-    # to PHP's image, which has musl instead of glibc.
+    # The last starter provides the image, and the languages of the others are added to that image as `tools`. That
+    # works only for Python and Node.js, which is why `_ROWS` lists them first. It does not work in PHP's image, which
+    # has musl instead of glibc.
     *others, main = starters
     fit_one_image = all(one.task in {"python", "node"} and main.task != "php" for one in others)
     # `check` is not considered: in a project with a language's own test command, it often only lints.
@@ -125,12 +126,19 @@ def _with_make(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
     if not (fit_one_image and target and main.recipe):
         return starters
     added = [replace(one.recipe, locks=(one.marker, *one.recipe.locks)) for one in others if one.recipe]
-    row = ("test" if others else main.task, main.marker, main.has, recipes.with_make(main.recipe, added, target))
+    task = "test" if others else main.task
+    row = (task, main.marker, main.has, recipes.with_make(main.recipe, added, target))
     return [_starter_of(row, partial(_read, top))]
 
 
 def _has_make_target(top: Path, target: str) -> bool:
-    return replace(_ANY, marker="Makefile", has=_RULE.format(target)).fits(top)
+    return _has_line(top, "Makefile", _RULE.format(target))
+
+
+def _has_line(top: Path, name: str, pattern: str) -> bool:
+    """Return whether the file `name` exists, and one of its lines starts with a match of `pattern`."""
+    text = _read(top, name)
+    return text is not None and re.search(f"(?m)^{pattern}", text) is not None
 
 
 def _read(top: Path, name: str) -> str | None:
@@ -142,12 +150,20 @@ def _read(top: Path, name: str) -> str | None:
 
 
 def _starter_of(row: _Row, read: Read) -> StarterTask:
-    task, marker, has, recipe = row
-    recipe = recipe if isinstance(recipe, Recipe) else recipe(read)
+    task, marker, has, recipe_or_factory = row
+    recipe = recipe_or_factory if isinstance(recipe_or_factory, Recipe) else recipe_or_factory(read)
     existing_locks = tuple(one for one in recipe.locks if one != marker and read(one) is not None)
     recipe = replace(recipe, locks=existing_locks)
     commands = (*recipe.install, *recipe.build, *recipe.test)
-    return StarterTask(task, marker, recipe.image, commands, recipe.install_cache or recipe.build_cache, has, recipe)
+    cached = recipe.install_cache or recipe.build_cache
+    return StarterTask(task, marker, recipe.image, commands, cached=cached, has=has, recipe=recipe)
+
+
+def _starter_for_empty_marker(row: _Row) -> StarterTask:
+    """Return the starter task for a project whose only file is the row's marker, with no content."""
+    _task, marker, _has, _recipe = row
+    files = {marker: ""}
+    return _starter_of(row, files.get)
 
 
 def _lines_of(starter: StarterTask) -> Iterator[str]:
@@ -178,7 +194,6 @@ def _lines_of(starter: StarterTask) -> Iterator[str]:
             yield from (f"        {command}" for command in commands)
 
 
-#: The starter tasks as generated for projects whose marker files are empty. `row[1]` is the marker, and the dict's
-#: `get` stands in for reading files: it finds only that one.
-STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _ROWS)
-LAST_STARTERS: Final = tuple(_starter_of(row, {row[1]: ""}.get) for row in _LAST_ROWS)
+#: The plainest starter task of each row of `_ROWS`, and of each row of `_LAST_ROWS`.
+STARTERS: Final = tuple(_starter_for_empty_marker(row) for row in _ROWS)
+LAST_STARTERS: Final = tuple(_starter_for_empty_marker(row) for row in _LAST_ROWS)

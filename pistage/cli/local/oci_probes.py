@@ -116,11 +116,12 @@ async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) ->
     programs = find_programs()
     if not programs:
         return Probe(is_usable=False, reason="neither runc nor crun is installed")
+    # The cached result is valid only while none of these facts changes.
     facts = (boot_id(), os.geteuid(), programs, image, settings.model_dump_json(), apparmor.restriction_hint())
     key = hashlib.sha256(repr(facts).encode()).hexdigest()
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
         cached = json.loads(memory.read_bytes())  # noqa: ASYNC240 - nothing else runs yet
-        if cached["key"] == key and (cached["is_usable"] or 0 <= time.time() - cached["at"] < _REFUSAL_KEPT_S):
+        if cached["key"] == key and (cached["is_usable"] or _is_recent(cached["at"])):
             return Probe(is_usable=bool(cached["is_usable"]), reason=str(cached["reason"]))
     # Run the quickest check first, and do not pull an image unless containers can run.
     probe = await probe_oci_image(settings, image, may_pull=False)
@@ -132,6 +133,12 @@ async def probe_oci_for_runs(settings: AgentConfig, image: str, memory: Path) ->
     with contextlib.suppress(OSError):
         memory.write_text(json.dumps({"key": key, "at": time.time(), **outcome}))  # noqa: ASYNC240 - as above
     return probe
+
+
+def _is_recent(probed_at: float) -> bool:
+    """Return whether a failed probe from the Unix time `probed_at` may still be taken from the cache."""
+    age_s = time.time() - probed_at
+    return 0 <= age_s < _REFUSAL_KEPT_S
 
 
 async def _require_registry(settings: AgentConfig, image: str) -> None:

@@ -1,15 +1,15 @@
 """Decides which content is sent for each file of a repository, and stages the files so that the listing describes it.
 
-A file is normally sent as it is on disk. In three cases, the staged version is sent. In the first two, `git push`
-would not reveal the content on disk either:
+A remote run sends the user's working tree to an agent, which recreates both the files and their Git repository.
+A file is normally sent as it is on disk. In three cases, the version that Git has staged is sent instead:
 
-- The file has a clean filter, which may encrypt it.
-- Git is told to overlook the file's edits.
+- The file has a clean filter, which may encrypt it. `git push` would not reveal the content on disk either.
+- The file is "overlooked": it has the flag assume-unchanged or skip-worktree. `git push` would not reveal its edits.
 - The file has the attribute `eol=crlf`, but an editor may have saved it with LF.
 
-A listing maps each path to a row of the form `MODE TYPE OBJECT_ID`. The agent rebuilds a blob from its file if the two
-are equal (`BlobMatch.EQUAL`). Staging therefore computes only ids at first, and Git stores only the blobs that must be
-sent in a pack.
+A listing maps each path to a row of the form `MODE TYPE OBJECT_ID`. Most files are equal to their staged blob
+(`BlobMatch.EQUAL`), so the agent can rebuild the blob from the file. Staging therefore computes only object ids at
+first. Git then stores only the other blobs, which must be sent in a pack.
 """
 
 from __future__ import annotations
@@ -61,9 +61,11 @@ async def find_files(
 
 
 class StagedFiles:
-    """Stages all changes of a working tree as if they were committed. `scan` fills in the attributes.
+    """Stages all changes of a working tree as if they were committed. `scan` fills in these attributes:
 
-    `listing` describes that commit, `files` has the files of a clone of it, and `lfs` has the contents of LFS files.
+    - `listing` lists the files of the imagined commit.
+    - `files` has the content that a clone of that commit would have at each path. For an LFS file, this is the pointer.
+    - `lfs` has the real contents of the LFS files.
     """
 
     def __init__(self, repository: LocalRepository, algorithm: str, found: UnreadFiles) -> None:
@@ -76,10 +78,7 @@ class StagedFiles:
         self.lfs: dict[str, ScannedFile] = {}
 
     async def scan(self, listed: TreeListing, head: Listing, scratch: Path) -> None:
-        """Stage and read the files. `head` is the listing of HEAD.
-
-        Git reads a file again, to store its blob, only if the agent cannot rebuild the blob and `head` lacks it.
-        """
+        """Stage and read the files. `head` is the listing of HEAD, and `scratch` is a temporary directory."""
         found = self._found
         top = self._repository.top
         await self._repository.stage(scratch, listed, found.entries.keys(), unread=found.overlooked, writes_blobs=False)
@@ -87,23 +86,22 @@ class StagedFiles:
         await self._refuse_invalid_names()
         self._with_crlf = set(await self._repository.paths_with("eol=crlf"))
         self.files = await run_in_thread(self._scan, top, found.sizes)
+        # Storing a blob makes Git read the file again, so store only those that are not available otherwise.
         lacking_blob = [path for path in {*self.files, *found.filters} if not self._has_blob(path, head)]
         if lacking_blob:
             await self._store_blobs(lacking_blob)
         self.lfs = {path: one for path, one in self.files.items() if self._is_lfs_content(path, one)}
-        replaced = {path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)}
-        replaced |= self._with_crlf & self.files.keys()
-        if replaced:
-            copies = scratch / "files"
-            await self._repository.write_unfiltered(replaced, copies, set(found.filters.values()))
-            self.files |= await run_in_thread(self._scan, copies, await run_in_thread(_sizes, copies, replaced))
+        await self._use_staged_versions(copies=scratch / "files")
 
     def checked_links(self) -> dict[str, bytes]:
-        """Return the target of each link, after checking that the listing agrees with all that was found."""
+        """Return the target of each symbolic link, by path.
+
+        Raise TreeChangedError if a path has become a link or a submodule since it was found, or has ceased to be one.
+        """
         links = {}
         for path, mode, target_on_disk in self._found.entries.values():
             row = self._row(path)
-            listed_mode = row[: len(mode)].decode()
+            listed_mode = row[: len(mode)].decode()  # a row starts with the mode
             if listed_mode != mode and (mode in _SPECIAL or listed_mode in _SPECIAL):
                 raise self._changed(path)
             if mode == LINK:
@@ -172,9 +170,21 @@ class StagedFiles:
         sizes = {path: self._found.sizes[path] for path in paths if path in self.files}
         again = await run_in_thread(self._scan, self._repository.top, sizes)
         for path, one in again.items():
-            # A file without a filter that does not match its new blob has changed meanwhile. It keeps its first scan.
-            if one.match is not BlobMatch.UNKNOWN or path in self._found.filters:
+            # A file without a filter must match the blob that was just made from it, unless it was edited meanwhile.
+            # An edited file keeps its first scan.
+            was_edited = one.match is BlobMatch.UNKNOWN and path not in self._found.filters
+            if not was_edited:
                 self.files[path] = one
+
+    async def _use_staged_versions(self, copies: Path) -> None:
+        """Handle the files whose staged version is sent: write it into the directory `copies`, and scan it there."""
+        found = self._found
+        replaced = {path for path in {*found.filters, *found.overlooked} if self._is_replaced(path)}
+        replaced |= self._with_crlf & self.files.keys()
+        if replaced:
+            await self._repository.write_unfiltered(replaced, copies, set(found.filters.values()))
+            sizes = await run_in_thread(_sizes, copies, replaced)
+            self.files |= await run_in_thread(self._scan, copies, sizes)
 
     def _scan(self, directory: Path, sizes: Mapping[str, int]) -> dict[str, ScannedFile]:
         top = str(directory)

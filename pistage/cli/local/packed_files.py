@@ -37,8 +37,10 @@ class BlobMatch(Enum):
     """How the content to send relates to the staged blob."""
 
     EQUAL = auto()
-    CONVERTED = auto()  # the blob is its LFS pointer, or has LF where `.gitattributes` wants CRLF in files
-    UNKNOWN = auto()  # another filter has converted it, or the index is outdated
+    # The blob is the content's LFS pointer. Or the blob has LF line endings, and the content has the CRLF endings that
+    # `.gitattributes` asks for.
+    CONVERTED = auto()
+    UNKNOWN = auto()  # a filter other than LFS has produced the blob, or the index is outdated
 
 
 class ScannedFile(Frozen, gc=False):
@@ -91,6 +93,7 @@ def scan_file(path: str, size: int, blob: bytes, algorithm: str, *, is_lfs: bool
         return plain.scanned(path, BlobMatch.EQUAL)
     if plain.size != size:
         raise TreeChangedError.of(path)
+    # `dropped` reads through `kept`, so one pass measures the content both with and without its CR bytes.
     kept = _Measure(read())
     dropped = _Measure(_without_cr(kept))
     size_without_cr = sum(map(len, _without_cr(read())))
@@ -148,6 +151,7 @@ def _read(path: str) -> Iterator[bytes]:
 
 
 def _without_cr(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the pieces with each CRLF replaced by LF."""
     held = b""
     for piece in pieces:
         joined = held + piece

@@ -1,12 +1,12 @@
-"""Packs the history of an uploaded tree: what HEAD and one remote's branches reach, with the tags that point into it.
+"""Packs the Git history that is uploaded together with a user's working tree.
 
-Other local branches, stashes and other remotes stay on the user's machine.
+It consists of the commits that HEAD and the branches of one remote can reach, and of the tags of those commits. Other
+local branches, stashes and other remotes stay on the user's machine.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
 from pathlib import Path
 
 from pistage.background import run_in_thread
@@ -16,7 +16,7 @@ from pistage.value import Frozen, replace
 
 
 class WrittenPack(Frozen):
-    """A pack file. `parts` has the size of its header and of each object, by id and in order."""
+    """A pack file. `parts` has the sizes of its parts in file order: first `b"header"`, then each object by its id."""
 
     file: Path
     parts: dict[bytes, int]
@@ -25,11 +25,13 @@ class WrittenPack(Frozen):
 async def shared_history(repository: LocalRepository, commit: str, depth: int, remote_name: str) -> History:
     """Select the commits and refs for one `checkout.depth`, where 0 means the full history.
 
-    In the full history, the branches of `remote_name` become those of `origin`.
+    In the full history, the branches of `remote_name` become those of `origin`. `commit` is HEAD, or "" if the
+    repository has no commits yet.
     """
     place = f"refs/remotes/{remote_name}/"
     history = await repository.history(commit, depth, [place])
-    if depth or not commit:
+    is_shallow = depth != 0
+    if is_shallow or not commit:
         return history
     refs = {REMOTE_BRANCHES + name.removeprefix(place): one for name, one in history.refs.items()}
     refs.pop(f"{REMOTE_BRANCHES}HEAD", None)
@@ -44,7 +46,7 @@ async def objects_of(repository: LocalRepository, history: History, scratch: Pat
         return []
     tips = as_lines([*(history.commits or [history.commit]), *history.refs.values()])
     words = ["rev-list", "--objects", "--no-object-names", "--missing=print", "--stdin"]
-    if history.commits:
+    if history.commits:  # a shallow history lists all its commits, so their parents must not be followed
         words.append("--no-walk")
     listed = (await repository.git(*words, stdin=tips)).split()
     # The objects that a partial clone lacks are listed as `?ID`. Packing them makes Git fetch them all at once, whereas
@@ -63,10 +65,18 @@ async def write_pack(repository: LocalRepository, objects: Sequence[bytes], algo
     index = await run_in_thread(file.with_suffix(".idx").read_bytes)
     size = (await run_in_thread(file.stat)).st_size
     listed = await repository.git("show-index", f"--object-format={algorithm}", stdin=index)
-    # Each line of `listed` starts with an offset and an object id. A part reaches from its offset to the next one.
-    starts = sorted((int(row[0]), row[1]) for row in map(bytes.split, listed.splitlines()))
-    marks = [(0, b"header"), *starts, (size, b"")]
-    return WrittenPack(file=file, parts={part: end - start for (start, part), (end, _) in pairwise(marks)})
+    return WrittenPack(file=file, parts=_part_sizes(listed, size))
+
+
+def _part_sizes(shown_index: bytes, pack_size: int) -> dict[bytes, int]:
+    """Return `WrittenPack.parts`, given the output of `git show-index`. Each part ends where the next one starts."""
+    object_starts = []
+    for line in shown_index.splitlines():
+        offset, object_id, *_ = line.split()
+        object_starts.append((int(offset), object_id))
+    starts = [(0, b"header"), *sorted(object_starts)]
+    ends = [start for start, _ in starts[1:]] + [pack_size]
+    return {part: end - start for (start, part), end in zip(starts, ends, strict=True)}
 
 
 def _lines(names: Sequence[bytes]) -> bytes:

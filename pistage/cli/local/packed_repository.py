@@ -19,6 +19,7 @@ from pistage.git.working_files import TreeListing, WorkingFile, colliding_paths,
 from pistage.value import Frozen, replace
 from pistage.wire.uploaded_tree import UploadedHistory, UploadedRepository
 
+_FULL_HISTORY: Final = 0  # as a value of `checkout.depth`
 _NO_REMOTE: Final = (
     "the checkout lacks the repository's branches, since no remote has its address; add one with `git remote add -f`"
 )
@@ -27,8 +28,8 @@ _NO_REMOTE: Final = (
 class WantedRepository(Frozen):
     """Says which repository to pack, and what the run's tasks need of it."""
 
-    prefix: str
-    commit: str
+    prefix: str  # a submodule's path with a trailing slash, or "" for the top repository
+    commit: str  # HEAD, or "" if there are no commits yet
     remote_name: str
     depths: frozenset[int]  # the tasks' values of `checkout.depth`; 0 means the full history
     has_submodules: bool
@@ -36,7 +37,7 @@ class WantedRepository(Frozen):
 
 
 class PackedHistory(Frozen):
-    """The history for one depth, and the objects that no shorter history has."""
+    """The history for one depth. `pack` has the objects that the shorter histories lack, if there are any."""
 
     depth: int
     history: History
@@ -46,7 +47,9 @@ class PackedHistory(Frozen):
 class PackedRepository(Frozen):
     """What is sent of one repository. Paths are relative to it.
 
-    `listing` describes a commit of all changes, and `committed` has the rows in which HEAD's tree differs from it.
+    `listing` has the mode and object id of each path, as if all changes in the working tree were committed.
+    `committed` has only the differences between that listing and HEAD's, so that the agent can restore HEAD's tree.
+    `untracked` has the size of each file that Git does not track.
     """
 
     described: UploadedRepository
@@ -86,7 +89,7 @@ async def pack_repository(
         is_short=histories[-1].history.is_short,
         overlooked=await staged.overlooked_edits(),
     )
-    if 0 in wanted.depths and not wanted.remote_name:
+    if _FULL_HISTORY in wanted.depths and not wanted.remote_name:
         warnings.append(_NO_REMOTE)
     sent = staged.files | staged.lfs
     return PackedRepository(
@@ -115,10 +118,10 @@ async def _pack_histories(
     repository: LocalRepository, wanted: WantedRepository, staged: StagedFiles, head: Listing, scratch: Path
 ) -> tuple[PackedHistory, ...]:
     """Pack the history of each depth, from the shortest to the full one. No object is packed twice."""
-    known = await run_in_thread(staged.rebuilt, head)
-    converted = staged.converted()
+    known = await run_in_thread(staged.rebuilt, head)  # objects that the agent computes itself, so they are not packed
+    converted = staged.converted()  # blobs that the agent cannot compute from their files
     histories = []
-    for depth in sorted(wanted.depths, key=lambda depth: (depth == 0, depth)):
+    for depth in sorted(wanted.depths, key=lambda depth: (depth == _FULL_HISTORY, depth)):
         history = await shared_history(repository, wanted.commit, depth, wanted.remote_name)
         needed = dict.fromkeys([*await objects_of(repository, history, scratch), *converted])
         new = [name for name in needed if name not in known]

@@ -13,6 +13,7 @@ from pistage.client.transport import Request, Transport
 from pistage.client.value_base import ClientValue
 from pistage.errors import Code, PistageError
 
+_FIRST_PAGE: Final = "0.0"  # the cursor of the first page of an artifact's files
 _TRIES_MAX: Final = 5  # download attempts for an artifact that is replaced during the download
 
 
@@ -54,10 +55,10 @@ async def _save_once(transport: Transport, path: str, extractor: ArtifactExtract
 
     Raises PistageError `conflict` if the artifact's `sha256` changes between pages.
     """
-    cursor = "0.0"  # the first page
-    start = 0
+    cursor = _FIRST_PAGE
+    start = 0  # the offset of this page's files in the concatenated contents of all files
     files = 0
-    sha256 = ""
+    sha256 = ""  # of the whole artifact; empty until the first page has arrived
     while cursor:
         page = await transport.fetch_json(Request(method="GET", path=path, parameters={"cursor": cursor}))
         if sha256 != "" and page["sha256"] != sha256:
@@ -70,7 +71,7 @@ async def _save_once(transport: Transport, path: str, extractor: ArtifactExtract
         async for piece in _content(transport, path, start, end, {"If-Match": f'"{sha256}"'}):
             await transport.network.aside(extractor.take, piece)
         start = end
-        files = files + sum(entry["kind"] == "file" for entry in entries)
+        files += sum(entry["kind"] == "file" for entry in entries)
     await transport.network.aside(extractor.finish)
     return SavedArtifact(files=files, size=start, left_out=tuple(extractor.left_out), renamed=tuple(extractor.renamed))
 
@@ -86,14 +87,14 @@ async def _content(
     while start < end:
         part = {**headers, "Range": f"bytes={start}-{end - 1}"}
         request = Request(method="GET", path=path, parameters={"as": "content"}, headers=part)
-        begin = start
+        start_of_request = start
         try:
             async with transport.open(request, patience=patience) as answer:
                 async for piece in answer.pieces():
                     start += len(piece)
                     yield piece
         except CONNECTION_ERRORS as error:
-            if start > begin:  # this request made progress, so the retry deadline starts anew
+            if start > start_of_request:  # this request made progress, so the retry deadline starts anew
                 patience = transport.patience()
             elif patience.is_over():
                 reason = str(error) or type(error).__name__

@@ -27,9 +27,13 @@ TRANSFER: Final = "Pistage-Transfer"
 _PENDING = 202
 _NO_CONTENT = 204
 _PARTIAL = 206
-_RESUMABLE_SINCE: Final = 6  # A master of an earlier command version is silent until it has copied its state.
+_NEW_TRANSFER: Final = "new"  # the transfer id with which a download starts
+#: The first version of the masters' Raft commands at which snapshots can be resumed. An older master sends nothing
+#: until it has copied its whole state, so the client waits for up to `_SILENT_COPY_S`.
+_RESUMABLE_SINCE: Final = 6
 _SILENT_COPY_S: Final = 24 * 3600.0
-_RESUMABLE_S: Final = 300.0  # An older download starts over, so that the snapshot is not much older than its file.
+#: A download that was interrupted longer ago than this starts over. Otherwise a new file could hold an old snapshot.
+_RESUMABLE_S: Final = 300.0
 T = TypeVar("T")
 #: Receives the current phase of a long operation, its finished amount, and its total (0 if that is unknown).
 ProgressCallback = Callable[[str, int, int], None]
@@ -61,7 +65,7 @@ class BackupCalls:
         """Download one block of artifact or cache data for a backup, identified by its SHA-256 `digest`.
 
         The data is verified against the digest. Return None if the cluster no longer has the block. With
-        `as_stored`, it may be compressed.
+        `as_stored`, the data is returned as the masters store it, which may be compressed.
         """
         parameters = {ACCEPTS_COMPRESSED: "1"} if as_stored else {}
         request = Request(method="GET", path=f"{API}/cluster/backup/blocks/{digest.hex()}", parameters=parameters)
@@ -134,7 +138,11 @@ async def save_snapshot(
 async def _unbroken(
     transport: Transport, fetch: Callable[[], Awaitable[T]], what: str, advance: Callable[[], int] = lambda: 0
 ) -> T:
-    """Repeat `fetch` after connection errors. The retry deadline restarts whenever `advance` reaches a new maximum."""
+    """Call `fetch`, and repeat it after connection errors until the retry deadline has passed.
+
+    `advance` returns a number that grows as the download makes progress. The deadline restarts whenever that number has
+    grown since the previous errors. `what` names the download in the error message.
+    """
     patience: RetryDeadline | None = None
     furthest = 0
     while True:
@@ -154,10 +162,12 @@ async def _unbroken(
 class _Download:
     """A download of a snapshot into a hidden file next to `path`. A second file has the headers that resume it.
 
-    The first request has the transfer id "new". The master returns the real id, and answers 202 while it copies its
-    state. It then sends the copy with an ETag (see `etag_of`), and `finish` verifies that and appends the checksum.
+    1. The first request has the transfer id "new". The master returns the real id.
+    2. The master answers 202 while it copies its state.
+    3. The master sends the copy with an ETag (see `etag_of`).
+    4. `finish` verifies the file against the ETag, and appends the checksum with which every snapshot ends.
 
-    A master of an earlier release ignores these headers, sends no ETag, and appends the checksum itself.
+    A legacy master ignores the transfer id, sends no ETag, and appends the checksum itself. `_etag` then stays empty.
     """
 
     def __init__(self, path: Path) -> None:
@@ -174,7 +184,7 @@ class _Download:
         if not is_own:
             self._file.close()
             raise PistageError(Code.CONFLICT, f"another snapshot is being written to {path}")
-        self._transfer = "new"
+        self._transfer = _NEW_TRANSFER
         self._etag = ""
         self._reset_hashes()
         self.advance = 0  # grows while the master copies its state, and then while it sends the copy
@@ -182,7 +192,8 @@ class _Download:
     def resume(self, progress: ProgressCallback) -> None:
         """Continue a recent download, if there is one."""
         with suppress(FileNotFoundError, ValueError):
-            if time.time() - max(self._part.stat().st_mtime, self._saved.stat().st_mtime) < _RESUMABLE_S:
+            age_s = time.time() - max(self._part.stat().st_mtime, self._saved.stat().st_mtime)
+            if age_s < _RESUMABLE_S:
                 self._transfer, self._etag = self._saved.read_text().split(" ")
         if not self._etag:
             self._file.truncate(0)
@@ -209,7 +220,8 @@ class _Download:
                 total = self._size + int(answer.header("Content-Length", "0"))
                 async for piece in answer.pieces():
                     await transport.network.aside(self._take, piece)
-                    # Count the copying as `total` bytes, so that downloading always ranks above it.
+                    # `advance` has already counted the bytes that the master copied. Adding `total` makes it continue
+                    # to grow from there, instead of starting again at 0.
                     self.advance = max(self.advance, total + self._size)
                     progress("downloading the state", self._size, total)
                 return
@@ -217,13 +229,9 @@ class _Download:
     def finish(self) -> int:
         """Verify the file, move it into place and return its size. Raise PistageError `storage` if it is damaged."""
         if self._etag:
-            hashes = list(self._mib_hashes)
-            if self._size % limits.MIB:  # the last MiB is incomplete
-                hashes.append(self._mib_digest.hexdigest())
-            is_intact = etag_of(hashes) == self._etag
-            self._digest.update(self._tail)
-            self._size += self._file.write(self._digest.digest())
-        else:
+            is_intact = self._computed_etag() == self._etag
+            self._append_checksum()
+        else:  # a legacy master has sent the checksum as the last bytes
             is_intact = self._digest.digest() == self._tail
         if not is_intact:
             raise PistageError(Code.STORAGE, "the snapshot arrived damaged: its checksum is wrong", hint="try again")
@@ -242,6 +250,17 @@ class _Download:
     def close(self) -> None:
         self._file.close()
 
+    def _computed_etag(self) -> str:
+        """Return the ETag of the bytes that have been received."""
+        hashes = list(self._mib_hashes)
+        if self._size % limits.MIB:  # the last MiB is incomplete
+            hashes.append(self._mib_digest.hexdigest())
+        return etag_of(hashes)
+
+    def _append_checksum(self) -> None:
+        self._digest.update(self._tail)
+        self._size += self._file.write(self._digest.digest())
+
     def _release_name(self) -> None:
         """Close the file on Windows, which neither renames nor deletes an open file. Elsewhere, keep its lock."""
         if IS_WINDOWS:
@@ -250,21 +269,22 @@ class _Download:
 
     def _begin(self, answer: Response) -> None:
         """Record a response's headers, and empty the file unless the response continues it."""
-        self._transfer = answer.header(TRANSFER, "new")
+        self._transfer = answer.header(TRANSFER, _NEW_TRANSFER)
         if answer.status != _PARTIAL:
             self._file.truncate(0)
             self._reset_hashes()
-            # A proxy that compresses the response marks the ETag as weak.
-            self._etag = answer.header("ETag").removeprefix("W/") if answer.header(TRANSFER) else ""
+            is_legacy_master = not answer.header(TRANSFER)
+            # A proxy that compresses the response marks the ETag as weak, with the prefix "W/".
+            self._etag = "" if is_legacy_master else answer.header("ETag").removeprefix("W/")
         with open(self._saved, "w", opener=_open_private) as saved:
             saved.write(f"{self._transfer} {self._etag}")
 
     def _reset_hashes(self) -> None:
         self._size = 0
-        self._tail = b""
-        self._digest = hashlib.sha256()
-        self._mib_digest = hashlib.sha256()
-        self._mib_hashes: list[str] = []
+        self._tail = b""  # the last `TRAILER_BYTES` bytes, which are the checksum if a legacy master sent them
+        self._digest = hashlib.sha256()  # of all bytes before `_tail`
+        self._mib_digest = hashlib.sha256()  # of the current, incomplete MiB
+        self._mib_hashes: list[str] = []  # of the complete MiBs
 
     def _take(self, piece: bytes) -> None:
         self._file.write(piece)
@@ -272,7 +292,6 @@ class _Download:
 
     def _hash(self, piece: bytes) -> None:
         """Add `piece` to the hash of the whole file, and to the hashes of each MiB, which make up the ETag."""
-        # The hash of the whole file lags behind by `_tail`, because the last bytes may be the checksum.
         self._tail += piece
         self._digest.update(self._tail[:-TRAILER_BYTES])
         self._tail = self._tail[-TRAILER_BYTES:]

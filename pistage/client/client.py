@@ -78,7 +78,7 @@ class Client(
         headers = {"Idempotency-Key": request_key or new_idempotency_key()}
         parameters = {} if may_replace else {"create_only": "1"}
         answer = await self._post("/runs", body, headers=headers, parameters=parameters)
-        if "schedules" not in answer:
+        if "schedules" not in answer:  # the master has started a run, instead of registering triggers
             return cast("Run", answer)
         from pistage.client.values import Triggers
 
@@ -219,7 +219,10 @@ class Client(
         return cast("Run", await self._post(f"{_run_path(run)}/retry", body, headers=headers))
 
     async def preview_retry(self, run: str, *, start: str | None = None) -> list[str]:
-        """Return the succeeded tasks that a retry of the failed tasks, or from `start`, would also repeat."""
+        """Return the tasks that have succeeded, but that a retry would have to run again.
+
+        The retry is of the failed tasks. With `start`, it is a retry from that task.
+        """
         return list((await self.fetch_retry_preview(run, is_failed_only=True, start=start))["also_repeated"])
 
     async def fetch_retry_preview(
@@ -227,8 +230,8 @@ class Client(
     ) -> RetryPreview:
         """Preview a retry without starting it. The arguments are those of `retry_run`.
 
-        The result has the retry's `warnings`, and in `also_repeated` the succeeded tasks that would run again although
-        the arguments do not select them.
+        The result has two keys. `warnings` lists warnings about the retry. `also_repeated` lists the tasks that have
+        succeeded and that the arguments do not select, but that would have to run again.
         """
         query: dict[str, str] = {}
         if start:
@@ -699,10 +702,7 @@ class Client(
         if link.get("is_public_url"):
             return cast("LoginLink", link)
         # Behind a proxy, the master may not know its external URL, so use the one that this client connected to.
-        # A link that logs in ends in `/login#FRAGMENT`, and that part is kept. Any other link just opens `path`.
-        _, login_path, fragment = link["url"].partition("/login#")
-        page = (login_path + fragment) if login_path else (path or "/")
-        return {"url": self.server + page, "expires_at": link["expires_at"]}
+        return {"url": self.server + _page_of_link(link["url"], path), "expires_at": link["expires_at"]}
 
     def at(self, server: str) -> Client:
         """Return a new client that contacts only the master at the URL `server`, and does not retry requests.
@@ -736,6 +736,14 @@ def _run_path(run: str) -> str:
     if not run:
         raise PistageError(Code.NOT_FOUND, "the name of the run is empty", hint="write NAME#NUMBER, or an ID")
     return f"/runs/{quoted(run)}"
+
+
+def _page_of_link(url: str, path: str) -> str:
+    """Return the part of a login link that follows the server's URL. `path` is the page that the link opens."""
+    _, login_path, fragment = url.partition("/login#")
+    if login_path:  # the link logs the browser in
+        return login_path + fragment
+    return path or "/"
 
 
 def _artifact_path(run: str, task: str, name: str) -> str:

@@ -81,9 +81,11 @@ class Output:
                             has_progressed = True
                             reconnector.note_progress()
                             yield fresh
-                if not is_followed or (not has_progressed and await streams.is_over(self._transport, self._path)):
+                if not is_followed:
                     return
                 if not has_progressed:
+                    if await streams.is_over(self._transport, self._path):
+                        return
                     await reconnector.pause()
             except CONNECTION_ERRORS as error:
                 await reconnector.pause(error)
@@ -115,17 +117,24 @@ class Output:
         lines. With a `pattern`, only matching lines are yielded. `limit` then counts only matching lines, while `tail`
         still counts all lines.
         """
-        offset = -tail if tail else 0  # a negative offset counts from the end
-        needs_first_line = is_followed or tail == 0 or selection.is_by_time
-        if tail is not None and needs_first_line:
-            # Resolve `tail` once, so that logs that arrive during a reconnection do not move the starting point. A
-            # `tail` of 0 needs this too, because it cannot be written as a negative offset.
-            offset = await self._first_line(selection, tail)
+        offset = await self._line_offset(selection, tail, is_followed=is_followed)
+        # Lines that are sorted by time cannot be resumed in the middle, so after a reconnection they all come again.
         position = LinePosition(offset, limit, come_again=selection.is_by_time)
         more = {} if pattern is None else pattern.parameters()
         async with aclosing(self._follow(selection, position, more, is_followed=is_followed)) as lines:
             async for line in lines:
                 yield line
+
+    async def _line_offset(self, selection: Selection, tail: int | None, *, is_followed: bool) -> int:
+        """Return the line at which `follow_lines` starts. A negative number counts from the end of the logs."""
+        if tail is None:
+            return 0
+        if tail == 0:  # this cannot be written as a negative number
+            return await self._first_line(selection, tail)
+        if is_followed or selection.is_by_time:
+            # Resolve `tail` once, so that logs that arrive during a reconnection do not move the starting point.
+            return await self._first_line(selection, tail)
+        return -tail
 
     async def _byte_position(
         self, selection: Selection, offset: int, tail: int | None, limit: int | None
@@ -144,7 +153,7 @@ class Output:
     async def _first_line(self, selection: Selection, tail: int) -> int:
         """Return the number of the first line to read in order to get the last `tail` lines of the selected logs."""
         selection = selection.but(is_by_time=False)  # lines are numbered in order of arrival
-        # For a `tail` of 0, fetch the last line, in order to start after it.
+        # A negative position counts from the end. For a `tail` of 0, fetch the last line, in order to start after it.
         first = await self._fetch_one(selection, LinePosition(-max(tail, 1)))
         if first is None:  # there is no output yet
             return 0
@@ -162,7 +171,7 @@ class Output:
 
     async def _next_piece(self, selection: Selection) -> int:
         """Return the sequence number after the last stored log chunk. Reading from there yields only new output."""
-        last = await self._fetch_one(selection, PiecePosition(-1))
+        last = await self._fetch_one(selection, PiecePosition(-1))  # a negative position counts from the end
         return 0 if last is None else int(last["number"]) + 1
 
     async def _fetch_one(self, selection: Selection, position: PiecePosition | LinePosition) -> dict[str, Any] | None:
@@ -198,9 +207,11 @@ class Output:
                             yield fresh
                             if position.is_done:
                                 return
-                if not is_followed or (not has_progressed and await streams.is_over(self._transport, self._path)):
+                if not is_followed:
                     return
                 if not has_progressed:
+                    if await streams.is_over(self._transport, self._path):
+                        return
                     await reconnector.pause()
             except CONNECTION_ERRORS as error:
                 await reconnector.pause(error)
@@ -235,7 +246,7 @@ async def search(
             query["cursor"] = cursor
         async with aclosing(_searched(transport, _json_lines(path, query))) as values:
             async for value in values:
-                if value.get("kind") == "end":  # it ends one response, and is passed on only if that is the last
+                if value.get("kind") == "end":  # every response has an "end" object, but only the last is yielded
                     runs += int(value.get("runs") or 0)
                     cursor = value.get("next") or None
                     if cursor is None or lines_left <= 0:

@@ -23,12 +23,14 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
     `count` is the number of log bytes that the CLI downloaded, or None if the logs were filtered. If a finished run's
     records show more bytes than `count`, a further warning reports the difference as lost.
     """
-    expected: int | None = 0  # the bytes that the masters should have; None if any step's count is unknown
+    expected = 0  # the bytes that the masters should have
+    is_expected_known = True
+    selected_streams = [name for name in _STREAMS if selection.stream in {None, name}]  # None selects both
     for place, step in _steps(run, selection):
-        for stream in [name for name in _STREAMS if selection.stream in {None, name}]:
+        for stream in selected_streams:
             printed, missing = _counts(step, stream)
-            if expected is None or printed is None:
-                expected = None
+            if printed is None:
+                is_expected_known = False
             else:
                 expected += printed - missing
             if missing:
@@ -38,7 +40,7 @@ def gap_warnings(run: Run, progress: RunProgress, selection: Selection, count: i
                 )
     # A task carried over from a retried run has its logs in that run, where they may have been deleted.
     has_carried_over = any(task.get("kept_from") for task in run.get("tasks") or [])
-    if count is None or expected is None or has_carried_over:
+    if count is None or not is_expected_known or has_carried_over:
         return
     if count < expected and run["state"] in FINISHED_STATES:
         yield f"{expected - count:,} of {expected:,} bytes were lost with the masters that stored them"

@@ -65,7 +65,7 @@ class Printer:
         self._is_single = is_single
         self._is_search = is_search
         self._rewrite: Callable[[Iterator[str]], Iterator[str]] = readable if is_readable else iter
-        # For each log stream, by its `origin`: its line buffer and its latest item.
+        # The line buffer and the latest item of each log stream, by its `origin`: (task, attempt, step, stream name).
         self._streams: dict[tuple[str, int, str, str], tuple[terminal.TerminalLines, Source]] = {}
 
     def lines(self, item: Chunk | Gap | Line) -> Iterator[str]:
@@ -84,10 +84,7 @@ class Printer:
                 complete = lines.feed(item.data)
             case Line():
                 text = _without_returns(item.text) if self._is_search else item.text
-                # Normally, leave an unterminated line open, since its remainder arrives after a reconnection. In a
-                # search, end it here, because a match may be truncated with no gap after it to end the line.
-                is_whole = not item.is_cut and (self._is_search or not item.is_open)
-                complete = lines.feed_text(f"{text}\n" if is_whole else text)
+                complete = lines.feed_text(f"{text}\n" if self._ends_line(item) else text)
             case Gap():  # a gap terminates the preceding line
                 complete = iter([*lines.end(), gap_marker(item)])
             case _:
@@ -104,6 +101,16 @@ class Printer:
             for line in self._rewrite(lines.end()):
                 yield f"{self._head(last)}{line}\n"
         self._streams.clear()
+
+    def _ends_line(self, item: Line) -> bool:
+        """Return whether to end the printed line after `item`, instead of waiting for more of its text."""
+        if item.is_cut:  # a long line arrives in parts, and this is not the last part
+            return False
+        if item.is_open:
+            # The line has no newline yet, and its remainder normally arrives after a reconnection. A search must not
+            # wait, because a match may be truncated, and no later item would then end the line.
+            return self._is_search
+        return True
 
     def _head(self, item: Source) -> str:
         time = f"{item.at} " if self._has_times else ""

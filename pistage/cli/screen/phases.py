@@ -31,7 +31,7 @@ def format_phases(seconds: Mapping[str, float]) -> str:
     rest = sum(phase_s for name, phase_s in seconds.items() if name not in shown)
     if rest:
         shown["other"] = rest
-    parts = (f"{_LABELS.get(name, name.replace('_', ' '))} {stdio.duration(s)}" for name, s in shown.items())
+    parts = (f"{_label_of(name)} {stdio.duration(phase_s)}" for name, phase_s in shown.items())
     return terminal.one_line(f"{stdio.duration(total)}: {', '.join(parts)}")
 
 
@@ -46,8 +46,16 @@ def critical_path_lines(run: Run) -> Iterator[str]:
     tasks = {task["name"]: task for task in run.get("tasks") or []}
     path = [name for name in run.get("critical_path") or [] if name in tasks]
     if len(tasks) > 1 and path:
-        parts = (f"{name} {stdio.duration(sum(_seconds_by_phase(tasks[name]).values()))}" for name in path)
+        parts = (f"{name} {stdio.duration(_total_seconds(tasks[name]))}" for name in path)
         yield terminal.one_line(f"critical path: {' > '.join(parts)}")
+
+
+def _label_of(phase_name: str) -> str:
+    return _LABELS.get(phase_name, phase_name.replace("_", " "))
+
+
+def _total_seconds(task: Task) -> float:
+    return sum(_seconds_by_phase(task).values())
 
 
 def _seconds_by_phase(task: Task) -> dict[str, float]:

@@ -28,6 +28,7 @@ class PlainScreen:
     def __init__(self, progress: RunProgress, *, is_single: bool = False) -> None:
         self._progress = progress
         self._is_single = is_single
+        # The label and the line buffer of each log stream, by its `origin`: (task, attempt, step, stream name).
         self._lines: dict[tuple[str, int, str, str], tuple[str, terminal.TerminalLines]] = {}
         self._print_result: Callable[[], None] | None = None
         self._printed_reasons: tuple[str, ...] = ()  # the step failure reasons that were already printed
@@ -102,7 +103,7 @@ class PlainScreen:
         line = ""
         match event.kind:
             case "approval_asked" if task:
-                line = "\n".join(task.asked)
+                line = "\n".join(task.asked)  # the lines of the approval request
             case "approval_approved" if task:
                 line = f"task {task.name}: {verdict('approved', actor_name(fields['owner']), fields['comment'])}"
             case "task_assigned" if task:
@@ -152,7 +153,8 @@ class PlainScreen:
 
         The explanation is redundant if it only repeats what was already printed for one of the task's steps.
         """
-        return "" if self._printed_reasons and reason.endswith(self._printed_reasons) else reason
+        is_redundant = any(reason.endswith(printed) for printed in self._printed_reasons)
+        return "" if is_redundant else reason
 
 
 def print_waiting(task: str, reason: str) -> None:

@@ -26,9 +26,10 @@ LABEL_CHARS_MAX: Final = 32
 _CLEANING_NAMED_MAX: Final = 5
 #: In a line of shell code: an escaped character, a complete quoted string or a comment.
 _QUOTED: Final = re.compile(r"""\\.|'[^']*'|"(?:[^"\\]|\\.)*"|\s#.*""")
-#: Shows that a line without `_QUOTED` parts continues: an open quote, a here-document, or a last word such as `&&`.
+#: Finds a sign that a shell command continues on the next line: an open quote, a here-document, or a last word such as
+#: `&&`. Remove the matches of `_QUOTED` from the line first.
 _OPENS: Final = re.compile(r"""['"]|<<|(?:[\\({|]|&&|; *(?:do|then))$""")
-#: Shown at the first retry of a task with the default limit, which its file may also have set explicitly.
+#: Shown at the first retry of a task whose retry limit equals the default, even if its file sets that limit itself.
 RETRIES: Final = "a failed task is retried once; set `retry: 0` to turn this off"
 FINISHED_STATES: Final = frozenset({"succeeded", "failed", "cancelled", "lost", "skipped"})
 
@@ -107,10 +108,14 @@ class TaskProgress(ProgressItem):
 class RunProgress:
     """Tracks the state of a run and its tasks for display. Pass each event to `apply` once, in order.
 
-    `tasks` has the pipeline's own tasks. `every_task` also has the tasks within a "group", which is a matrix or a call
-    of another pipeline. A matrix has jobs ("legs"), whose names start with its own name and a colon. A call with a
-    matrix has "items" instead, each of which is one copy of the called pipeline. The plan lists neither jobs nor items,
-    so they are added when the run or an event first names them.
+    `tasks` has the pipeline's own tasks. `every_task` also has the tasks within a "group". There are three kinds of
+    groups:
+
+    - A matrix has jobs ("legs"). A job's name is the name of the matrix, a colon and a suffix, such as `test:linux`.
+    - A call runs another pipeline. That pipeline's tasks are the call's "members".
+    - A call with a matrix has "items". Each item is one copy of the called pipeline.
+
+    The plan lists neither jobs nor items, so they are added when the run or an event first names them.
 
     Set `is_runtime_known` if the CLI has already printed which runtime is in use. The agent's notes about the runtime
     are then hidden. Notes from the `oci` runtime are always shown, because they differ between tasks.
@@ -207,8 +212,8 @@ class RunProgress:
                 self._add_notes(fields.get("notes") or [])
             case "task_assigned":
                 self._assign(task, at)
-                # `_assign` counts the attempts, but the event's number is preferred, because the events of a probe's
-                # earlier attempts are deleted.
+                # Prefer the event's attempt number to the count that `_assign` keeps. That count is too low for a
+                # probe (a task that repeats until a condition holds), because its earlier attempts' events are deleted.
                 task.attempts = fields.get("number", task.attempts)
             case "attempt_accepted" | "attempt_noted" | "attempt_waits":
                 self._apply_to_attempt(event, task)
@@ -270,9 +275,10 @@ class RunProgress:
         return self._add(job_plan, name, self.every_task[matrix])
 
     def _add_item(self, name: str, call: str) -> None:
-        """Track a new item of `call`. The plan has one member in the call, which is the template for all its items."""
+        """Track a new item of `call`, which is a call with a matrix."""
         if name not in self.every_task:
-            self._add(self._planned.members[call][0], name, self.every_task[call])
+            item_template = self._planned.members[call][0]  # the plan lists this one member in place of all items
+            self._add(item_template, name, self.every_task[call])
 
     def _add(self, plan: Mapping[str, Any], name: str, group: TaskProgress | None = None) -> TaskProgress:
         """Track a planned task and its members under `name`. `group` is the matrix or call directly around the task.
@@ -283,14 +289,16 @@ class RunProgress:
         task.groups = (group, *group.groups) if group else ()
         task.is_call = bool(plan.get("call"))
         for outer in task.groups:
-            # `legs` has only the innermost tasks, so this task replaces the group directly around it.
-            outer.legs.pop(task.groups[0].name, None)
+            # `legs` lists only tasks that contain no others. For example, if a call contains the matrix `test`, the
+            # matrix counts as a leg of the call only until its first job is added.
+            direct_group = task.groups[0]
+            outer.legs.pop(direct_group.name, None)
             outer.legs[name] = task
         if plan.get("matrix"):
             self._matrices[name] = plan
         else:
             for member in self._planned.members.get(plan["name"], ()):
-                # A member's name starts with the name of its call, so it changes with it.
+                # A member's name starts with the planned name of its call. Replace that prefix with `name`.
                 member_name = name + member["name"].removeprefix(plan["name"])
                 self._add(member, member_name, task)
         return task
@@ -373,7 +381,8 @@ def format_state(state: str, elapsed: str, reason: str) -> str:
 def state_of_attempt(attempt: Mapping[str, Any]) -> str:
     """Return the state to display. Neither a returned attempt nor a probe's "not yet" is a failure.
 
-    An attempt is "returned" if the agent gave it back before any step started.
+    An attempt is "returned" if the agent gave it back before any step started. A probe is a task that repeats until a
+    condition holds, and answers "not yet" until then.
     """
     if attempt.get("is_returned"):
         return "postponed" if attempt.get("failure") == "pull" else "moved"
@@ -505,5 +514,12 @@ def _step_name(step: Mapping[str, Any]) -> str:
     """
     name = step["name"]
     script = step.get("script") or ""
-    is_open = script.lstrip().startswith(f"{name}\n") and _OPENS.search(_QUOTED.sub("_", name))
-    return f"step {step['id']}" if is_open else terminal.one_line(name)
+    is_first_line_of_script = script.lstrip().startswith(f"{name}\n")
+    if is_first_line_of_script and _continues_on_next_line(name):
+        return f"step {step['id']}"
+    return terminal.one_line(name)
+
+
+def _continues_on_next_line(shell_line: str) -> bool:
+    without_quoted_parts = _QUOTED.sub("_", shell_line)
+    return _OPENS.search(without_quoted_parts) is not None

@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
 _NAMED_MAX: Final = 10
 _VERDICTS_MAX: Final = 30  # above this, only the tasks that did not pass are listed
-#: Why an untrusted run skips a task, by the `need` in the API's `withheld`. `{}` stands for the name of what it needs.
+#: A remote run is untrusted, so it skips tasks that need more rights. The run's `withheld` lists each such cause, with
+#: a `need` and a `name`. This table has the text for each `need`, in which `{}` stands for the `name`.
 _NEEDS: Final = {
     "secret": "needs the secret {}",
     "id_token": "needs an identity token",
@@ -84,6 +85,9 @@ def _failed_tests(task: Mapping[str, Any], problems: Sequence[Problem]) -> str:
 
 
 def _describe(task: str, causes: Sequence[Mapping[str, Any]]) -> str:
-    needs = dict.fromkeys(_NEEDS.get(one["need"], "needs more rights").format(one["name"]) for one in causes)
-    part = "" if any(one["is_whole"] for one in causes) else "part of "
+    """Return a text such as "deploy (needs the secret KEY)", after "part of " if some of the task still runs."""
+    texts = (_NEEDS.get(one["need"], "needs more rights").format(one["name"]) for one in causes)
+    needs = dict.fromkeys(texts)  # removes duplicates, and keeps the order
+    is_whole_task_skipped = any(one["is_whole"] for one in causes)
+    part = "" if is_whole_task_skipped else "part of "
     return f"{part}{task} ({'; '.join(needs)})"

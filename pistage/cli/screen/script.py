@@ -64,6 +64,7 @@ class ScriptScreen:
 class _Stream:
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
+        # Where exact bytes go. It is None for a terminal or a text-only stream, which get sanitized lines instead.
         self._bytes: BinaryIO | None = None if stream.isatty() else getattr(stream, "buffer", None)
         self._lines = terminal.TerminalLines(terminal.coloured)
 

@@ -12,6 +12,8 @@ from typing import Any, Final
 
 #: The keys that can hold the content of a log chunk.
 _CONTENT_KEYS: Final = ("text", "data")
+#: Stands for the number of the last complete line in a stream that has no complete line yet.
+_BEFORE_FIRST_LINE: Final = -1
 
 
 class PiecePosition:
@@ -55,7 +57,8 @@ class PiecePosition:
         end = start if is_gap else start + len(bytes_of(piece))
         origin = _origin(piece)
         last = self._received.get(origin)
-        if last is not None and (number, end) <= last:  # an earlier chunk, or a part that ends within what was received
+        # Nothing is new in an earlier chunk, or in a part of the latest chunk that ends within what was received.
+        if last is not None and (number, end) <= last:
             return None
         self._received[origin] = number, end
         if not self._is_by_time:
@@ -130,31 +133,47 @@ class LinePosition:
             return self._fresh_gap(origin, line)
         number = int(line["line"])
         text = str(line["text"])
-        if number <= self._ended.get(origin, -1):  # already received in full; -1 if the stream has no complete line yet
+        if number <= self._ended.get(origin, _BEFORE_FIRST_LINE):  # the line was already received in full
             return None
-        if self._next < 0 and not self._comes_again:
+        counts_from_end = self._next < 0
+        if counts_from_end and not self._comes_again:
             # Replace the negative offset with a line number, so that later requests start at the same line.
             self._next = number
-        if not line.get("is_open"):  # if it follows open lines, assume that a loss ended them; see the class docstring
-            for other in self._opened:
-                self._break_off(other)
-            self._opened.clear()
-        # Text is new only where this connection has sent more of the line than any earlier one did.
+        is_open = bool(line.get("is_open"))
+        if not is_open:
+            self._break_off_open_lines()
+        new_chars = self._count_new_chars(origin, text)
+        if is_open and self._has_caught_up(origin):
+            self._opened.add(origin)
+        is_complete = not is_open and not line.get("is_cut")  # a cut line continues in the next object
+        if is_complete:
+            self._end(origin, number)
+        elif not new_chars:
+            return None
+        return dict(line) | {"text": text[len(text) - new_chars :]}
+
+    def _break_off_open_lines(self) -> None:
+        """End all open lines, on the assumption that output was lost after them. The class docstring explains why."""
+        for origin in self._opened:
+            self._break_off(origin)
+        self._opened.clear()
+
+    def _count_new_chars(self, origin: object, text: str) -> int:
+        """Record `text` as received, and return how many characters at its end are new.
+
+        Text is new only where this connection has sent more of the line than any earlier connection did.
+        """
         received = self._received.setdefault(origin, _Received())
         sent_chars = self._sent_on_connection.get(origin, 0) + len(text)
         self._sent_on_connection[origin] = sent_chars
         new_chars = max(0, sent_chars - received.all)
         received.all += new_chars
         received.behind_gap += new_chars
-        has_caught_up = sent_chars == received.all  # this connection has repeated all that earlier ones sent
-        if line.get("is_open") and has_caught_up:
-            self._opened.add(origin)
-        is_complete = not line.get("is_open") and not line.get("is_cut")  # a cut line continues in the next object
-        if is_complete:
-            self._end(origin, number)
-        elif not new_chars:
-            return None
-        return dict(line) | {"text": text[len(text) - new_chars :]}
+        return new_chars
+
+    def _has_caught_up(self, origin: object) -> bool:
+        """Return whether this connection has repeated all of a stream's unfinished line that earlier ones had sent."""
+        return self._sent_on_connection[origin] == self._received[origin].all
 
     def _fresh_gap(self, origin: object, gap: Mapping[str, Any]) -> dict[str, Any] | None:
         name = (origin, gap["number"])
@@ -185,7 +204,13 @@ class LinePosition:
             return
         self._left = None if self._left is None else self._left - 1
         self._next = max(self._next, number + 1)
-        # Requests from the new offset do not repeat the text before a gap, so stop counting that text.
+        self._forget_text_before_gaps()
+
+    def _forget_text_before_gaps(self) -> None:
+        """Stop counting the text that came before a gap, because requests from the new offset do not repeat it.
+
+        For example, a stream has sent "abc", a gap, and the open line "de". Its count then drops from 5 to 2.
+        """
         for other in self._broken_off:
             received = self._received[other]
             before_gap = received.all - received.behind_gap
@@ -265,7 +290,8 @@ class BytePosition:
             self._offset += len(data)
         elif newlines:
             self._offset += newlines
-            self._received = len(data) - data.rfind(b"\n") - 1  # the bytes after the last newline
+            _, _, unfinished_line = data.rpartition(b"\n")
+            self._received = len(unfinished_line)
         else:  # the current line continues
             self._received += len(data)
         return data

@@ -58,7 +58,7 @@ def _is_in_groups(host: str, listed: str) -> bool:
     Go accepts these forms, but urllib does not.
     """
     for entry in map(str.strip, listed.lower().split(",")):
-        if entry.startswith("*.") and host.endswith(entry[1:]):
+        if entry.startswith("*.") and host.endswith(entry.removeprefix("*")):
             return True
         with suppress(ValueError):
             if ip_address(host) in ip_network(entry, strict=False):

@@ -50,7 +50,7 @@ def read_body(response: client.HTTPResponse) -> Iterator[bytes]:
                 yield b"".join(parts)
                 parts = []
                 room = PIECE_BYTES_MAX
-        is_whole = not response.length
+        is_whole = response.length in {0, None}  # no announced bytes are missing
     except client.HTTPException:
         is_whole = False
     if parts:

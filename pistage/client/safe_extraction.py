@@ -45,15 +45,16 @@ class ArtifactExtractor:
         self._is_posix = isinstance(self._target, PosixTarget)
         self._parent = ""  # the current directory's path in the artifact
         self._saved_parent = ""  # its path on disk, with a final slash; this differs if a directory was renamed
-        # What has been extracted so far, so that no entry overwrites another whose name the file system sees as equal.
+        # The files and directories that have been extracted so far. They are tracked so that, on a file system that
+        # ignores case, the entry `readme` does not overwrite the entry `README`.
         self._files: set[_Identity | None] = set()
         self._directories: set[_Identity | None] = set()
         self._temporary_name = f".{os.urandom(8).hex()}.part"  # an artifact cannot guess this name
         self._entries: Iterator[Entry] = iter(())
-        self._file: int | None = None
-        self._current: Entry = {}
-        self._left = 0
-        self._links: list[tuple[str, str]] = []
+        self._file: int | None = None  # the descriptor of the file being written
+        self._current: Entry = {}  # that file's entry
+        self._left = 0  # how many bytes that file still needs
+        self._links: list[tuple[str, str]] = []  # the path and target of each link that `finish` must create
         # Directory modes are applied last, because the directories must stay writable until then.
         self._modes: list[tuple[str, int]] = []
         self.left_out: list[str] = []
@@ -181,7 +182,7 @@ class ArtifactExtractor:
                 self._directories.add(self._identity("."))
 
     def _free_name(self, wanted: str, *taken: set[_Identity | None]) -> str:
-        """Return a valid name like `wanted` that refers to nothing in the sets `taken`.
+        """Return `wanted`, `wanted~2` or the like: a valid name that does not refer to any file in the sets `taken`.
 
         Only the file system knows which names it treats as equal, such as the file `BUILD` and the directory `build`.
         """

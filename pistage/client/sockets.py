@@ -309,11 +309,7 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
                 family, kind, protocol, _, address = addresses.pop(0)
                 candidate = socket.socket(family, kind, protocol)
                 connecting[candidate.fileno()] = candidate
-                candidate.setblocking(False)
-                try:
-                    with suppress(BlockingIOError):  # it means that the attempt is in progress
-                        candidate.connect(address)
-                except OSError as error:
+                if (error := _start_connecting(candidate, address)) is not None:
                     failure = error
                     connecting.pop(candidate.fileno()).close()
                     continue
@@ -336,6 +332,17 @@ def _dial(host: str, port: int, is_cut: Callable[[], bool]) -> socket.socket:
         selector.close()
         for unused in connecting.values():
             unused.close()
+
+
+def _start_connecting(candidate: socket.socket, address: Any) -> OSError | None:
+    """Start to connect without blocking. Return the error if the attempt has already failed."""
+    candidate.setblocking(False)
+    try:
+        with suppress(BlockingIOError):  # it means that the attempt is in progress
+            candidate.connect(address)
+    except OSError as error:
+        return error
+    return None
 
 
 def _tunnel(bare: socket.socket, host: str, port: int, proxy: Proxy) -> None:

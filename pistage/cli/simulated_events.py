@@ -1,4 +1,7 @@
-"""The options `--event` and `--like`, which give a working tree the context of an event."""
+"""The options `--event` and `--like`, which run a local working tree as if a Git event had started the run.
+
+With `--event push:main`, the pipeline's conditions see a push to main. With `--like RUN`, they see that run's event.
+"""
 
 from __future__ import annotations
 
@@ -49,24 +52,9 @@ class EventChoice:
 
     def applied_to(self, commit: Commit) -> Commit:
         """Return the working tree `commit` with the chosen event. Raises PistageError `usage`."""
-        from pistage.cli.local.working_tree import merge_base
-        from pistage.core.plans.git import GitEvent, SimulatedEvent
         from pistage.value import replace
 
-        simulated = self.context
-        if self.event is not None:
-            kind, _, name = self.event.partition(":")
-            if kind not in set(GitEvent):
-                hint = f"the events are {', '.join(GitEvent)}"
-                raise PistageError(Code.USAGE, f"--event: there is no event {kind[:100]!r}", hint=hint)
-            simulated = SimulatedEvent.of(GitEvent(kind), name, commit.git)
-            if not (simulated.branch or simulated.tag or simulated.pull_request):
-                raise PistageError(Code.USAGE, f"--event {kind} needs a name", hint=f"write --event {kind}:NAME")
-            pull_request = simulated.pull_request
-            if pull_request is not None:
-                base = merge_base(commit.git, pull_request.base) if kind == GitEvent.PULL_REQUEST else ""
-                pull_request = replace(pull_request, is_draft=self.is_draft, labels=self.labels, base_commit=base)
-                simulated = replace(simulated, pull_request=pull_request)
+        simulated = self.context if self.event is None else self._parse_event(self.event, commit)
         return replace(commit, git=replace(commit.git, simulated=simulated))
 
     def skipped_failures(self, run: Run, only: Sequence[str]) -> Iterator[str]:
@@ -88,9 +76,33 @@ class EventChoice:
             if not _has_started(step, _steps_of(run, task["name"])):
                 yield f"step {step['id']} of task {task['name']!r}"
 
+    def _parse_event(self, event: str, commit: Commit) -> SimulatedEvent:
+        """Build the event for a value of `--event`, such as "push:main"."""
+        from pistage.cli.local.working_tree import merge_base
+        from pistage.core.plans.git import GitEvent, SimulatedEvent
+        from pistage.value import replace
+
+        kind, _, name = event.partition(":")
+        if kind not in set(GitEvent):
+            hint = f"the events are {', '.join(GitEvent)}"
+            raise PistageError(Code.USAGE, f"--event: there is no event {kind[:100]!r}", hint=hint)
+        simulated = SimulatedEvent.of(GitEvent(kind), name, commit.git)
+        if not (simulated.branch or simulated.tag or simulated.pull_request):
+            raise PistageError(Code.USAGE, f"--event {kind} needs a name", hint=f"write --event {kind}:NAME")
+        pull_request = simulated.pull_request
+        if pull_request is None:
+            return simulated
+        base = merge_base(commit.git, pull_request.base) if kind == GitEvent.PULL_REQUEST else ""
+        pull_request = replace(pull_request, is_draft=self.is_draft, labels=self.labels, base_commit=base)
+        return replace(simulated, pull_request=pull_request)
+
 
 def confirm_effects(plan: Mapping[str, Any]) -> None:
-    """Ask before a simulated event deploys or uses a secret, which conditions on the event may be meant to prevent."""
+    """Ask for confirmation if a run with a simulated event would deploy or use a secret.
+
+    A task may be restricted to pushes to main so that it never runs on a developer's machine. `--event push:main` would
+    bypass that condition.
+    """
     from pistage.core import codec
     from pistage.core.plans.plan import Task
 

@@ -38,12 +38,13 @@ T = TypeVar("T")
 _TRIES: Final = 3  # if files change while they are read
 _NAMED_MAX: Final = 5
 _HELD_BYTES_MAX: Final = 16 * limits.BLOCK_BYTES_MAX
-#: The masters drop a block that arrives too slowly, so fewer uploads share a link that has proved to be slow.
+#: How many blocks are uploaded at once: at first, after a fast upload, and after one that took more than `_SLOW_S`.
+#: The masters drop a block that arrives too slowly, so a slow connection must not be shared between uploads.
 _FIRST_PUTS_MAX: Final = 4
 _FAST_PUTS_MAX: Final = 8
 _SLOW_PUTS_MAX: Final = 1
 _SLOW_S: Final = 5.0
-_THREADS: Final = _FAST_PUTS_MAX + 2  # the others ask what is missing
+_THREADS: Final = _FAST_PUTS_MAX + 2  # two more threads ask the masters which blocks they lack
 
 
 class TreeSource(Frozen):
@@ -80,7 +81,7 @@ class TreeUpload:
         top = Path(source.git.directory)
         packing = pack_tree(top, source.git, source.checkouts, source.remote, check_sizes=self._check_sizes)
         async with AsyncExitStack() as stack:
-            # A meter ends before a message is printed, which would overwrite only part of the meter's line.
+            # Close each progress meter before printing a message. Otherwise the message would be mixed into its line.
             with progress_meter() as progress:
                 progress("reading the working tree", 0, 0)
                 packed = await stack.enter_async_context(packing)
@@ -116,7 +117,7 @@ class TreeUpload:
 
 
 class _BlockSender:
-    """The requests of a `BlockUpload`, each in a thread with a blocking client. Call `close` at the end.
+    """Sends the requests of a `BlockUpload`, each in a thread with a blocking client. Call `close` at the end.
 
     `progress` receives the number of bytes that the masters are known to have.
     """
@@ -174,6 +175,7 @@ class _BlockSender:
 
 
 async def _send_bundle(sender: _BlockSender, packed: PackedTree) -> str:
+    """Upload the files' contents, their index, and a root block that refers to both. Return the root's digest."""
     async with BlockUpload(sender, TransferWindow(_HELD_BYTES_MAX), None).under_way() as upload:
         contents = await upload.add(partial(packed.read, packed.entries), packed.lengths)
         root = BundleRoot(

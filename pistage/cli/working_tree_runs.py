@@ -69,23 +69,17 @@ def chosen_files(
     if not is_remote:
         _say(_about_this_machine(tree, config))
     if not named:
-        for file, commit in list(commits.items()):
-            reason = reason_to_leave_out(commit)
-            if reason is not None:
-                _say(f"skipped {file}: {reason}")
-                del commits[file]
-    if not commits:
-        cause = tree.git.simulated or "a push of this branch, or by its pull request"
-        message = f"no file in {DIRECTORY}/ would be started by {cause}"
-        raise PistageError(Code.USAGE, message, hint="name a FILE to run it regardless of its 'on'")
-    if has_options and len(commits) > 1:
-        message = f"--only, --with, --with-file and --from apply to one file, but there are {len(commits)}"
-        raise PistageError(Code.USAGE, message, hint=f"name one of {', '.join(commits)}")
+        _remove_untriggered(commits)
+    _check_selection(commits, tree, has_options=has_options)
     return TreeFiles(commits, cluster, choice)
 
 
 def check_reproduction(files: TreeFiles, run: Run, only: Sequence[str]) -> int:
-    """Return the exit code 1 if the run has passed without a step that failed in the run of `--like`."""
+    """Return an exit code that shows whether `run`, which was started with `--like EARLIER`, proves anything.
+
+    If a step failed in the earlier run, and `run` succeeded but skipped that step, print a warning and return 1.
+    Otherwise return 0. `only` has the tasks that `--only` names.
+    """
     if run["state"] != "succeeded":
         return 0
     skipped = list(files.choice.skipped_failures(run, only))
@@ -117,12 +111,32 @@ def shown_path(top: Path, file: str) -> str:
     return relative_path(top / file)
 
 
+def _remove_untriggered(commits: dict[str, Commit]) -> None:
+    """Remove the files that the event would not start, and print the reason for each."""
+    for file, commit in list(commits.items()):
+        reason = reason_to_leave_out(commit)
+        if reason is not None:
+            _say(f"skipped {file}: {reason}")
+            del commits[file]
+
+
+def _check_selection(commits: Mapping[str, Commit], tree: Commit, *, has_options: bool) -> None:
+    """Raise PistageError if no file is selected, or if several are although an option needs a single file."""
+    if not commits:
+        cause = tree.git.simulated or "a push of this branch, or by its pull request"
+        message = f"no file in {DIRECTORY}/ would be started by {cause}"
+        raise PistageError(Code.USAGE, message, hint="name a FILE to run it regardless of its 'on'")
+    if has_options and len(commits) > 1:
+        message = f"--only, --with, --with-file and --from apply to one file, but there are {len(commits)}"
+        raise PistageError(Code.USAGE, message, hint=f"name one of {', '.join(commits)}")
+
+
 def _of_this_machine(config: Config[ClientConfig], *, is_like_run: bool) -> Config[ClientConfig]:
     """Return the settings for running on this machine's own cluster, without any configured server."""
     settings = config.settings
     if not settings.server:
         return config
-    if is_like_run:  # the server and the project are those of the earlier run
+    if is_like_run:  # the configured server and project only served to find the run that `--like` names
         return Config(ClientConfig(data_dir=settings.data_dir))
     if config.origins.get("server") == "flag":
         raise PistageError(

@@ -12,7 +12,7 @@ import re
 import select
 import signal
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final
 
 from pistage.background import running, wait_at_most
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from pistage.client import Client
     from pistage.client.shells.session import ShellSession
 
+_STDIN: Final = 0
+_STDOUT: Final = 1
 _READ_BYTES: Final = 65_536
 _RECHECK_S: Final = 0.1
 #: Resets the terminal modes that a killed program may have left set: alternate screen, cursor, cursor keys, mouse
@@ -51,19 +53,17 @@ class ShellAttachment:
         # The request blocks the event loop, so Ctrl-C must raise directly instead of cancelling the task.
         if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
             signal.signal(signal.SIGINT, signal.default_int_handler)
-        name = os.environ.get("TERM", "")
-        name = name if re.fullmatch(r"[A-Za-z0-9._+-]{1,64}", name) else "xterm"
+        name = _terminal_type()
         size = _size() if self._has_terminal else None
         async with client.open_shell(run_id, task, command, step=step, size=size, terminal=name) as shell:
             if not IS_WINDOWS:  # on Windows, the signal handlers raise KeyboardInterrupt instead
                 _cancel_at_signals()
             if self._has_terminal and not command:
                 self._greet(shell)
-            with _raw_terminal() if self._has_terminal else nullcontext():
-                sizes = [_pass_sizes(shell)] if self._has_terminal else []
-                async with running(_pass_input(shell, has_terminal=self._has_terminal), *sizes):
-                    async for stream, data in shell.output():
-                        await (windows_console.write if IS_WINDOWS else _write)(stream, data)
+            if self._has_terminal:
+                await _relay_terminal(shell)
+            else:
+                await _relay_pipes(shell)
         assert shell.exit_code is not None, "the shell's output has ended"
         return shell.exit_code
 
@@ -77,6 +77,30 @@ class ShellAttachment:
                 fg="yellow",
                 bold=True,
             )
+
+
+def _terminal_type() -> str:
+    """Return $TERM if it is a plausible name, and otherwise "xterm"."""
+    name = os.environ.get("TERM", "")
+    return name if re.fullmatch(r"[A-Za-z0-9._+-]{1,64}", name) else "xterm"
+
+
+async def _relay_terminal(shell: ShellSession) -> None:
+    """Pass keys and window sizes to the shell, and print its output, until the output ends."""
+    with _raw_terminal():
+        async with running(_pass_input(shell, has_terminal=True), _pass_sizes(shell)):
+            await _pass_output(shell)
+
+
+async def _relay_pipes(shell: ShellSession) -> None:
+    async with running(_pass_input(shell, has_terminal=False)):
+        await _pass_output(shell)
+
+
+async def _pass_output(shell: ShellSession) -> None:
+    write = windows_console.write if IS_WINDOWS else _write
+    async for stream, data in shell.output():  # `stream` is the descriptor of stdout or stderr
+        await write(stream, data)
 
 
 def _cancel_at_signals() -> None:
@@ -95,7 +119,7 @@ def _raw_terminal() -> Iterator[None]:
             yield
         except BaseException:
             with suppress(OSError):
-                os.write(1, _RESET)
+                os.write(_STDOUT, _RESET)
             raise
 
 
@@ -104,17 +128,17 @@ def _raw_mode() -> Iterator[None]:
     import termios
     import tty
 
-    before = termios.tcgetattr(0)
+    before = termios.tcgetattr(_STDIN)
     try:
-        tty.setraw(0, termios.TCSANOW)
+        tty.setraw(_STDIN, termios.TCSANOW)
         yield
     finally:
         with suppress(termios.error):  # the terminal has hung up
-            termios.tcsetattr(0, termios.TCSAFLUSH, before)
+            termios.tcsetattr(_STDIN, termios.TCSAFLUSH, before)
 
 
 def _size() -> tuple[int, int]:
-    columns, rows = os.get_terminal_size(1)
+    columns, rows = os.get_terminal_size(_STDOUT)
     return rows, columns
 
 
@@ -138,8 +162,8 @@ async def _pass_input(shell: ShellSession, *, has_terminal: bool) -> None:
 
 async def _read() -> bytes:
     await asyncio.sleep(0)  # let other tasks run: if stdin is a file, it is always ready, so nothing below would yield
-    await _until_ready(0, is_written=False)
-    return os.read(0, _READ_BYTES)
+    await _until_ready(_STDIN, is_written=False)
+    return os.read(_STDIN, _READ_BYTES)
 
 
 async def _write(fd: int, data: bytes) -> None:

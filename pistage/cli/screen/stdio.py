@@ -77,8 +77,9 @@ def print_items(items: Sequence[Item], columns: Mapping[str, Cell], *, fmt: str,
 
     `columns` maps each table heading to a function that formats a cell. `name` is the field that `-o name` prints.
 
-    An object that has stopped, or will stop, has an explanation in its `stop` field. The explanation is printed below
-    the table, because it suggests a command that a cell would truncate.
+    An object such as a schedule or a webhook can stop working, for example when its creator is removed. If it has
+    stopped or will stop, its `stop` field has an explanation. That is printed below the table, because it suggests a
+    command that a cell would truncate.
     """
     match fmt:
         case "table":
@@ -119,8 +120,12 @@ def state_of(item: Any) -> str:
 
     A run that waits for a user is shown as "waiting", and a debugged run gets the suffix "(debugged)".
     """
-    state = "waiting" if item.get("awaits_person") else item.get("state", "")
-    state = "not deployed" if item.get("is_undeployed") else state
+    if item.get("is_undeployed"):
+        state = "not deployed"
+    elif item.get("awaits_person"):
+        state = "waiting"
+    else:
+        state = item.get("state", "")
     return f"{state}{' (debugged)' if item.get('debugged') else ''}"
 
 
@@ -143,7 +148,8 @@ def elapsed_of(item: Any) -> str:
 def elapsed_s(item: Any) -> float | None:
     """Return the seconds from `started_at` to `finished_at` or now, or None before the start.
 
-    Time that a run spent waiting for approvals is excluded.
+    Time that a run spent waiting for approvals is excluded. `idle_s` is the total of its earlier waits, and
+    `idle_since` is the start of the current wait, if there is one.
     """
     started = parse_time(item.get("started_at"))
     finished = parse_time(item.get("finished_at"))
@@ -159,6 +165,7 @@ def parse_time(text: Any) -> datetime | None:
 def duration(seconds: float) -> str:
     """Format seconds for display: 0.24s, 12.3s, 4m07s, 2h05m, 3d04h."""
     seconds = max(0.0, seconds)
+    # The thresholds allow for rounding: 59.96 must become 1m00s, and not 60.0s.
     if seconds < 9.95:
         return f"{seconds:.2f}s"
     if seconds < 59.95:

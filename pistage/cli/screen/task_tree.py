@@ -30,11 +30,18 @@ class TaskTree:
             yield from self.walk(member["name"], f"{indent}  ")
 
     def leaves(self, name: str | None = None) -> list[Any]:
-        """Return the tasks that `name`, or the whole run, consists of, without the calls and matrices around them."""
+        """Return the tasks within the task `name`, or within the whole run if `name` is None.
+
+        Tasks that only contain other tasks are left out. For example, a matrix gives its jobs, but not itself.
+        """
         tasks = self._tasks.values() if name is None else (task for _, task in self.walk(name))
         return [task for task in tasks if task["name"] not in self.members]
 
     def needs_of(self, task: Any) -> list[str]:
-        """Return the dependencies of a task in its own pipeline, without the edges that join a call to its members."""
+        """Return the names of the tasks that `task` depends on and that are in the same pipeline.
+
+        Two tasks are in the same pipeline if they have the same `called_by`. This leaves out the dependencies between a
+        calling task and the tasks of the pipeline that it calls.
+        """
         call = task.get("called_by")
         return [name for name in task.get("needs") or () if self._tasks.get(name, {}).get("called_by") == call]

@@ -155,7 +155,8 @@ class TerminalLines:
         display.
         """
         text = self._rest + text
-        held = "\r" if text.endswith("\r") else ""  # it may be the first half of a CRLF
+        # Keep a final carriage return for the next call, because it may be the first half of a CRLF.
+        held = "\r" if text.endswith("\r") else ""
         text = text.removesuffix(held).replace("\r\n", "\n").replace("\r", "\n")
         *lines, rest = text.split("\n")
         self._rest = rest + held

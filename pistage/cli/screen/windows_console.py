@@ -14,32 +14,35 @@ from typing import Final, TypeVar
 from pistage.platforms import change_console_mode
 
 T = TypeVar("T")
+_STDIN: Final = 0
+_STDOUT: Final = 1
+_STDERR: Final = 2
 _READ_BYTES: Final = 16_384
 _RESIZE_POLL_S: Final = 0.25
 _LINE_EDITING: Final = 0x1 | 0x2 | 0x4  # ENABLE_PROCESSED_INPUT, ENABLE_LINE_INPUT and ENABLE_ECHO_INPUT
 _KEY_SEQUENCES: Final = 0x200  # ENABLE_VIRTUAL_TERMINAL_INPUT
 _BARE_NEWLINES: Final = 0x8  # DISABLE_NEWLINE_AUTO_RETURN
-_DECODERS: Final = {fd: codecs.getincrementaldecoder("utf-8")("replace") for fd in (1, 2)}
+_DECODERS: Final = {fd: codecs.getincrementaldecoder("utf-8")("replace") for fd in (_STDOUT, _STDERR)}
 
 
 @contextmanager
 def raw_mode() -> Iterator[None]:
     """Make the console act as a terminal in raw mode during the block."""
-    before = (
-        change_console_mode(0, enable=_KEY_SEQUENCES, disable=_LINE_EDITING),
-        change_console_mode(1, enable=_BARE_NEWLINES),
-    )
+    previous_modes = {
+        _STDIN: change_console_mode(_STDIN, enable=_KEY_SEQUENCES, disable=_LINE_EDITING),
+        _STDOUT: change_console_mode(_STDOUT, enable=_BARE_NEWLINES),
+    }
     try:
         yield
     finally:
-        for fd, mode in enumerate(before):
-            if mode is not None:
-                change_console_mode(fd, enable=mode, disable=~mode)
+        for fd, mode in previous_modes.items():
+            if mode is not None:  # None means that the stream is not a console
+                change_console_mode(fd, enable=mode, disable=~mode)  # restore exactly the previous flags
 
 
 async def until_resized() -> None:
-    size = os.get_terminal_size(1)
-    while os.get_terminal_size(1) == size:  # noqa: ASYNC110 - Windows has no signal for it
+    size = os.get_terminal_size(_STDOUT)
+    while os.get_terminal_size(_STDOUT) == size:  # noqa: ASYNC110 - Windows has no signal for it
         await asyncio.sleep(_RESIZE_POLL_S)
 
 
@@ -47,7 +50,7 @@ async def read(*, has_terminal: bool) -> bytes:
     """Read from standard input, or return b"" at its end. Keys from a console arrive as UTF-8."""
 
     def work() -> bytes:
-        with open(0, "rb", buffering=0, closefd=False) as stream:
+        with open(_STDIN, "rb", buffering=0, closefd=False) as stream:
             return stream.read(_READ_BYTES)
 
     data = await _in_thread(work)

@@ -32,9 +32,9 @@ PATIENCE_S: Final = 60.0
 SILENCE_S: Final = 45.0
 _BACKOFF_FIRST_S = 0.05
 _BACKOFF_MAX_S = 2.0
-_ANSWER_S = 30.0
+_ANSWER_S = 30.0  # Response timeout if there is only one master.
 _OTHERS_AFTER_S = 8.0  # Response timeout if there are other masters to try, because this one may be hanging.
-_TELL_AGAIN_S = 5.0
+_TELL_AGAIN_S = 5.0  # A lost connection is not reported if the previous loss was at most this long ago.
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
 _REDIRECTS_MAX = 5
 _RETRIED = frozenset({429, 502, 503, 504})
@@ -71,7 +71,8 @@ class RetryDeadline:
         import random
 
         left = max(0.0, self._deadline - time.monotonic())
-        await self._sleep(min(left, max(asked_s, self._backoff.take() * random.uniform(0.5, 1.0))))
+        jittered_s = self._backoff.take() * random.uniform(0.5, 1.0)
+        await self._sleep(min(left, max(asked_s, jittered_s)))
 
 
 class Transport:
@@ -161,9 +162,7 @@ class Transport:
         patience = self.patience()
         while True:
             try:
-                silence_s = _ANSWER_S if len(self._servers) == 1 else _OTHERS_AFTER_S
-                silence_s = SILENCE_S if request.is_slow else silence_s
-                async with self.open(request, patience=patience, silence_s=silence_s) as answer:
+                async with self.open(request, patience=patience, silence_s=self._silence_s_for(request)) as answer:
                     return (await answer.read()).decode("utf-8")
             except CONNECTION_ERRORS as error:  # the connection broke while the body was being read
                 self._rotate()
@@ -205,6 +204,11 @@ class Transport:
         finally:
             answer.close()
 
+    def _silence_s_for(self, request: Request) -> float:
+        if request.is_slow:
+            return SILENCE_S
+        return _ANSWER_S if len(self._servers) == 1 else _OTHERS_AFTER_S
+
     async def _answered(self, request: Request, patience: RetryDeadline, silence_s: float) -> Response:
         """Try the masters in turn, and return the first successful response.
 
@@ -232,10 +236,12 @@ class Transport:
             _log_failure(failure)
             if patience.is_over():
                 raise failure
+            # Try the leader next if the error names one that is not already first. Otherwise try the next master.
             if not self._prefer(failure.details.get("leader")):
                 self._rotate()
             # One master's Retry-After does not apply to the others, so honour it only after all have been tried.
-            await patience.pause(asked_s if tries % len(self._servers) == 0 else 0.0)
+            has_tried_all = tries % len(self._servers) == 0
+            await patience.pause(asked_s if has_tried_all else 0.0)
 
     async def _send(self, request: Request, silence_s: float) -> Response:
         """Send a request to the preferred master, following redirects."""
@@ -259,8 +265,9 @@ class Transport:
             target = urlsplit(urljoin(self.server + request.path, answer.header("Location")))
         except ValueError:
             target = urlsplit(self.server + request.path)
-        api_root = "/".join(request.path.split("/")[:3])  # "/api/v1"
-        # For a redirect to /ci/api/v1/runs, `base` is "/ci". If the path lacks the API root, `base` is the whole path.
+        api_root = "/".join(request.path.split("/")[:3])  # "/api/v1/runs" gives "/api/v1"
+        # A master may be served below a path: for a redirect to "/ci/api/v1/runs", `base` is "/ci". A redirect to
+        # "/login" has no API root, so it leads to some other page. A redirect to "/" names only the server.
         base, found_root, _ = target.path.partition(api_root)
         is_other_page = not found_root and bool(base.strip("/"))
         server = f"{target.scheme}://{target.netloc}{base}".rstrip("/")

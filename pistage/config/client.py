@@ -71,7 +71,7 @@ class ClientConfig:
         """Build the settings from raw values. Raise PistageError `usage` naming any invalid key and its origin."""
         for key, value in values.items():
             try:
-                cls(**{key: value})
+                cls(**{key: value})  # validate each key alone, so that an error can name the key
             except (TypeError, ValueError) as error:
                 hint = f"{key}: {cls.model_fields[key].description}"
                 raise PistageError(Code.USAGE, f"{key} ({origins[key]}): {error}", hint=hint) from None

@@ -32,5 +32,8 @@ def absolute_path(value: Path) -> Path:
 
 def labels_in(items: Iterable[str]) -> dict[str, str]:
     """Parse `key=value` labels into a dict. A key without a value means `key=true`."""
-    pairs = (item.partition("=") for item in items)
-    return {key.strip(): text.strip() if equals else "true" for key, equals, text in pairs}
+    labels = {}
+    for item in items:
+        key, equals, text = item.partition("=")
+        labels[key.strip()] = text.strip() if equals else "true"
+    return labels

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
@@ -72,7 +72,7 @@ def peek(key: str, *, flags: Mapping[str, object], file: Path | None) -> object:
     from pistage.core.values.nodes import text_values
     from pistage.files import read_mapping
 
-    value = flags.get(key) or _variables({key: None}, os.environ).get(key)
+    value = flags.get(key) or _variables([key], os.environ).get(key)
     if value:
         return value
     try:
@@ -96,10 +96,7 @@ def read_token(settings: MasterConfig | AgentConfig | ClientConfig) -> str | Non
 def read_authority(settings: AgentConfig | ClientConfig) -> str:
     """Return the CA certificates in the `tls_ca` setting, or in the file that it names. Return "" if it is unset."""
     value = settings.tls_ca.strip()
-    if len(value) >= _PATH_CHARS_MAX:
-        return value
-    looks_like_path = value.startswith(("/", "~")) or "." in value
-    if not looks_like_path and not Path(value).is_file():
+    if not _names_file(value):
         return value
     try:
         file = expand_home(Path(value))
@@ -112,11 +109,19 @@ def read_authority(settings: AgentConfig | ClientConfig) -> str:
         raise PistageError(Code.USAGE, f"tls_ca: {error}", hint="write the full path of the file") from None
 
 
+def _names_file(tls_ca: str) -> bool:
+    """Return whether a value of `tls_ca` is a path, as opposed to the certificates themselves."""
+    if len(tls_ca) >= _PATH_CHARS_MAX:
+        return False
+    looks_like_path = tls_ca.startswith(("/", "~")) or "." in tls_ca
+    return looks_like_path or Path(tls_ca).is_file()
+
+
 def _variable(key: str) -> str:
     return f"PISTAGE_{key.upper()}"
 
 
-def _variables(known: Mapping[str, Any], environ: Mapping[str, str]) -> dict[str, str]:
+def _variables(known: Iterable[str], environ: Mapping[str, str]) -> dict[str, str]:
     """Read the settings named in `known` from PISTAGE_* environment variables.
 
     Whitespace, such as Windows carriage returns, is stripped, and empty values are omitted.

@@ -41,7 +41,8 @@ def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) 
     """
     origins = dict(config.origins)
     # Without a server, an explicit `--server ''` or data directory selects the local cluster.
-    if not config.settings.server and (origins["server"] != "default" or origins["data_dir"] != "default"):
+    is_explicit = origins["server"] != "default" or origins["data_dir"] != "default"
+    if not config.settings.server and is_explicit:
         return config
     login = login_for(config.settings.server, read_logins(file))
     if login is None:
@@ -86,10 +87,8 @@ def read_logins(file: Path) -> list[SavedLogin]:
         json.dumps(logins, ensure_ascii=False).encode()  # reject lone surrogates, which cannot be sent in a request
     except (ValueError, TypeError, KeyError, RecursionError):
         raise _damaged(file) from None
-    for servers, *texts in logins:
-        has_servers = isinstance(servers, list) and len(servers) > 0
-        if not has_servers or not all(isinstance(text, str) for text in (*servers, *texts)):
-            raise _damaged(file)
+    if not all(_is_well_formed(login) for login in logins):
+        raise _damaged(file)
     return logins
 
 
@@ -111,6 +110,14 @@ def write_logins(file: Path, logins: Sequence[SavedLogin]) -> None:
     except OSError as error:
         hint = "set XDG_CONFIG_HOME to a directory that you can write to"
         raise PistageError(Code.STORAGE, f"cannot write {file}: {error.strerror}", hint=hint) from None
+
+
+def _is_well_formed(login: SavedLogin) -> bool:
+    """Check the types of a login that was read from JSON: a non-empty list of servers, and otherwise only strings."""
+    if not isinstance(login.servers, list) or not login.servers:
+        return False
+    texts = (*login.servers, login.tls_ca, login.user, login.token_id, login.token)
+    return all(isinstance(text, str) for text in texts)
 
 
 def _damaged(file: Path) -> PistageError:

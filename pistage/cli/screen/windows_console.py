@@ -36,7 +36,7 @@ def raw_mode() -> Iterator[None]:
         yield
     finally:
         for fd, mode in previous_modes.items():
-            if mode is not None:  # None means that the stream is not a console
+            if mode is not None:  # None means that the mode was not changed, as for a stream that is no console
                 change_console_mode(fd, enable=mode, disable=~mode)  # restore exactly the previous flags
 
 

@@ -53,13 +53,16 @@ class StreamReconnector:
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._patience = transport.patience()
+        self._patience = transport.patience()  # the retry deadline, and the backoff between tries
         self._opened_at = time.monotonic()
         self._has_progressed = False
 
     @asynccontextmanager
     async def open(self, request: Request) -> AsyncIterator[AsyncIterator[bytes]]:
-        if self._has_progressed:  # The previous stream ended cleanly, which also happens when a master shuts down.
+        """Send `request`, and yield the chunks of the response's body."""
+        # `pause` clears this flag. If it is still set, the caller is reopening a stream that ended without an error.
+        # A master that shuts down also ends its streams that way, so allow the full time for a master to return.
+        if self._has_progressed:
             self._reset_deadline()
         async with self._transport.open(request, patience=self._patience) as answer:
             self._opened_at = time.monotonic()

@@ -50,9 +50,12 @@ class PosixTarget:
 
 
 class WindowsTarget:
-    """Checks each component of a path instead, because Windows cannot open a file relative to a directory."""
+    """The counterpart of `PosixTarget` for Windows, which cannot open a file relative to a directory.
 
-    fd = None
+    It uses full paths, and checks that each directory that it enters is not a link.
+    """
+
+    fd = None  # with `dir_fd=None`, the functions of `os` use the full path from `path_of`
 
     def __init__(self, root: Path) -> None:
         path = str(root.resolve())
@@ -60,7 +63,7 @@ class WindowsTarget:
         # \\?\UNC\host\share.
         if Path(path).drive and not path.startswith(_EXTENDED_PREFIX):
             if path.startswith("\\\\"):
-                path = f"UNC{path[1:]}"
+                path = "UNC" + path.removeprefix("\\")
             path = _EXTENDED_PREFIX + path
         self._root = self._current = Path(path)
 

@@ -1,8 +1,11 @@
 """TLS for connections to masters: trusts only certificates signed by the CAs in `tls_ca`.
 
-The masters issue their own certificates from the cluster's CA, all for one fixed name. A master can therefore be
-reached by any name or address. Any other CA, such as the one of a load balancer, must vouch for the host in the URL:
-all clusters share the fixed name, so that CA may have issued it to somebody else's proxy.
+The masters issue their own certificates from the cluster's CA, all for the fixed name `MASTERS_NAME`. A master can
+therefore be reached by any name or address.
+
+A certificate from another CA, such as a company's CA for a load balancer, must be valid for the host in the URL.
+`MASTERS_NAME` would prove nothing there: all clusters share that name, so the CA may also have issued a certificate for
+it to somebody else's proxy.
 """
 
 from __future__ import annotations
@@ -29,26 +32,35 @@ def cluster_tls_context(authorities: str) -> ssl.SSLContext:
 
     The name for which the server's certificate must be valid depends on `authorities`:
 
-    - If one of them is a cluster's CA, the name is `MASTERS_NAME`.
-    - If each is a pinned certificate, meaning a proxy's own certificate that lists `MASTERS_NAME`, the name is the host
-      in the URL if one of them lists that host, and otherwise `MASTERS_NAME`.
+    - If `authorities` includes a cluster's CA, the name is `MASTERS_NAME`.
+    - `authorities` may consist only of "pinned" certificates. Those are not CAs, but the proxies' own certificates,
+      and each lists `MASTERS_NAME`. If one of them also lists the host in the URL, the name is that host. Otherwise
+      the name is `MASTERS_NAME`.
     - In all other cases, the name is the host in the URL.
 
     `authorities` has certificates in PEM, or in base64 separated by whitespace. Anything else raises PistageError
     `usage`.
     """
-    context = _trusting(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), authorities)
-    if any(map(_CLUSTER_CA.fullmatch, _common_names(context))):
-        context = _trusting(_ToMasters(ssl.PROTOCOL_TLS_CLIENT), authorities)
-        context.minimum_version = ssl.TLSVersion.TLSv1_3
-    else:
-        hosts = _hosts_of_pinned(_certificates(authorities))
-        if hosts:
-            pinned = _ToMasters(ssl.PROTOCOL_TLS_CLIENT)
-            pinned.hosts = hosts
-            context = _trusting(pinned, authorities)
-        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # companies often hand out an intermediate CA
+    standard = _trusting(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), authorities)  # verifies the host in the URL
+    has_cluster_ca = any(map(_CLUSTER_CA.fullmatch, _common_names(standard)))
+    if has_cluster_ca:
+        return _context_for_cluster_ca(authorities)
+    pinned_hosts = _hosts_of_pinned(_certificates(authorities))
+    context = _context_for_pinned(authorities, pinned_hosts) if pinned_hosts else standard
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # companies often hand out an intermediate CA
     return context
+
+
+def _context_for_cluster_ca(authorities: str) -> ssl.SSLContext:
+    context = _trusting(_ToMasters(ssl.PROTOCOL_TLS_CLIENT), authorities)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    return context
+
+
+def _context_for_pinned(authorities: str, hosts: frozenset[str]) -> ssl.SSLContext:
+    context = _ToMasters(ssl.PROTOCOL_TLS_CLIENT)
+    context.hosts = hosts
+    return _trusting(context, authorities)
 
 
 def _common_names(context: ssl.SSLContext) -> list[str]:
@@ -85,9 +97,10 @@ def _certificates(text: str) -> list[bytes]:
 
 
 def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
-    """Return the hosts of the certificates if each of them is itself for `MASTERS_NAME`, and otherwise none."""
+    """Return all host names that the certificates list, or an empty set unless each of them lists `MASTERS_NAME`."""
+    # Search the raw bytes first, which usually avoids the slow import of `cryptography`.
     if not all(MASTERS_NAME.encode() in one for one in certificates):
-        return frozenset()  # avoids a slow import
+        return frozenset()
     from cryptography import x509
 
     hosts = []
@@ -98,7 +111,8 @@ def _hosts_of_pinned(certificates: list[bytes]) -> frozenset[str]:
             with suppress(x509.ExtensionNotFound):
                 names = list(one.extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
             hosts.append({str(name.value).lower() for name in names})
-    except (ValueError, x509.DuplicateExtension):  # OpenSSL is more lenient, and still verifies the host
+    except (ValueError, x509.DuplicateExtension):
+        # Treat the certificates as not pinned. OpenSSL may still accept them, and then verifies the host in the URL.
         return frozenset()
     if not all(MASTERS_NAME in of_certificate for of_certificate in hosts):
         return frozenset()

@@ -190,7 +190,10 @@ class AccountCalls(Calls):
         return cast("Page", await self._get("/stops", parameters))
 
     async def take_over(self, kind: str, name: str) -> Takeover:
-        """Become the owner of a `repository`, `schedule`, `after` rule or `webhook`, which gets a new secret."""
+        """Make the caller the owner of an object. `kind` is `repository`, `schedule`, `after` or `webhook`.
+
+        A webhook gets a new secret.
+        """
         return cast("Takeover", await self._post(f"/takeovers/{quoted(name)}", {"kind": kind}))
 
     async def _transfer(self, path: str, heir: str) -> list[UserDependent]:

@@ -49,6 +49,7 @@ class EnvironmentCalls(Calls):
             body["approved_by"] = list(approved_by)
         if is_shared is not None:
             body["shared"] = is_shared
+        # The last two arguments are the keys of `body` that masters before 0.5.0 reject.
         with needs_masters("0.5.0", "these options", "approved_by", "shared"):
             return cast("ShownEnvironment", await self._send("PUT", _path(name), body, parameters=_query(repository)))
 
@@ -74,8 +75,10 @@ class EnvironmentCalls(Calls):
     ) -> ShownEnvironment:
         """End an environment's pauses, so that deployments to it proceed.
 
-        `kinds` selects the pauses by `PauseKind`, such as "freeze" or "rollback". The default is all that the caller
-        may end. With `only`, the pauses remain, and just that run may deploy despite them.
+        `kinds` selects the pauses by `PauseKind`, such as "freeze" or "rollback". By default, every pause that the
+        caller has the right to end is ended.
+
+        `only` names a run. If it is given, the pauses remain, and just that run may deploy despite them.
         """
         with needs_masters("0.6.0", "resuming environments"):
             shown = await self._post(

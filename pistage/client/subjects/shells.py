@@ -41,7 +41,8 @@ class ShellCalls(Calls):
 
         body: dict[str, Any] = {"task": task, "step": step, "command": list(command)}
         if size is not None:
-            body["terminal"] = {"rows": size[0], "columns": size[1], "name": terminal}
+            rows, columns = size
+            body["terminal"] = {"rows": rows, "columns": columns, "name": terminal}
         try:
             about: Shell = await self._post(f"/runs/{quoted(run)}/shells", body)
         except PistageError as error:

@@ -157,7 +157,10 @@ class TriggerCalls(Calls):
         return cast("list[AvailableRepository]", found["items"])
 
     async def follow_pattern(self, forge: str, body: Mapping[str, Any]) -> None:
-        """Add repositories as they appear. `body` is that of `put_repository`, with a pattern as its `path`."""
+        """Automatically add each new repository of a Git provider whose path matches a pattern.
+
+        `body` has the same keys as for `put_repository`, but its `path` is the pattern, such as `shop/*`.
+        """
         await self._ask_through_forge("PUT", f"/forges/{quoted(forge)}/followed", body)
 
     async def unfollow_pattern(self, forge: str, pattern: str) -> None:
@@ -176,7 +179,11 @@ class TriggerCalls(Calls):
         return cast("RemovedRepository", await self._ask_through_forge("DELETE", f"/repositories/{quoted(name)}"))
 
     async def renew_branch(self, repository: str, branch: str = "") -> None:
-        """End the suspension of a branch, or of the whole repository if `branch` is ""."""
+        """End the suspension of a branch, or of the whole repository if `branch` is "".
+
+        A branch is suspended if its name may have been reused. It then gets no identity tokens, and satisfies no rule
+        that names it.
+        """
         with needs_masters("0.5.0", "renewing branches"):
             await self._post(f"/repositories/{quoted(repository)}/renew", {"branch": branch})
 
@@ -206,7 +213,7 @@ class TriggerCalls(Calls):
     async def delete_receiver(self, name: str, *, is_forced: bool = True) -> list[dict[str, Any]]:
         """Delete a notification channel, and return the pipelines that refer to it, as {kind, name}.
 
-        Raises PistageError `conflict` if there are any, unless `is_forced`.
+        Unless `is_forced`, raise PistageError `conflict` if any pipeline refers to the channel.
         """
         return await self._delete_used(f"/notices/{quoted(name)}", is_forced=is_forced)
 

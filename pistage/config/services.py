@@ -135,8 +135,9 @@ def _checked_repository(value: str) -> str:
 
 def _checked_subnet(value: str) -> str:
     subnet = IPv4Network(value)
-    has_usable_size = 8 <= subnet.prefixlen <= 23
-    is_unicast = 0 < subnet.network_address.packed[0] < 224  # 0.x.x.x is reserved, and multicast starts at 224
+    has_usable_size = 8 <= subnet.prefixlen <= 23  # a /23 has 512 addresses
+    first_octet = subnet.network_address.packed[0]
+    is_unicast = 0 < first_octet < 224  # 0.x.x.x is reserved, and multicast starts at 224
     if not has_usable_size or not is_unicast or subnet.is_loopback:
         raise ValueError("expected a subnet of 512 addresses or more, such as 10.213.0.0/20")
     return str(subnet)
@@ -628,17 +629,27 @@ def as_written(kind: type, key: str, value: object) -> object:
     """Format a size or duration setting as users write it, such as 256Mi or 90s. Return other values unchanged."""
     match value, _unit(kind, key):
         case int(), "size":
-            for unit, size in (("Ti", 1024**4), ("Gi", 1024**3), ("Mi", 1024**2), ("Ki", 1024)):
-                if value and value % size == 0:
-                    return f"{value // size}{unit}"
-            return str(value)
+            return _size_text(value)
         case float(), "duration":
-            for unit, seconds in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-                if value % seconds == 0:
-                    return f"{value / seconds:g}{unit}"
-            return f"{value:g}s"
+            return _duration_text(value)
         case _:
             return value
+
+
+def _size_text(value: int) -> str:
+    """Format a number of bytes in the largest unit that divides it evenly."""
+    for unit, size in (("Ti", 1024**4), ("Gi", 1024**3), ("Mi", 1024**2), ("Ki", 1024)):
+        if value and value % size == 0:
+            return f"{value // size}{unit}"
+    return str(value)
+
+
+def _duration_text(value: float) -> str:
+    """Format a number of seconds in the largest unit that divides it evenly."""
+    for unit, seconds in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
+        if value % seconds == 0:
+            return f"{value / seconds:g}{unit}"
+    return f"{value:g}s"
 
 
 def _unit(kind: type, key: str) -> Literal["size", "duration", ""]:

@@ -69,9 +69,12 @@ class Account(Frozen):
         return Role.ADMIN if self.is_operator else self.roles.get(project)
 
 
-#: A field of a Raft command that lists the other users who may know the API token with which its `owner` sent it,
-#: because they created that token. If Ada creates a token for a service account, its commands are known by Ada. These
-#: users count as starters of the runs, and as owners of the triggers and channels, that the command creates.
+#: The type of a Raft command's field that lists who else could have sent the command.
+#:
+#: For example, Ada creates an API token for the service account `deploy-bot`. She has seen the token, so she could use
+#: it herself. A command that is sent with this token therefore has the owner `deploy-bot`, and is "known by" Ada. If
+#: the command creates a run, Ada counts as having started it. If it creates a trigger or a notification channel, she
+#: counts as an owner.
 KnownBy = Annotated[tuple[str, ...], Since(6)]
 
 
@@ -113,9 +116,12 @@ class Token(Frozen):
 
     def narrow(self, project: str, role: Role | None) -> Role | None:
         """Return the effective role in `project` after applying the token's restrictions to the user's `role`."""
-        if role is None or self.scope is not None or self.project not in {None, project}:
+        is_for_other_project = self.project not in {None, project}
+        if role is None or self.scope is not None or is_for_other_project:
             return None
-        return role if self.role is None or self.role.includes(role) else self.role
+        if self.role is None or self.role.includes(role):
+            return role
+        return self.role  # the token's role is lower than the user's
 
 
 class Session(Frozen):

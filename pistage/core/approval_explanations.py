@@ -2,7 +2,8 @@
 
 A "starter" is a user who caused the run, and who therefore normally cannot approve it. If a starter is unknown, such as
 a pusher whose Git account is not linked to a user, any approver might be that starter. The approval may then take
-two people (`takes_two`), unless the approver is `cleared`.
+two people (`takes_two`), so that at least one of them is not the starter. A user who is known not to own that Git
+account is `cleared`, and can still approve alone.
 
 An approver must satisfy the `terms`, which come from `approve` in the pipeline file, and the `demands`, which list the
 approvers of each of the task's secrets and of its environment (see `pistage.core.approvals`).
@@ -26,11 +27,12 @@ _NAMED_MAX: Final = 4
 
 
 class RetriedRun(Frozen):
-    """A run from which a chain of retries led to the run that waits for approval."""
+    """An earlier run of which the waiting run is a retry, either directly or through other retries."""
 
     id: str
     title: str
-    starters: tuple[str, ...]  # the users who might count as starters of a new retry, besides the one who retries
+    #: If somebody retried this earlier run again, these users might count as starters too.
+    starters: tuple[str, ...]
 
 
 class OpenApproval(Frozen):
@@ -44,7 +46,7 @@ class OpenApproval(Frozen):
     unknown_starter: str = ""  # why a starter is unknown
     forge_url: str = ""
     unlinked: tuple[ForgeAccount, ...] = ()  # linking these accounts would make all starters known
-    cleared: frozenset[str] = frozenset()  # users who need no second approver, because the accounts are not theirs
+    cleared: frozenset[str] = frozenset()  # users who own none of the `unlinked` accounts, and so can approve alone
     retried: tuple[RetriedRun, ...] = ()  # latest first
 
 
@@ -73,18 +75,27 @@ def explain_approval(pool: ApproverPool, asked: OpenApproval) -> ApprovalExplana
 
 
 def _counted_first(asked: OpenApproval) -> list[str]:
-    """Return a list with the first approver, or an empty list if there is none or they are now a starter."""
+    """Return a list with the user who has given the first of two approvals, if that approval still counts.
+
+    The list is empty if nobody has approved yet, or if that user has since become a starter.
+    """
     first = asked.first_approver
     return [first] if first is not None and first not in asked.terms.starters else []
 
 
 def _who(asked: OpenApproval, allowed: list[str], alone: list[str]) -> str:
+    """Return the sentence that says who can approve."""
     if not allowed:
         return "Nobody can approve yet."
     if alone == allowed:
         return f"{_listed(allowed, 'or')} can approve."
     if alone:
         return f"{_listed(alone, 'or')} can approve alone, and others need a second approver."
+    return _who_of_two(asked, allowed)
+
+
+def _who_of_two(asked: OpenApproval, allowed: list[str]) -> str:
+    """Return the sentence that says who can approve, if every allowed user needs a second approver."""
     if first := _counted_first(asked):
         others = [name for name in allowed if name not in first]
         rest = f"{_listed(others, 'or')} must approve too" if others else "nobody can give the second approval yet"
@@ -95,6 +106,7 @@ def _who(asked: OpenApproval, allowed: list[str], alone: list[str]) -> str:
 
 
 def _why(pool: ApproverPool, asked: OpenApproval, allowed: list[str]) -> str:
+    """Return the sentence that says why other users cannot approve, or why one approver is not enough."""
     allowed_without_starter_rule = pool.allowed(replace(asked.terms, starters=()), asked.demands)
     barred_starters = [one.name for one in allowed_without_starter_rule if one.name not in allowed]
     starters = _listed(barred_starters, "and")  # "" if nobody is barred for being a starter
@@ -121,6 +133,7 @@ def _unknown(asked: OpenApproval) -> str:
 
 
 def _links(asked: OpenApproval) -> Iterator[Remedy]:
+    """Suggest linking each unknown Git account to a user. A deleted account has no login, and cannot be linked."""
     linkable = [account for account in asked.unlinked if account.login]
     for one in linkable[:_NAMED_MAX]:
         yield RemedyCode.LINK_PUSHER.of(forge=asked.forge_url, account_id=one.id, login=one.login)
@@ -147,6 +160,7 @@ def _retry_by_another(pool: ApproverPool, asked: OpenApproval) -> list[Remedy]:
 
 
 def _ways_to_more_approvers(pool: ApproverPool, asked: OpenApproval) -> Iterator[Remedy]:
+    """Suggest adding an approver, or changing the rules of an environment, a secret or the pipeline file."""
     if (new := pool.new_approver(asked.terms, asked.demands)) is not None:
         yield RemedyCode.ADD_APPROVER.of(
             user=new.name, role=new.role.value, project=pool.project, groups=list(new.groups), is_new=new.is_new

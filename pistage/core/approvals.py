@@ -52,8 +52,8 @@ class ApprovalTerms(Frozen):
     task's secrets.
     """
 
-    by: tuple[str, ...] = ()
-    allows_self: bool = False
+    by: tuple[str, ...] = ()  # the permitted approvers; if empty, any user with the runner role may approve
+    allows_self: bool = False  # `self: true`, which lets starters approve their own run
     starters: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     is_of_fork: bool = False  # the approval is for a fork's commit, whose author counts as having started the run
@@ -100,7 +100,8 @@ def approver_of(name: str, account: Account | None, project: str, role_max: Role
     if account is None:
         return Approver(name=name)
     role = account.role_in(project)
-    role = role_max if role is not None and role.includes(role_max) else role
+    if role is not None and role.includes(role_max):
+        role = role_max
     return Approver(
         name=name, kind=account.kind, role=role, groups=tuple(sorted(account.groups)), former_names=account.former_names
     )
@@ -125,16 +126,20 @@ def refusal_of(
     unmet = next((name for name, by in demands.items() if not satisfies_approved_by(who, terms, by)), None)
     if unmet is None:
         return None
-    if not has_people:
-        hint = "the cluster has no users yet; add one with pistage user add NAME"
-    elif who.is_named_in(terms.starters):
-        hint = _ASK_ANOTHER
-    else:
-        hint = "ask one of them"
+    hint = _hint_for_unmet_demand(who, terms, has_people=has_people)
     return PistageError(Code.FORBIDDEN, _stored_demand_text(unmet, demands[unmet]), hint=hint)
 
 
+def _hint_for_unmet_demand(who: Approver, terms: ApprovalTerms, *, has_people: bool) -> str:
+    if not has_people:
+        return "the cluster has no users yet; add one with pistage user add NAME"
+    if who.is_named_in(terms.starters):
+        return _ASK_ANOTHER
+    return "ask one of them"
+
+
 def _refusal_by_definition(who: Approver, terms: ApprovalTerms, *, has_demands: bool) -> PistageError | None:
+    """Return the error that explains why the pipeline file's rules bar `who`, or None if they do not."""
     # Do not edit these messages: they are part of the state digest that masters compare. `core.wording` rewords them
     # for display.
     if not who.is_person:
@@ -189,7 +194,8 @@ def describe_secret_requirement(secret: str, approved_by: Sequence[str]) -> str:
 
 def describe_demander(key: str) -> str:
     """Name the secret or environment that a key of `demands` stands for."""
-    return f"the {'environment' if key.startswith(ENVIRONMENT) else 'secret'} {key.removeprefix(ENVIRONMENT)!r}"
+    kind = "environment" if key.startswith(ENVIRONMENT) else "secret"
+    return f"the {kind} {key.removeprefix(ENVIRONMENT)!r}"
 
 
 def _stored_demand_text(key: str, approved_by: Sequence[str]) -> str:
@@ -215,7 +221,11 @@ def waiting_text(terms: ApprovalTerms, demands: Mapping[str, Sequence[str]], *, 
 
 
 def _one_of(names: Sequence[str]) -> str:
-    return " or ".join([*names[:_NAMED_MAX], *(["others"] if len(names) > _NAMED_MAX else [])])
+    """Join names as in "ada or bob". A long list is cut off, and ends with "or others"."""
+    shown = list(names[:_NAMED_MAX])
+    if len(names) > _NAMED_MAX:
+        shown.append("others")
+    return " or ".join(shown)
 
 
 def is_approver(text: str) -> bool:

@@ -181,8 +181,8 @@ class TriggerCalls(Calls):
     async def renew_branch(self, repository: str, branch: str = "") -> None:
         """End the suspension of a branch, or of the whole repository if `branch` is "".
 
-        A branch is suspended if its name may have been reused. It then gets no identity tokens, and satisfies no rule
-        that names it.
+        Pistage suspends a branch that is deleted, is renamed or loses its protection, so that nobody gains the branch's
+        rights by reusing its name.
         """
         with needs_masters("0.5.0", "renewing branches"):
             await self._post(f"/repositories/{quoted(repository)}/renew", {"branch": branch})

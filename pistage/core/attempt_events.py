@@ -27,8 +27,8 @@ from pistage.value import Frozen, Tagged
 Ended = Result  # a result with a terminal state
 AttemptEnded = Result  # a result with a terminal state other than skipped
 OutputsText = str  # a JSON object, or ""
-#: The intervals that an agent has measured since its last report of them. Each has the name of a `Phase`, the
-#: milliseconds from `Accepted.at` to its start, and its duration in milliseconds.
+#: The phases of an attempt that the agent has timed since its last report. Each is (name of a `Phase`, start, duration)
+#: in milliseconds. For example, ("checkout", 200, 1500) began 200 ms after `Accepted.at` and took 1.5 s.
 ReportedPhases = Annotated[
     tuple[tuple[Annotated[str, Meta(pattern=r"^[a-z_]{1,20}$")], Count, Count], ...],
     Meta(max_length=PHASES_PER_EVENT_MAX),
@@ -191,7 +191,8 @@ class Finished(Tagged, tag="finished"):
     missing_volume: Annotated[str, Since(7)] = ""  # one of `Assign.used_volumes`, if it does not exist
     # Set if a temporary error of the Git provider failed the attempt: how long the task may wait for the provider.
     provider_wait_ms: Annotated[int, Meta(ge=0, le=1000 * PROVIDER_WAIT_MAX_S), Since(7)] = 0
-    # If the masters refused the attempt's secrets with a remedy: that refusal, from `reasons.problem_text`.
+    # Set if the masters refused to give the attempt its secrets, and said how to fix that. It holds the refusal and its
+    # remedy, encoded by `reasons.problem_text`.
     problem: Annotated[str, Meta(max_length=PROBLEM_CHARS_MAX), Since(8)] = ""
     phases: Annotated[ReportedPhases, Since(6)] = ()
     share: Annotated[ShareReport | None, Since(6)] = None  # set for a job with `split` whose reports were read

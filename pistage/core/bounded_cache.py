@@ -40,7 +40,8 @@ class BoundedCache(Generic[T]):
             if entry is None:
                 return None
             self.keep(key, *entry)  # a used entry moves to the young generation
-        return entry[0]
+        value, _size_bytes = entry
+        return value
 
     def keep(self, key: Hashable, value: T, size_bytes: int) -> None:
         """Add `value` to the cache under `key`, unless it is too large.
@@ -52,7 +53,7 @@ class BoundedCache(Generic[T]):
         if size_bytes > self._entry_bytes_max:
             return
         if self._young_bytes + size_bytes > self._generation_bytes_max:
-            self._old, self._young, self._young_bytes = self._young, {}, 0
+            self._old, self._young, self._young_bytes = self._young, {}, 0  # the old generation is dropped
         self._young[key] = value, size_bytes
         self._young_bytes += size_bytes
 
@@ -60,7 +61,8 @@ class BoundedCache(Generic[T]):
 def memoized(bytes_max: int) -> Callable[[Callable[P, T]], Callable[P, T]]:
     """Cache the results of a pure function, for arguments with a total size of at most `bytes_max`.
 
-    The arguments must be hashable and show their content in `repr`. A result must be at most proportional to them.
+    The size of an entry is estimated from the `repr` of the arguments. The arguments must therefore show their whole
+    content in `repr`, and a result must not be much larger than its arguments. The arguments must also be hashable.
     """
 
     def decorate(function: Callable[P, T]) -> Callable[P, T]:

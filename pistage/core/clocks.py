@@ -41,9 +41,12 @@ def measure(sent_ms: int, heard_ms: int, answered_ms: int, received_ms: int) -> 
     `sent_ms` and `received_ms` are local times since boot. `heard_ms` and `answered_ms` are the times at which the
     other machine received the request and responded, by its own clock.
     """
-    on_the_way = max(0, (received_ms - sent_ms) - (answered_ms - heard_ms))
+    # As in NTP, assume that the request and the response took equally long. The midpoint of the two remote times and
+    # the midpoint of the two local times are then the same moment, and their difference is the base.
     base_ms = (heard_ms + answered_ms - sent_ms - received_ms) // 2
-    return ClockReading(base_ms, on_the_way // 2 + 1, received_ms)
+    network_ms = max(0, (received_ms - sent_ms) - (answered_ms - heard_ms))
+    error_ms = network_ms // 2 + 1  # the extra millisecond covers rounding
+    return ClockReading(base_ms, error_ms, received_ms)
 
 
 def preferred_reading(known: ClockReading | None, new: ClockReading) -> ClockReading:
@@ -76,7 +79,7 @@ class ClockAgreement:
 
     def __init__(self, held: int | None = None) -> None:
         self._held = held  # the base that is trusted at present
-        self._set_to: _Jump | None = None
+        self._set_to: _Jump | None = None  # a jump that has yet to settle
         self._is_by_majority = False
 
     def look(self, own: int, others: Collection[int], now_ms: int, *, witness: int | None = None) -> int:
@@ -88,23 +91,27 @@ class ClockAgreement:
         clock that is closer to `witness` wins.
         """
         clocks = sorted((own, *others))
-        # Choose the median. An even number of clocks has two, and the one nearer to the earlier choice wins.
+        # Choose the median. An even number of clocks has two medians, and the median nearer to the earlier choice wins.
         low_median = clocks[(len(clocks) - 1) // 2]
         high_median = clocks[len(clocks) // 2]
         tie_breaker = next(base for base in (self._held, witness, own) if base is not None)
         wanted = min(low_median, high_median, key=lambda base: abs(base - tie_breaker))
-        if abs(wanted - own) <= limits.CLOCK_OFF_MS:
+        if _agree(wanted, own):
             wanted = own
-        self._is_by_majority = len(clocks) > 2 and high_median - low_median <= limits.CLOCK_OFF_MS
-        if self._held is None or self._is_by_majority or abs(wanted - self._held) <= limits.CLOCK_OFF_MS:
-            self._held = wanted
-            self._set_to = None
-        elif self._set_to is None or abs(wanted - self._set_to.base_ms) > limits.CLOCK_OFF_MS:
+        self._is_by_majority = len(clocks) > 2 and _agree(high_median, low_median)
+        if self._held is None or self._is_by_majority or _agree(wanted, self._held):
+            return self._trust(wanted)
+        # The clock has jumped, and no majority confirms its new time. Keep the earlier choice until the jump settles.
+        if self._set_to is None or not _agree(wanted, self._set_to.base_ms):
             self._set_to = _Jump(base_ms=wanted, seen_ms=now_ms)
         elif now_ms - self._set_to.seen_ms >= SETTLING_MS:
-            self._held = wanted
-            self._set_to = None
+            return self._trust(wanted)
         return self._held
+
+    def _trust(self, base_ms: int) -> int:
+        self._held = base_ms
+        self._set_to = None
+        return base_ms
 
     def is_sure(self, now_ms: int) -> bool:
         """Return whether the chosen clock is reliable enough to be used for correcting timestamps.
@@ -133,8 +140,15 @@ class ConservativeBase:
         delay.
         """
         is_ahead = base_ms > self.base_ms + limits.CLOCK_OFF_MS
-        if is_ahead and self._ahead_since is None:
-            self._ahead_since = now_ms
-        if not is_ahead or now_ms - (self._ahead_since or 0) >= _SURE_AFTER_MS:
-            self.base_ms = base_ms
-            self._ahead_since = None
+        if is_ahead:
+            if self._ahead_since is None:
+                self._ahead_since = now_ms
+            if now_ms - self._ahead_since < _SURE_AFTER_MS:
+                return
+        self.base_ms = base_ms
+        self._ahead_since = None
+
+
+def _agree(base_ms: int, other_base_ms: int) -> bool:
+    """Return whether two clocks are close enough to count as showing the same time."""
+    return abs(base_ms - other_base_ms) <= limits.CLOCK_OFF_MS

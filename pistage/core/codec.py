@@ -71,9 +71,11 @@ def _readable(kind: Any) -> Any:
     If `kind` is the base class of a tagged union, the result is the union of its subclasses, so that the tag can select
     a subclass. Any other type is returned unchanged.
     """
-    # Only a class that has a tag has the attribute `kind`, so a base class lacks it.
+    # A subclass of `Tagged` that declares a tag stores that tag in an attribute named "kind". A base class has no tag.
     is_union_base = isinstance(kind, type(Tagged)) and not hasattr(kind, "kind")
-    return reduce(or_, kind.__subclasses__()) if is_union_base else kind
+    if is_union_base:
+        return reduce(or_, kind.__subclasses__())  # First | Second | …
+    return kind
 
 
 def _as_builtin(value: object) -> object:

@@ -22,9 +22,11 @@ from pistage.value import Frozen, Tagged
 class PutForge(Tagged, tag="put_forge", since=4):
     """Create or update a Git provider.
 
-    If `sealed` is None, its stored credentials are unchanged. The result contains `is_new`. With `is_move`, a new URL
-    leads to the same server, so the provider's repositories and its users' accounts follow it. `keeps_logins` says
-    that people still log in at the former URL through the masters' `sso` setting.
+    If `sealed` is None, its stored credentials are unchanged. The result contains `is_new`.
+
+    `is_move` means that the same server has a new URL. The provider's repositories and its users' linked accounts then
+    move to that URL. With `keeps_logins`, the accounts also stay linked to the former URL, because the masters' single
+    sign-on setting still names that URL.
     """
 
     at: int = 0
@@ -63,7 +65,7 @@ class NoteTokenExpiry(Tagged, tag="note_token_expiry", since=7):
 
 
 class NotePublicUrl(Tagged, tag="note_public_url", since=8):
-    """Record the masters' address that a Git provider was given, unless one is recorded already."""
+    """Record the URL at which a Git provider was told to reach the masters, unless a URL is recorded already."""
 
     at: int = 0
     project: str
@@ -72,7 +74,7 @@ class NotePublicUrl(Tagged, tag="note_public_url", since=8):
 
 
 class NoteWebhook(Tagged, tag="note_webhook", since=8):
-    """Record the state of a repository's webhook, or without `repository_id` of all webhooks of the provider."""
+    """Record the state of a repository's webhook. If `repository_id` is "", record it for all webhooks of `forge`."""
 
     at: int = 0
     project: str
@@ -229,9 +231,10 @@ class RecordStatus(Tagged, tag="record_status", since=4):
 
 
 class RecordComment(Tagged, tag="record_comment", since=6):
-    """Record the result of trying to post the comment of the pull request `ref`. `problem` is the error, or "".
+    """Record the result of trying to post Pistage's comment on the pull request `ref`. `problem` is the error, or "".
 
-    `is_final` ends the updates, unless the pull request has had a new commit or run since the log index `fence`.
+    `is_final` means that the comment needs no further update. It is ignored if the pull request has had a new commit
+    or run since the Raft log index `fence`.
     """
 
     at: int = 0
@@ -246,14 +249,15 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
     """Record the Git provider's id for a repository, to detect whether another repository takes over the URL.
 
     The first recorded id is never replaced. In the result, `standing` indicates whether the URL still leads to the
-    original repository. `forge_id` is the provider's id, or "" if refs are changing but the provider reports no id.
-    `path` is set if the repository with that id has a new path at the provider. The stored repository then takes that
-    path, unless the path has another owner.
-    `organization_id` is the provider's id of the organization that controls the repository, or "" if there is none.
-    None leaves it unchanged.
+    original repository.
 
-    `fence` identifies the version of the repository's record that the leader read. The command is rejected if the
-    record has changed since.
+    - `forge_id` is the provider's id, or "" if refs are changing but the provider reports no id.
+    - `path` is set if the repository was renamed at the provider. The stored repository then takes the new path, unless
+      that path has another owner.
+    - `organization_id` is the provider's id of the organization that controls the repository, or "" if there is none.
+      None leaves it unchanged.
+    - `fence` identifies the version of the repository's record that the leader read. The command is rejected if the
+      record has changed since.
     """
 
     at: int = 0
@@ -267,7 +271,8 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
 class NotePushes(Tagged, tag="note_pushes", since=5):
     """Record which accounts pushed to refs. This may arrive before or after the runs for those pushes are created.
 
-    Only leaders of 0.5.0 set `completes_run`, the id of a run whose merges count as known from then on.
+    `completes_run` is a legacy field that only leaders of version 0.5.0 set. It is the id of a run for which the
+    leader had finished reading the merges from the Git provider.
     """
 
     at: int = 0

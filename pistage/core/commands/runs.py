@@ -101,7 +101,7 @@ class RetryRun(Tagged, tag="retry_run"):
     - `hold_s` is how long a failed step is paused for debugging. It overrides the value in the original run's tasks.
     - `rolls_back` names an environment, and makes the new run a rollback of it. The original run must have deployed
       there.
-    - `reruns_failed` is set only by masters of 0.5.0, whose jobs with `split` could run only their failed files.
+    - `reruns_failed` is a legacy field. Masters of version 0.5.0 set it to rerun only the test files that had failed.
     - `warnings` tell the user that something newer exists than what the retry runs. Each replaces the original run's
       warnings with the same code.
     """
@@ -177,8 +177,8 @@ class Resolution(Frozen):
     - `constraints` holds the constraints on agent labels that the expressions produced.
     - `skip_reason` or `failure` is set instead if the task is to be skipped or to fail.
     - `legs` lists the matrix jobs to create, if the task is a matrix.
-    - `partitions` is set if the task has both `split` and `reuse`. It maps the digest of a list of files to the number
-      of the job that runs each of those files.
+    - `partitions` is set if the task has both `split` and `reuse`. It records how test files were divided among jobs.
+      A key is the digest of a list of files, and its value has, for each file, the number of the job that runs it.
     - `notes` are added to the run.
     """
 

@@ -35,7 +35,7 @@ class PutSchedules(Tagged, tag="put_schedules"):
     since: int
     project: str
     owner: str
-    definition: str
+    definition: str  # the pipeline's name
     schedules: tuple[NewSchedule, ...]
     source: str = ""
     action: str | None = None

@@ -76,7 +76,7 @@ class PutAfter(Tagged, tag="put_after"):
     id: str
     project: str
     owner: str
-    definition: str
+    definition: str  # the name of the pipeline to run
     rule: AfterRule
     source: str
     known_by: KnownBy = ()

@@ -272,7 +272,7 @@ class NotePushes(Tagged, tag="note_pushes", since=5):
     """Record which accounts pushed to refs. This may arrive before or after the runs for those pushes are created.
 
     `completes_run` is a legacy field that only leaders of version 0.5.0 set. It is the id of a run for which the
-    leader had finished reading the merges from the Git provider.
+    authors of all merged pull requests are now known.
     """
 
     at: int = 0

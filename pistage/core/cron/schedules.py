@@ -136,29 +136,32 @@ class Timer(Frozen, kw_only=False):
         The schedule's catch-up policy decides how many overdue times still run. Times up to `decided_until` were
         handled earlier and are left out.
         """
-        until = now - self.delay_ms
+        until = now - self.delay_ms  # a scheduled time is due only once its jitter delay has passed too
         first = next_after(self.cron, self.zone, decided_until)
         if first is None or first > until:
             return DueOccurrences()
         second = next_after(self.cron, self.zone, first)
-        is_alone = second is None or second > until  # the usual case
+        is_alone = second is None or second > until  # only one time is due, which is the usual case
         last = first if is_alone else last_between(self.cron, self.zone, first, until)
         assert last is not None, "the first is not the last"
+        fires = self._times_to_run(decided_until, until, last)
+        if fires and fires[0] == first:  # no time was missed
+            return DueOccurrences(fires=fires)
+        missed_until = fires[0] - 1 if fires else last  # all due times before the first that runs were missed
+        return DueOccurrences(self._missed(decided_until, missed_until), fires)
+
+    def _times_to_run(self, after: int, until: int, last: int) -> tuple[int, ...]:
+        """Apply the catch-up policy to the due times in (`after`, `until`], of which `last` is the latest."""
         limit, window_ms = self.schedule.catch_up_bounds
-        window_ms = max(window_ms, LATE_MS)
-        fires: tuple[int, ...]
+        window_start = until - max(window_ms, LATE_MS)
         match self.schedule.catch_up:
             case CatchUp.NONE:
-                fires = (last,) if last >= until - LATE_MS else ()
+                return (last,) if last >= until - LATE_MS else ()
             case CatchUp.LAST:
-                fires = (last,) if last >= until - window_ms else ()
+                return (last,) if last >= window_start else ()
             case CatchUp.ALL:
-                since = max(decided_until, until - window_ms - 1)
-                fires = self._latest(since, last, limit)
-        if fires and fires[0] == first:
-            return DueOccurrences(fires=fires)
-        missed_until = fires[0] - 1 if fires else last
-        return DueOccurrences(self._missed(decided_until, missed_until), fires)
+                since = max(after, window_start - 1)  # `since` is exclusive, but `window_start` itself still runs
+                return self._latest(since, last, limit)
 
     def _latest(self, after: int, last: int, limit: int) -> tuple[int, ...]:
         """Return the most recent times in (`after`, `last`] at which the schedule fires, oldest first and at most

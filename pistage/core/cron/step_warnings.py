@@ -39,24 +39,27 @@ def cron_step_warnings(cron: Cron) -> tuple[CronStepWarning, ...]:
     range, unless it equals the whole range.
     """
     parts = cron.text.upper().split()
-    if len(parts) == 5:
+    if len(parts) == 5:  # a classic expression has no field for seconds
         parts = ["0", *parts]
-    if len(parts) < len(_FIELDS):  # a macro
+    if len(parts) < len(_FIELDS):  # a macro, such as @daily
         return ()
     fields = (cron.seconds, cron.minutes, cron.hours, cron.days, cron.months, cron.weekdays)
     warnings = []
-    for place, (part, field, (name, size, larger)) in enumerate(zip(parts, fields, _FIELDS, strict=False)):
-        found = re.fullmatch(r"(\*|[0-9A-Z]*)/([0-9]+)", part)
+    for place, field in enumerate(fields):
+        part = parts[place]
+        name, size, larger = _FIELDS[place]
+        found = re.fullmatch(r"(\*|[0-9A-Z]*)/([0-9]+)", part)  # START/STEP, such as `*/45` or `MON/4`
         if found is None:
             continue
         step = int(found[2])
-        if 2 * step <= size or step == size:
+        is_misleading = 2 * step > size and step != size
+        if not is_misleading:
             continue
         # Day names mean the same in every dialect, but day numbers do not.
         values = [_DAYS[value] if place == _WEEKDAY_PLACE else value for value in sorted(field.values)]
         fires = " and ".join(map(str, values)) + (" only" if len(values) == 1 else "")
         plain = [*parts[:place], ",".join(map(str, values)), *parts[place + 1 :]]
-        shown = " ".join(plain[1:] if cron.dialect is Dialect.CRON else plain)
+        shown = _expression_of(plain, cron.dialect)
         warnings.append(
             CronStepWarning(
                 f"the {name} field '{part}' means {fires}, not every {step} {_UNITS[place]}:"
@@ -91,9 +94,14 @@ def interval_hint(parts: Sequence[str], place: int, step: int, dialect: Dialect 
     crontabs = []
     for value, larger_values in larger_by_value.items():
         fields = [*parts[:place], str(value), _spaced_field(larger_values, larger_size), *parts[place + 2 :]]
-        crontabs.append(f"'{' '.join(fields[1:] if dialect is Dialect.CRON else fields)}'")
+        crontabs.append(f"'{_expression_of(fields, dialect)}'")
     schedules = "" if len(crontabs) == 1 else f"{len(crontabs)} schedules, "
     return f"for every {step} {_UNITS[place]} write {schedules}{' and '.join(crontabs)}"
+
+
+def _expression_of(fields: Sequence[str], dialect: Dialect) -> str:
+    """Join fields that start with the seconds into an expression. Classic cron has no seconds, so it omits them."""
+    return " ".join(fields[1:] if dialect is Dialect.CRON else fields)
 
 
 def _spaced_field(values: Sequence[int], size: int) -> str:

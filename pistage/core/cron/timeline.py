@@ -84,14 +84,16 @@ class Recurrence(Frozen, kw_only=False):
         local_day = self.local_date(time)
         if cron.is_wildcard or self.local_date(time - _SECOND_MS) == local_day:
             return local_day
-        # `time` is the first second of its date. Unless the expression matches the local time there, it fires in place
-        # of a local time that the clock change has skipped, and belongs to the date of that one.
+        # `time` is the first second of its date, so a clock change may have moved it there. For example, if the clocks
+        # jump from Saturday 23:00 to Sunday 00:00, a run for Saturday 23:30 fires on Sunday but belongs to Saturday.
         zone = zone_named(self.timezone)
         time_s = time // 1000
         local_s = latest_local_time(zone, time_s)  # a local time is in wall-clock seconds since `days.FIRST_DAY`
-        if at_or_after(cron, local_s) == local_s:
+        matches_local_time = at_or_after(cron, local_s) == local_s
+        if matches_local_time:
             return local_day
-        skipped_s = at_or_after(cron, latest_local_time(zone, time_s - 1) + 1)
+        first_skipped_s = latest_local_time(zone, time_s - 1) + 1  # the first local time that the clocks jumped over
+        skipped_s = at_or_after(cron, first_skipped_s)
         return local_day if skipped_s is None else days.FIRST_DAY + timedelta(seconds=skipped_s)
 
     def bounds(self, first: date, last: date) -> tuple[int, int]:
@@ -204,10 +206,7 @@ class Timeline:
             return period
         # The schedule changed after the last run, so the new expression's earlier times were never due. Extend this
         # run's period back over them, unless the old expression missed a date.
-        _, midnight_after_left = left.recurrence.bounds(left.day, left.day)
-        following = left.recurrence.next_time(midnight_after_left - 1)
-        is_seamless = following == END or left.recurrence.date_of(following) >= day
-        return replace(period, since=left.nominal) if is_seamless else period
+        return period if _has_missed_date(left, before=day) else replace(period, since=left.nominal)
 
     def add(self, period: Period) -> None:
         """Add `period`, the time interval of a run that is about to be created, to the schedule's history.
@@ -233,8 +232,7 @@ class Timeline:
             left, right = self._neighbors(index)
             # Look at the stored period `right`, and then at the time without runs before it. Either may be None.
             for one in filter(None, (right, self._uncovered(left, right, after, until))):
-                if found and found[-1].since == one.nominal and found[-1].state == one.state:
-                    # `one` ends where the interval found last starts, so merge the two.
+                if found and _can_merge(one, found[-1]):
                     found[-1] = replace(one, nominal=found[-1].nominal)
                 elif one.state not in _SETTLED and one.nominal <= until:
                     if len(found) == count:
@@ -289,7 +287,8 @@ class Timeline:
         """Yield a period for each end and date in `ends`. They follow each other without holes from `since` on."""
         for nominal, day in ends:
             if nominal > since:
-                # The period may have had a run whose result was deleted. `max` handles a `since` of `BEGINNING`.
+                # The period may have had a run whose result was deleted. `_forgotten_until` is 0 if nothing was
+                # deleted, so `max` keeps that from counting as later than a `since` of `BEGINNING` (-1).
                 is_unknown = self._forgotten_until > max(since, 0)
                 yield Period(
                     since, nominal, day, self.recurrence, TimeState.UNKNOWN if is_unknown else TimeState.MISSING
@@ -335,21 +334,8 @@ class Timeline:
         Return the end and the date of each new period, and the instant up to which the cron expression applies
         normally.
         """
-        stop = right.since
         local_day = self.recurrence.local_date(right.since)
-        tail: list[_PeriodEnd] = []
-        # Examine the dates around the start of `right`, and at most two days into it.
-        first_day = min(local_day, right.day)
-        last_day = max(local_day, min(right.day - _DAY, local_day + 2 * _DAY))
-        for day in _dates(first_day, last_day):
-            time = self._daily_time(day)
-            if time is None:
-                continue
-            if day >= right.day and _is_daily(right):
-                stop = min(stop, time - 1)  # `right` covers this date, so drop its time
-            elif time > right.since and day < _first_date(right) and (left is None or day > left.day):
-                # No stored period has this date, but its time lies within `right`. `_ending_at` moves the time back.
-                tail.append(_PeriodEnd(time, day))
+        tail, stop = self._conflicts_with_right(left, right, local_day)
         # Move the preceding period into the tail too, because it may have to be stretched up to `right`.
         last = self.recurrence.last_time(start, stop)
         if last > start:
@@ -362,6 +348,29 @@ class Timeline:
         if not tail or (tail[-1].nominal < right.since and tail[-1].day < rest_day):
             tail.append(_PeriodEnd(right.since, max(rest_day, left.day) if left else rest_day))
         return _ending_at(tail, right.since), stop
+
+    def _conflicts_with_right(
+        self, left: Period | None, right: Period, local_day: date
+    ) -> tuple[list[_PeriodEnd], int]:
+        """Find the daily times that conflict with the stored period `right`, which starts on `local_day`.
+
+        Return two results. The first lists the dates that no stored period has, but whose times lie within `right`. The
+        caller moves those times back. The second is the instant up to which the cron expression applies normally.
+        """
+        stop = right.since
+        displaced: list[_PeriodEnd] = []
+        # Examine the dates around the start of `right`, and at most two days into it.
+        first_day = min(local_day, right.day)
+        last_day = max(local_day, min(right.day - _DAY, local_day + 2 * _DAY))
+        for day in _dates(first_day, last_day):
+            time = self._daily_time(day)
+            if time is None:
+                continue
+            if day >= right.day and _is_daily(right):
+                stop = min(stop, time - 1)  # `right` covers this date, so drop its time
+            elif time > right.since and _is_date_between(day, left, right):
+                displaced.append(_PeriodEnd(time, day))
+        return displaced, stop
 
     def _daily_time(self, day: date) -> int | None:
         return None if self._is_once else _only_time(self.recurrence, day)
@@ -385,6 +394,22 @@ def inferred_period(nominal: int, recurrence: Recurrence, earlier: Sequence[Peri
         if earlier and since - previous_end <= min(_HOUR_MS, (nominal - since) // 2):
             since = previous_end
     return Period(max(since, previous_end), nominal, recurrence.date_of(nominal), recurrence)
+
+
+def _has_missed_date(left: Period, *, before: date) -> bool:
+    """Return whether the cron expression of `left` fires on a date after that of `left` and earlier than `before`."""
+    _, midnight_after_left = left.recurrence.bounds(left.day, left.day)
+    following = left.recurrence.next_time(midnight_after_left - 1)  # the first time at or after that midnight
+    return following != END and left.recurrence.date_of(following) < before
+
+
+def _can_merge(earlier: Period, later: Period) -> bool:
+    return later.since == earlier.nominal and later.state == earlier.state
+
+
+def _is_date_between(day: date, left: Period | None, right: Period) -> bool:
+    """Return whether `day` comes after the date of `left`, and before all the dates that `right` covers."""
+    return day < _first_date(right) and (left is None or day > left.day)
 
 
 def _ending_at(tail: Sequence[_PeriodEnd], limit: int) -> list[_PeriodEnd]:

@@ -48,7 +48,8 @@ def first_instant_at(zone: ZoneInfo, local_s: int) -> int:
     shown = datetime(1970, 1, 1, tzinfo=zone) + timedelta(seconds=local_s)
     # Near a clock change, fold=0 gives the UTC offset before it and fold=1 the one after it. Elsewhere both are equal.
     before, after = _utc_offset_s(shown), _utc_offset_s(shown.replace(fold=1))
-    if before >= after:  # the local time is not skipped
+    is_skipped = before < after  # the clocks jumped forward over this local time
+    if not is_skipped:
         return local_s - before
     change = change_between(zone, local_s - after, local_s - before)
     return local_s - before if change is None else change
@@ -62,8 +63,12 @@ def latest_local_time(zone: ZoneInfo, at_s: int) -> int:
         return at_s + offset
     # The clock was set back and is repeating local times. It showed its latest time one second before that change.
     before = _utc_offset_s(now.replace(fold=0))
-    change = change_between(zone, at_s - (before - offset), at_s)
-    return at_s + offset if change is None else change - 1 + before
+    set_back_s = before - offset
+    change = change_between(zone, at_s - set_back_s, at_s)
+    if change is None:
+        return at_s + offset
+    last_instant_before_change = change - 1
+    return last_instant_before_change + before
 
 
 def change_between(zone: ZoneInfo, from_s: int, until_s: int) -> int | None:

@@ -272,25 +272,9 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     - A warning becomes a slip if the value contains commands, which would silently not run.
     - A top-level key that contains events is always a slip.
     """
-    reporters = {"error": report.error, "slip": report.slip, "warning": report.warn}
     found = unknown_keys_in(node, level)
     for key in found[: limits.FINDINGS_MAX]:
-        value = node.entries[key]
-        explanation = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
-        # Ignoring a key with a null value changes nothing, unless the value is part of the key, as in `{run:make}`.
-        is_harmless = explanation.severity == "slip" and node.get(key) is None and not explanation.holds_value
-        severity = "warning" if is_harmless else explanation.severity
-        unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
-        work = find_work(report, node.keys[key], value) if severity == "warning" else None
-        if work:
-            hint = "correct its indentation or its name; to keep it as a note, start its name with 'x-'"
-            message = f"{unrecognized}, but contains '{work.text}' on line {work.line}"
-            report.slip(node.keys[key], explanation.code, message, hint)
-        elif has_events(key, value) and level.what == "a pipeline file":
-            hint = "events belong in the top-level 'on', as in on: {push: main}"
-            report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)
-        else:
-            reporters[severity](node.keys[key], explanation.code, explanation.message, explanation.hint)
+        _report_unknown_key(report, node, key, level)
     if len(found) > limits.FINDINGS_MAX:  # the remaining keys are unchecked and might contain commands
         message = f"{level.what} has more than {limits.FINDINGS_MAX} unknown keys"
         report.slip(node, "unknown-key", message, "start the names of custom keys with 'x-'", effect="")
@@ -324,6 +308,27 @@ def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterab
         entries[name] = item
         keys[name] = node.keys[key]
     return MapNode(entries=entries, keys=keys, line=node.line, column=node.column, path=node.path)
+
+
+def _report_unknown_key(report: DocumentReport, node: MapNode, key: str, level: Level) -> None:
+    """Report one unknown key of the mapping `node`, with the severity that `check_keys` describes."""
+    value = node.entries[key]
+    explanation = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
+    # Ignoring a key with a null value changes nothing, unless the value is part of the key, as in `{run:make}`.
+    is_harmless = explanation.severity == "slip" and node.get(key) is None and not explanation.holds_value
+    severity = "warning" if is_harmless else explanation.severity
+    unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
+    work = find_work(report, node.keys[key], value) if severity == "warning" else None
+    if work:
+        hint = "correct its indentation or its name; to keep it as a note, start its name with 'x-'"
+        message = f"{unrecognized}, but contains '{work.text}' on line {work.line}"
+        report.slip(node.keys[key], explanation.code, message, hint)
+    elif has_events(key, value) and level.what == "a pipeline file":
+        hint = "events belong in the top-level 'on', as in on: {push: main}"
+        report.slip(node.keys[key], MISPLACED_EVENT, unrecognized, hint)
+    else:
+        reporters = {"error": report.error, "slip": report.slip, "warning": report.warn}
+        reporters[severity](node.keys[key], explanation.code, explanation.message, explanation.hint)
 
 
 def _is_unknown(node: Node) -> bool:

@@ -153,9 +153,7 @@ class ShellReader:
             return QuotingContext()  # the rules are uncertain here, so every metacharacter counts as code
 
         unquoted = _unquoted_syntax(self._command)
-        is_nested_in_expansion = len(self._open) > 1 and self._open[-2].token == "${"
-        follows_dollar = self._script.endswith("$", 0, offset)
-        if opener == "$'" or is_nested_in_expansion or follows_dollar:  # quotes have other rules in these places
+        if self._has_unusual_quoting(offset):
             return QuotingContext(unquoted, unquoted)
         if opener in _SYNTAX_IN_QUOTES:
             syntax = SYNTAX if _TAKES_PROGRAM.search(self._command) else _SYNTAX_IN_QUOTES[opener]
@@ -178,6 +176,16 @@ class ShellReader:
         """Return the innermost open quote or bracket, or "" if there is none."""
         return self._open[-1].token if self._open else ""
 
+    def _has_unusual_quoting(self, offset: int) -> bool:
+        """Return whether `offset` is in a place where the usual rules for quotes do not hold.
+
+        These places are `$'VALUE'`, quotes or brackets directly inside an expansion as in `${name:-"VALUE"}`, and the
+        position right after a `$`.
+        """
+        is_nested_in_expansion = len(self._open) > 1 and self._open[-2].token == "${"
+        follows_dollar = self._script.endswith("$", 0, offset)
+        return self._opener() == "$'" or is_nested_in_expansion or follows_dollar
+
     def _is_evaluated(self) -> bool:
         """Return whether the current command, or one around it, runs the current word as code."""
         outer_commands = [opening.command_before for opening in self._open[-_OUTER_COMMANDS_MAX:]]
@@ -195,7 +203,10 @@ class ShellReader:
         return any(opening.token == "((" for opening in self._open[-_ARITHMETIC_DEPTH_MAX:])
 
     def _inner_command(self, offset: int, *, is_skipped: bool) -> str:
-        """Return the command that a second shell has read at `offset`, such as `make ` in `sh -c 'cd a; make `."""
+        """Return the start of the command that a second shell would be reading at `offset`.
+
+        For example, at VALUE in `sh -c 'cd a; make VALUE'`, the result is " make ".
+        """
         if is_skipped or self._opener() in _SYNTAX_IN_QUOTES:
             start = self._open[-1].offset if self._open else 0
             code = self._script[start:offset][-_COMMAND_CHARS_MAX:]
@@ -223,9 +234,7 @@ class ShellReader:
             self._command += token  # an ordinary word, as in `echo case`
         elif token == _CLOSER_OF.get(opener):
             self._close()
-        elif token in {"$[", "\\'"} or (token == "'" and opener == "${"):
-            # The token is the start of $[…], a \' inside $'…', or a ' inside ${…}. Shells disagree on where these end,
-            # so the rest of the script counts as code.
+        elif _is_ambiguous(token, opener):  # the rest of the script counts as code
             self._skip_rest()
             self._skipped_code = True
         elif token in _CLOSER_OF:  # its keys are the opening quotes and brackets
@@ -281,7 +290,7 @@ class ShellReader:
     def _skip_here_documents(self) -> None:
         self._expanded.clear()
         for document in self._here_documents:
-            if self._at > len(self._script):  # the previous one never ends
+            if self._at > len(self._script):  # `_skip_rest` was called, because the previous document never ends
                 break
             start = self._at
             self._skip_past(document.end_pattern)
@@ -318,6 +327,14 @@ def _here_document(found: re.Match[str]) -> _HereDocument:
     indentation = "\t*" if found["tabs"] else ""
     is_quoted = any(quote in found[0] for quote in "'\"\\")
     return _HereDocument(f"^{indentation}{re.escape(found['end'])}$", is_expanded=not is_quoted)
+
+
+def _is_ambiguous(token: str, opener: str) -> bool:
+    """Return whether shells disagree on where the construct with this token ends."""
+    starts_old_arithmetic = token == "$["
+    is_escaped_quote = token == "\\'"  # this token occurs only inside $'…'
+    is_quote_in_expansion = token == "'" and opener == "${"
+    return starts_old_arithmetic or is_escaped_quote or is_quote_in_expansion
 
 
 def _unquoted_syntax(command: str) -> re.Pattern[str]:

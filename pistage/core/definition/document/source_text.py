@@ -38,7 +38,7 @@ class SourceText:
         return self._line_of(key).lstrip(" ").startswith(key.text)
 
     def is_block(self, node: ScalarNode) -> bool:
-        """Check whether a value is a block scalar."""
+        """Check whether a value is a block scalar, which starts with `|` or `>`. A node's column counts from 1."""
         return self._line_of(node).startswith(("|", ">"), node.column - 1)
 
     def count_uses(self, node: Node) -> int:

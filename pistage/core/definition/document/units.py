@@ -73,12 +73,14 @@ def constraint_of(text: str) -> Constraint | None:
     """
     text = text.strip()
     if found := _SET.fullmatch(text):
-        values = tuple(part.strip() for part in found[3].split(","))
+        label, negation, listed = found.groups()
+        values = tuple(part.strip() for part in listed.split(","))
         if not all(re.fullmatch(_LABEL_VALUE, value) for value in values):
             return None
-        return Constraint(key=found[1], operator="not_in" if found[2] else "in", values=values)
+        return Constraint(key=label, operator="not_in" if negation else "in", values=values)
     if found := _EQUAL.fullmatch(text):
-        return Constraint(key=found[1], operator="not_in" if found[2] == "!=" else "in", values=(found[3],))
+        label, comparison, value = found.groups()
+        return Constraint(key=label, operator="not_in" if comparison == "!=" else "in", values=(value,))
     if found := _ABSENT.fullmatch(text):
         return Constraint(key=found[1], operator="absent")
     return Constraint(key=text, operator="present") if re.fullmatch(_LABEL, text) else None

@@ -6,6 +6,10 @@ or in a way that its author did not intend.
 A "level" is a kind of mapping, such as a file, a task or a step. `homes` tells for each known key at which levels it
 belongs. A "note" is a key that the author probably wrote as documentation, so it gets only a warning. The tables of
 advice are at the end of this module.
+
+There are two dialects: YAML files with `tasks`, and "pipeline JSON", which has other names for some keys.
+`level.is_pipeline` is true for the levels of pipeline JSON. `level.has_work` is true for files, tasks and steps, which
+can contain commands, and false for smaller mappings such as `retry`.
 """
 
 from __future__ import annotations
@@ -67,9 +71,7 @@ def explain_unknown_key(
     if key.lower() in level.keys:  # only its case is wrong
         return _misspelt_key(key, level, value, homes)
     advice = _advice_for(key, level, value)
-    # `task` is another tool's word for `dep`. At a level that accepts `tasks` but not `dep`, a typo is more likely.
-    is_plural_valid = f"{key}s" in level.keys
-    if advice is not None and (advice.called in level.keys or not is_plural_valid):
+    if advice is not None and not _lacks_plural_s(key, advice, level):
         if advice.called == "dep" and (hint := hint_for_action(value)):
             return UnknownKey("unknown-key", f"'{shortened(value)}' is a GitHub action", hint, called="dep")
         if advice.called == "when" and (hint := hint_for_condition(value)):
@@ -83,6 +85,14 @@ def misspelt_run(keys: Iterable[str]) -> str | None:
     return next((key for key in keys if closest_match(key, ("run",))), None)
 
 
+def _lacks_plural_s(key: str, advice: _Advice, level: Level) -> bool:
+    """Return whether another tool's key is more likely a valid key of `level` without its final "s".
+
+    For example, `task` is another tool's word for `dep`. At a level that accepts `tasks` but not `dep`, it is a typo.
+    """
+    return f"{key}s" in level.keys and advice.called not in level.keys
+
+
 def _misplaced_key(key: str, home: KeyHome, level: Level, value: str) -> UnknownKey:
     """Return the diagnostic for a known key that is read only at the levels that `home` names."""
     # A mapping without commands, such as `retry`, may have its own advice for the key.
@@ -94,16 +104,17 @@ def _misplaced_key(key: str, home: KeyHome, level: Level, value: str) -> Unknown
         hint = f"move it there to run after other runs; to order tasks, use '{order}'"
     else:
         hint = "move it there"
-
-    severity: Literal["error", "slip", "warning"]
-    if key == "docker":  # releases that did not know the key have accepted and stored such files
-        severity = "slip" if level.has_work else "warning"
-    elif key == "wait":
-        severity = _severity_near(key, value)
-    else:
-        severity = "warning" if home.is_minor else "error"
     message = f"'{key}' has no effect in {level.what}: it belongs to {home.only}"
-    return UnknownKey("misplaced-key", message, hint, severity)
+    return UnknownKey("misplaced-key", message, hint, _severity_if_misplaced(key, home, level, value))
+
+
+def _severity_if_misplaced(key: str, home: KeyHome, level: Level, value: str) -> Literal["error", "slip", "warning"]:
+    if key == "docker":
+        # This is never an "error": releases without this key stored files that have it, and those must keep working.
+        return "slip" if level.has_work else "warning"
+    if key == "wait":
+        return _severity_near(key, value)
+    return "warning" if home.is_minor else "error"
 
 
 def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
@@ -119,7 +130,7 @@ def _advice_for(key: str, level: Level, value: str) -> _Advice | None:
     if for_any_value is None:
         return None
     for pattern, rows in _BY_VALUE.items():
-        applies_here = level.has_work or pattern == _OFF
+        applies_here = level.has_work or pattern == _OFF  # in a mapping such as `schedule`, only the value false counts
         if name in rows and applies_here and re.fullmatch(pattern, value):
             return replace(rows[name], hint=rows[name].hint.replace("<value>", shortened(value)))
     return for_any_value
@@ -169,9 +180,10 @@ def _misspelt_key(key: str, level: Level, value: str, homes: Mapping[str, KeyHom
 
 
 def _severity_near(known: str, value: str) -> Literal["slip", "warning"]:
-    """Return the severity for a key that resembles the key `known`: only a warning if it may be a note.
+    """Return the severity for a key that resembles the key `known`.
 
-    A key like `wait` whose value has `runs` is clearly meant to hold the task back, so it is no note.
+    It is only a warning if the key may be a note, as `built: 2024` is although it resembles `build`. But a key such as
+    `wiat: {runs: …}` is clearly meant as `wait`, because its value has `runs`.
     """
     is_guard = known == "wait" and _is_mapping_with("runs", value)
     return "warning" if known in _NEAR_NOTES and not is_guard else "slip"
@@ -196,8 +208,8 @@ def _key_of_another_level(key: str, level: Level, value: str, homes: Mapping[str
         return UnknownKey("misplaced-key", f"'{key}' has no effect in {level.what}", hint)
     if key == "publish" and level.has_work and _is_mapping_with("tags", value):
         return UnknownKey("misplaced-key", f"'publish' has no effect in {level.what}", "make it a step of its own")
-    # Suggest only these four keys for a near match. Words that resemble the others are often the author's own keys:
-    # `path`, `dept`, `step`.
+    # An exact match of any key in `WORK` or `GUARDS` counts, but a near match counts only for these four. Near matches
+    # of the others are often the author's own keys: `path` resembles `paths`, and `dept` resembles `dep`.
     near = key if key in WORK | GUARDS else closest_match(key, ("approve", "deploys", "retires", "needs"))
     if near:
         return UnknownKey("unknown-key", unrecognized, f"did you mean '{near}'? it belongs at another level")
@@ -245,10 +257,9 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
         advice = _advice_for_json(advice, level)
     called = advice.called
     hint = advice.hint
-    # The level at which Pistage's key belongs, or None if there is no such key.
-    where = level.what if called in level.keys else homes.get(called, KeyHome()).level
+    where = _level_of_equivalent(called, level, homes)
     code = "unknown-key"
-    if where is None or (level.is_pipeline and called not in level.keys):
+    if where is None:
         message = f"'{shortened(key)}' is not recognized in {level.what}"
     elif called == key and where == level.what:  # `tasks` in a single-step file
         message = f"'{key}' cannot be combined with a top-level command"
@@ -263,6 +274,15 @@ def _key_of_another_tool(key: str, advice: _Advice, level: Level, homes: Mapping
     # At the top level, these keys are often just the author's metadata rather than agent labels or files, so only warn.
     is_note = level.what == "a pipeline file" and _plain(key) in {"tags", "labels", "files", "reports"}
     return UnknownKey(code, message, hint, "warning" if is_note else "slip", called=called)
+
+
+def _level_of_equivalent(called: str, level: Level, homes: Mapping[str, KeyHome]) -> str | None:
+    """Return the level at which the author can write Pistage's key `called`, such as "a task", or None for nowhere."""
+    if called in level.keys:
+        return level.what
+    if level.is_pipeline:  # other levels are not suggested in pipeline JSON
+        return None
+    return homes.get(called, KeyHome()).level
 
 
 def _advice_for_json(advice: _Advice, level: Level) -> _Advice:

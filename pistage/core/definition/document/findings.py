@@ -19,8 +19,9 @@ from pistage.value import Frozen, asdict, replace
 PORTING_FINDINGS_MAX = 20 * limits.FINDINGS_MAX  # a file written for another tool has a diagnostic on nearly every line
 #: The codes of diagnostics about ignored keys.
 IGNORED_KEY_CODES = frozenset({"unknown-key", "misplaced-key", "misplaced-event"})
-#: The code of a diagnostic about a `${{ … }}` that gives a wrong string.
+#: The code of a diagnostic about GitHub's syntax `${{ … }}`, where it would not produce the intended string in Pistage.
 GITHUB_EXPRESSION = "github-expression"
+_NO_LINE = 0  # the `line` of a diagnostic about a value that was passed to a run, and is not in a file
 
 
 class Finding(Frozen):
@@ -48,15 +49,14 @@ class Finding(Frozen):
     def in_file(self, file: str) -> str:
         """Format the diagnostic as `FILE:LINE: message (hint)`, where `file` is the path of the root file."""
         origin = origin_of(self.action) or file
-        place = f"{origin}:{self.line}" if self.line else origin
+        place = origin if self.line == _NO_LINE else f"{origin}:{self.line}"
         text = f"{place}: {self.message}" + (f" ({self.hint})" if self.hint else "")
         is_origin_a_path = origin in {file, self.action}  # otherwise it is `action NAME`, so name the calling file too
         return text if is_origin_a_path else f"{file}: {text}"
 
     def __str__(self) -> str:
         inside = origin_of(self.action)
-        # Line 0 marks a value passed to a run.
-        position = f"line {self.line}, column {self.column}" if self.line else ""
+        position = "" if self.line == _NO_LINE else f"line {self.line}, column {self.column}"
         place = ", ".join(filter(None, (inside, position, self.path)))
         return f"{place}: {self.message}" if place else self.message
 
@@ -89,8 +89,8 @@ class LintReport:
 
     - `is_stored`: the server already stores the file, so probable mistakes are only warnings. An earlier version may
       have accepted them.
-    - `rejects_unknown_keys`: every ignored key, and every `${{ … }}` that gives a wrong string, counts as a probable
-      mistake, as in a strict project.
+    - `rejects_unknown_keys`: the warnings with `IGNORED_KEY_CODES` and `GITHUB_EXPRESSION` count as probable mistakes
+      too. This is set for strict projects.
     - `homes`: where each key is valid (file, task or step). If omitted, a misplaced key is reported as unknown.
     """
 
@@ -101,7 +101,8 @@ class LintReport:
         self.rejects_unknown_keys = rejects_unknown_keys
         self.sources: dict[str | None, SourceText] = {}  # keyed by `Finding.action`
         self.homes = homes or {}
-        self.mistyped: set[tuple[str | None, str]] = set()  # the action and path of each input value with another type
+        # The `action` and `path` of each input value whose type differs from the input's declared type.
+        self.mistyped: set[tuple[str | None, str]] = set()
         # Files of the commit called with `dep`. They are not actions, so probable mistakes in them are errors.
         self.files: set[str] = set()
         self.findings_max = limits.FINDINGS_MAX
@@ -134,8 +135,10 @@ class LintReport:
             self._errors += 1
             if self._errors >= self.findings_max:
                 raise StopError
-        elif len(self._findings) - self._errors < self.findings_max:
-            self._findings[finding] = None
+        else:
+            warnings_count = len(self._findings) - self._errors
+            if warnings_count < self.findings_max:
+                self._findings[finding] = None
 
     def sort(self) -> None:
         """Sort the diagnostics by line and column."""
@@ -190,7 +193,7 @@ class DocumentReport:
     def warn(self, at: SourcePosition, code: str, message: str, hint: str | None = None) -> None:
         """Report a warning: a problem in a pipeline file that does not prevent a run.
 
-        In a strict project, an ignored key and a `${{ … }}` that gives a wrong string are reported as errors.
+        In a strict project, warnings about an ignored key or about GitHub's `${{ … }}` are reported as errors.
         """
         is_strict = self.lint_report.rejects_unknown_keys and not self.forgives_slips
         if is_strict and code == GITHUB_EXPRESSION:

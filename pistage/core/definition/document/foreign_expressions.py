@@ -45,8 +45,11 @@ def _fact(expression: str, note: str = ".git is available to files in .pistage/"
     return f"({expression})" if " " in expression else expression, note
 
 
-#: Each row has a pattern for a name, its Pistage equivalent (or None), and a note. `\1` is the captured group with `-`
-#: and `.` replaced by `_`. `\0` is the first captured group, unchanged.
+#: Each row has a pattern for a name, its Pistage equivalent (or None), and a note for the user. The first matching row
+#: applies. `*_fact(…)` supplies the last two columns for a field of `.git`.
+#:
+#: In the last two columns, `\1` and `\2` are the captured groups, with `-` and `.` replaced by `_`. Unlike in `re`,
+#: `\0` is the first group, unchanged. For `needs.my-job.outputs.my-tag`, `\0` is `my-job` and `\2` is `my_tag`.
 _NAMES: Final[tuple[tuple[str, str | None, str], ...]] = (
     (
         r"(?:secrets\.GITHUB_TOKEN|github\.token)",
@@ -143,18 +146,16 @@ _CALLS: Final = (
 @memoized(512 * limits.KIB)
 def translated(expression: str) -> Translation:
     """Translate a GitHub Actions expression, given without its braces."""
-    source = expression[:_CHARS_MAX]
-    if "(" in source:
-        for call, same in _CALLS:
-            source = re.sub(call, same, source)
+    source = _without_calls(expression[:_CHARS_MAX])
     words: list[str | None] = []
-    notes: dict[str, None] = {}
+    notes: dict[str, None] = {}  # used as an ordered set
     for token in _TOKEN.findall(source):
         word, note = _word(token)
         words.append(word)
         if note:
             notes[note] = None
-    # GitHub writes a quote inside a string as `''`. After a space, `(` or `=`, that is an empty string instead.
+    # GitHub escapes a quote by doubling it, as in `'it''s'`, which is not translated. Two quotes after a space, `(` or
+    # `=` are only an empty string, as in `a == ''`.
     has_escaped_quote = re.search(r"[^\s(=]''", source) is not None
     is_translatable = bool(words) and None not in words and not has_escaped_quote
     if not is_translatable or len(expression) > _CHARS_MAX:
@@ -166,6 +167,14 @@ def hint_for_template(text: str) -> str | None:
     """Return a hint if a template or condition uses a variable of another tool, otherwise None."""
     expressions = re.findall(r"\{\{([^}]*)", text) or [text]
     return next((note for expression in expressions for note in translated(expression).notes), None)
+
+
+def _without_calls(source: str) -> str:
+    """Rewrite the function calls that `_CALLS` lists."""
+    if "(" in source:
+        for call, replacement in _CALLS:
+            source = re.sub(call, replacement, source)
+    return source
 
 
 def _word(token: str) -> tuple[str | None, str]:
@@ -191,6 +200,6 @@ def _filled(text: str, found: re.Match[str]) -> str:
 def _joined(words: list[str]) -> str:
     """Join the words of an expression with spaces, except on the inner side of a parenthesis."""
     text = ""
-    for before, word in pairwise(["(", *words]):
+    for before, word in pairwise(["(", *words]):  # the extra "(" keeps a space from preceding the first word
         text += word if before == "(" or word == ")" else f" {word}"
     return text

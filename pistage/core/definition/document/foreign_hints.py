@@ -43,9 +43,12 @@ def hint_for_action(name: str) -> str | None:
     if not re.fullmatch(r"(?:docker://\S+|\./\S*|[\w.-]+/[\w./-]+(?:@\S+)?)", name):
         return None
     known = next((hint for start, hint in _ACTIONS if name.startswith(start)), None)
-    if known is None and re.fullmatch(r"[\w./-]+", name) and not name.startswith("./"):
-        return None  # this could also be the name of a Pistage action
-    return known or "replace it with commands in 'run' or with a Pistage action; see pistage action ls"
+    if known is not None:
+        return known
+    may_be_pistage_action = re.fullmatch(r"[\w./-]+", name) and not name.startswith("./")  # such as `team/deploy`
+    if may_be_pistage_action:
+        return None
+    return "replace it with commands in 'run' or with a Pistage action; see pistage action ls"
 
 
 # --- steps ---------------------------------------------------------------------------------------------------
@@ -66,7 +69,7 @@ def hint_for_step(text: str) -> str:
 
 # --- conditions ----------------------------------------------------------------------------------------------
 
-#: Conditions of other tools and their Pistage equivalents. `manual` and `delayed` have none.
+#: Conditions of other tools, and the equivalent values of Pistage's `when`.
 _CONDITIONS: Final = {
     "on_success": When.SUCCESS,
     "succeeded": When.SUCCESS,
@@ -78,8 +81,6 @@ _CONDITIONS: Final = {
     "failed()": When.FAILURE,
     "always()": When.ALWAYS,
     "never": "false",
-    "manual": "",
-    "delayed": "",
 }
 
 
@@ -88,20 +89,23 @@ def hint_for_condition(text: str) -> str:
     word = text.strip().removeprefix("${{").removesuffix("}}").strip().lower()
     if word in {"!cancelled()", "success() || failure()"}:
         return "write 'when: always', which also runs after a cancellation"
-    equivalent = _CONDITIONS.get(word)
-    if equivalent is None:
-        return ""
     if word == "delayed":
         return "remove it, and delay the task: wait: 10m"
-    return f"write 'when: {equivalent}'" if equivalent else WAIT_FOR_APPROVAL  # only `manual` is left without one
+    if word == "manual":
+        return WAIT_FOR_APPROVAL
+    equivalent = _CONDITIONS.get(word)
+    return "" if equivalent is None else f"write 'when: {equivalent}'"
 
 
 # --- values of other tools -----------------------------------------------------------------------------------
 
 _FOR_OUTPUT: Final = 'write outputs: [version], and in a step: echo 1.2 >"$PISTAGE_OUTPUTS/version"'
 _FOR_EVENT: Final = "write a condition, such as when: .git.event == 'push' and .git.branch == 'main'"
-#: Each row has a pattern for a label, a key that another tool has in the value, and a hint. In the hint, `<value>` is
-#: that key's value, and `<name>` is the last word of the label.
+#: Mappings that other tools write where Pistage expects something else. For example, GitLab's `image: {name: alpine}`
+#: matches the row ("image", "name", …), and gets the hint "write image: alpine".
+#:
+#: Each row has a pattern for the label by which messages name the value, a key inside the mapping, and a hint. In the
+#: hint, `<value>` is that key's value, and `<name>` is the last word of the label, such as a variable's name.
 _MAPPINGS: Final = (
     ("the variable .*", "from_secret", "move it from 'env' to secrets: {<name>: <value>}"),
     ("image", "name", "write image: <value>"),

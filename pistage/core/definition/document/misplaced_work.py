@@ -1,8 +1,8 @@
 """Detection of indentation mistakes that move a command or a guard (`when`, `needs`, ...) to where it has no effect.
 
 The command or guard can end up under an unknown key, in a free-form mapping such as `env`, or in a multi-line string.
-The last two can contain anything, so there it is an error only if it has no other plausible meaning. For example, this
-defines a variable named `when`, and the step runs unconditionally:
+Free-form mappings and strings can contain anything, so a key in them is an error only if it has no other plausible
+meaning. For example, this defines a variable named `when`, and the step runs unconditionally:
 
     - run: ./deploy
       env:
@@ -98,10 +98,8 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
 
     `level` describes what `node` is, such as a step or a task, and which keys it may have.
     """
-    last = next(reversed(node.entries), "")
-    if level.what == "a step" and last in level.keys and _is_blank(node.entries[last]):
-        hint = "remove it; if it is the name of a task, indent it less"
-        report.warn(node.keys[last], _NESTED, f"'{last}' at the end of a step has no value", hint)
+    if level.what == "a step":
+        _check_last_key_of_step(report, node, level)
     for key, value in node.entries.items():
         if key not in level.keys:
             continue
@@ -117,6 +115,14 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
             if not is_for_action:
                 for names in _mappings_of_names(key, value):
                     _check_names(report, key, names, level)
+
+
+def _check_last_key_of_step(report: DocumentReport, step: MapNode, level: Level) -> None:
+    """Warn if a step ends with a key that has no value. A key such as `build:` may be the name of the next task."""
+    last = next(reversed(step.entries), "")
+    if last in level.keys and _is_blank(step.entries[last]):
+        hint = "remove it; if it is the name of a task, indent it less"
+        report.warn(step.keys[last], _NESTED, f"'{last}' at the end of a step has no value", hint)
 
 
 def _mappings_of_names(key: str, value: MapNode) -> list[MapNode]:
@@ -135,21 +141,27 @@ def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Lev
     For example, a `when` under `env` defines a variable instead of a condition. A key is reported only if it starts its
     own line and follows another entry of the mapping.
     """
-    source = report.source
     for name, value in list(names.entries.items())[1:]:
         key = names.keys[name]
         is_task = parent in {"with", "settings"} and find_work(report, key, value) is not None
         is_pipeline_key = name in level.keys or name in GUARDS or name in {"run", "dep"}
-        if source is None or not (is_task or is_pipeline_key):
-            continue
-        # The name is intended if it is quoted or inline, or if the file uses it as a variable or parameter.
-        if not source.starts_line(key) or name.lower() in source.references:
+        is_suspect = (is_task or is_pipeline_key) and _may_be_misindented(report, name, key)
+        if not is_suspect:
             continue
         if name == "on" and _names_event(value) and level.what == "a pipeline file":
             _report_nested(report, key, parent, is_error=True, code=MISPLACED_EVENT)
         elif is_task or name in _SIGNIFICANT or parent in {"env", "environment", "secrets"}:
             loses_guard = parent != "settings" and is_guard(report, name, value)
             _report_nested(report, key, parent, is_error=loses_guard)
+
+
+def _may_be_misindented(report: DocumentReport, name: str, key: ScalarNode) -> bool:
+    """Return whether a key of a free-form mapping may be there by accident.
+
+    The key is intended if it is quoted or inline, or if the file uses its name as a variable or parameter.
+    """
+    source = report.source
+    return source is not None and source.starts_line(key) and name.lower() not in source.references
 
 
 def _report_nested(
@@ -186,15 +198,21 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
     if suspect is None:
         return
     line_index, name = suspect
-    line_start = offsets[line_index]
-    # The script is not rendered yet, so the scanner can take a `#` in a template for a comment, and miss a quote.
-    is_scan_reliable = not _has_hash_in_template(value.text[:line_start])
-    is_command = is_scan_reliable and shell.starts_command(line_start)
+    is_command = _certainly_starts_command(value.text, offsets[line_index], shell)
     loses_guard_or_work = trailing_key is not None and name in GUARDS | WORK
     is_error = key == "run" and loses_guard_or_work and is_command
     note = partial(report.slip, effect="") if is_error else report.warn
     place = SourcePosition(line=value.line + 1 + line_index, path=value.path)  # the text starts below the `|` or `>`
     note(place, _NESTED, f"'{name}:' is a line of the text of '{key}', not a key", "indent it less")
+
+
+def _certainly_starts_command(script: str, offset: int, shell: ShellReader) -> bool:
+    """Return whether the shell would run the line at `offset` as a command, and not read it as part of a string."""
+    # The script's templates are not rendered yet. If one contains a `#`, `shell` may take the rest of that line for a
+    # comment and miss a quote in it, so its answer is unreliable.
+    if _has_hash_in_template(script[:offset]):
+        return False
+    return shell.starts_command(offset)
 
 
 def _has_hash_in_template(text: str) -> bool:
@@ -241,7 +259,7 @@ def _check_items(report: DocumentReport, key: str, value: Node) -> None:
     for item in items:
         if isinstance(item, ScalarNode) and len(item.rows) > 1:
             message = f"{len(item.rows)} lines of '{key}' are read as one string: {shortened(item.text)}"
-            has_dash = any(row.startswith("- ") for row in item.rows[1:])
+            has_dash = any(row.startswith("- ") for row in item.rows[1:])  # a later line looks like an item of its own
             is_in_list = item is not value
             if has_dash and is_in_list:
                 report.slip(item, "joined-items", message, hint, effect="")

@@ -20,7 +20,10 @@ SCALARS: Final = ("string", "number", "boolean")
 
 
 def text(pattern: str = r"\S") -> Schema:
-    """Return the schema of a string that matches `pattern` or contains a template."""
+    """Return the schema of a string that matches `pattern` or contains a template.
+
+    The default pattern accepts any string that is not blank, which already includes templates.
+    """
     return {"type": "string", "pattern": pattern if pattern == r"\S" else f"{pattern}|{_TEMPLATE}"}
 
 
@@ -127,15 +130,19 @@ def any_of(*schemas: Schema) -> Schema:
     example, a string and an array become one schema with `"type": ["string", "array"]` and the keywords of both. That
     is equivalent only if every schema has a type, and no two share a type or a keyword.
     """
-    merged: Schema = {"type": []}
+    merged_types: list[str] = []
+    merged_keywords: Schema = {}
     for schema in schemas:
         types = [schema["type"]] if isinstance(schema.get("type"), str) else schema.get("type", [])
-        rest = {key: value for key, value in schema.items() if key != "type"}
-        unavailable = {*merged["type"], *merged, "anyOf", "allOf"}  # used types and keywords, and unmergeable keywords
-        if not types or {*types, *rest} & unavailable:
+        keywords = {key: value for key, value in schema.items() if key != "type"}
+        shares_type = any(kind in merged_types for kind in types)
+        shares_keyword = any(keyword in merged_keywords for keyword in keywords)
+        is_compound = "anyOf" in keywords or "allOf" in keywords  # these would apply to the other schemas' types too
+        if not types or shares_type or shares_keyword or is_compound:
             return {"anyOf": list(schemas)}
-        merged = {"type": [*merged["type"], *types]} | {key: merged[key] for key in merged if key != "type"} | rest
-    return merged
+        merged_types += types
+        merged_keywords |= keywords
+    return {"type": merged_types, **merged_keywords}
 
 
 def refer(name: str) -> Schema:

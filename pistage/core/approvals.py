@@ -132,10 +132,12 @@ def refusal_of(
 
 def _hint_for_unmet_demand(who: Approver, terms: ApprovalTerms, *, has_people: bool) -> str:
     if not has_people:
-        return "the cluster has no users yet; add one with pistage user add NAME"
-    if who.is_named_in(terms.starters):
-        return _ASK_ANOTHER
-    return "ask one of them"
+        hint = "the cluster has no users yet; add one with pistage user add NAME"
+    elif who.is_named_in(terms.starters):
+        hint = _ASK_ANOTHER
+    else:
+        hint = "ask one of them"
+    return hint
 
 
 def _refusal_by_definition(who: Approver, terms: ApprovalTerms, *, has_demands: bool) -> PistageError | None:

@@ -34,7 +34,8 @@ from pistage.core.values.structures import INSIDE
 from pistage.value import Frozen, field, replace
 
 T = TypeVar("T")
-#: The name of each key that "reaches in", which means that it can change what a step's commands do, by its plan field.
+#: A key "reaches in" if it can change what a step's commands do. This maps the plan field of each such key to the key's
+#: name, for example `(Task, "has_docker")` to "docker".
 _REACHING_IN = {key.sets: key.name for key in KEYS if key.sets is not None and key.reaches_in}
 
 
@@ -130,9 +131,10 @@ class SharedSettings(Frozen):
 
     def with_variables(self, env: Mapping[str, str], secrets: Mapping[str, StepSecret]) -> SharedSettings:
         """Return a copy with additional variables and secrets, which replace those of the same name."""
-        return replace(
-            self, env={**without(self.env, secrets), **env}, secrets={**without(self.secrets, env), **secrets}
-        )
+        # Variables and secrets share one namespace, so a new secret also replaces a variable, and the reverse.
+        kept_env = without(self.env, secrets)
+        kept_secrets = without(self.secrets, env)
+        return replace(self, env={**kept_env, **env}, secrets={**kept_secrets, **secrets})
 
     def over(self, far: SharedSettings) -> SharedSettings:
         """Merge these settings with `far`, the inherited settings of the enclosing task or file.
@@ -142,10 +144,13 @@ class SharedSettings(Frozen):
         if far == _NONE:
             return self
         services = (*far.services, *_with_default_pull(self.services, far.pull))
+        # Variables and secrets share one namespace, so an inner secret also hides an outer variable, and the reverse.
+        inherited_env = without(far.env, self.secrets)
+        inherited_secrets = without(far.secrets, {**self.env, **self.secrets})
         return SharedSettings(
             fields={**far.fields, **self.fields},
-            env={**without(far.env, self.secrets), **self.env},
-            secrets={**without(far.secrets, {**self.env, **self.secrets}), **self.secrets},
+            env={**inherited_env, **self.env},
+            secrets={**inherited_secrets, **self.secrets},
             timeout_s=_first(self.timeout_s, far.timeout_s),
             workspace=_first(self.workspace, far.workspace),
             checkout=_first(self.checkout, far.checkout),
@@ -169,8 +174,8 @@ _NONE = SharedSettings()
 def without(variables: Mapping[str, T], nearer: Mapping[str, object]) -> dict[str, T]:
     """Return the inherited `variables` without the names that an inner level defines in `nearer`.
 
-    For example, a step's `env` overrides its task's. If the value of a removed variable has secrets nested inside, the
-    separate entries for those secrets are removed too.
+    For example, a step's `env` overrides its task's. A secret that is nested in a list or mapping has an entry of its
+    own, such as `PLUGIN_LOGINS/0/1`. That entry is removed together with its variable `PLUGIN_LOGINS`.
     """
     return {name: value for name, value in variables.items() if name.partition(INSIDE)[0] not in nearer}
 
@@ -187,8 +192,8 @@ def read_settings(node: MapNode, report: DocumentReport, keys: Iterable[KeySpec]
     """Read the settings named in `keys` from a rendered mapping, ignoring other keys."""
     if not node.entries:
         return _NONE
-    fields: dict[PlanField, Any] = {}
-    values: dict[str, Any] = {}
+    fields: dict[PlanField, Any] = {}  # the settings that are copied unchanged into the plan
+    values: dict[str, Any] = {}  # all other settings, by key name; each is popped below
     for key, value in read_keys(report, node, keys):
         if key.sets is None:
             values[key.name] = value

@@ -1,7 +1,10 @@
 """Porting hints for Dagu: the changes that turn a Dagu DAG into a pipeline file, as reported by `lint`.
 
 `_TOP` and `_STEP` have a rule for each of Dagu's keys that must change, at the top level and in a step. A rule reports
-the change, and returns the entries that replace the key in the ported draft (see `porting`).
+the change, and returns the entries that replace the key in a draft of the pipeline file. `lint` then checks that draft.
+
+`key.is_called(name, hint, value)` reports that the key is called `name` in Pistage. It returns `{name: value}`, or no
+entries if there is no `value`. `key.owner` is the mapping that contains the key.
 """
 
 from __future__ import annotations
@@ -35,19 +38,29 @@ def ported_dag(root: MapNode, report: DocumentReport) -> Node:
 
 
 def _steps(key: ForeignKey) -> Entries:
-    hint = "set an 'image' that has the programs and mount the files with 'volumes', or use an agent with runtime: host"
-    message = "in Dagu, steps use the host's programs and files; in Pistage they are isolated from the host"
-    key.report.warn(key.at, "no-image", message, hint)
+    """Port `steps`, which Dagu takes as a list or as a mapping by name. The draft has them all in one task, `main`."""
+    _warn_of_isolation(key)
     written = key.value.entries.values() if isinstance(key.value, MapNode) else items_of(key.value)
     steps = list_node(key.value, [ported_step(one, _STEP, key.report) for one in written])
     hint = "write tasks: {main: […]}, with the steps in it"
-    mappings = (one for one in written if isinstance(one, MapNode))
-    if any("depends" in step.entries or "output" in step.entries for step in mappings):
+    if any(_needs_separate_tasks(step) for step in written):
         hint = "write tasks: {NAME: {needs: …, run: …}}, with a task for each step; tasks share files through 'volumes'"
     return key.is_called("tasks", hint, map_node(key.value, {"main": steps}))
 
 
+def _warn_of_isolation(key: ForeignKey) -> None:
+    hint = "set an 'image' that has the programs and mount the files with 'volumes', or use an agent with runtime: host"
+    message = "in Dagu, steps use the host's programs and files; in Pistage they are isolated from the host"
+    key.report.warn(key.at, "no-image", message, hint)
+
+
+def _needs_separate_tasks(step: Node) -> bool:
+    """Return whether a step has dependencies or an output, which in Pistage connect tasks instead of steps."""
+    return isinstance(step, MapNode) and ("depends" in step.entries or "output" in step.entries)
+
+
 def _command(key: ForeignKey) -> Entries:
+    """Port `command`. Next to a `script`, it names the script's interpreter. Otherwise it is the step's command."""
     if "script" in key.owner.entries:
         return key.is_called("language", "write the language of the script: python, node, sh or bash")
     return key.is_called(
@@ -56,6 +69,7 @@ def _command(key: ForeignKey) -> Entries:
 
 
 def _script(key: ForeignKey) -> Entries:
+    """Port `script`. If it has an interpreter, from `command` or from a `#!` line, the user need not change it."""
     if "command" in key.owner.entries or key.text.startswith("#!"):
         return {}
     return key.is_called("run", "write run: … for shell commands", lines_of(key.value))
@@ -76,7 +90,8 @@ def _params(key: ForeignKey) -> Entries:
     """Port `params`, which Dagu takes as a list of mappings, or as strings such as "REGION=eu COUNT=2"."""
     names = [name for item in items_of(key.value) if isinstance(item, MapNode) for name in item.entries]
     names += [name for text in texts_of(key.value) for name in re.findall(r"(?:^|\s)([A-Za-z_]\w*)=", text)]
-    env = ", ".join(f"{name}: '{{{{ .{name} }}}}'" for name in names or ["NAME"])  # REGION: '{{ .REGION }}'
+    # Each parameter becomes a variable, as in REGION: '{{ .REGION }}'. Without parameters, NAME serves as an example.
+    env = ", ".join(f"{name}: '{{{{ .{name} }}}}'" for name in names or ["NAME"])
     return key.is_called(
         "with", f"write with: {{NAME: value}} and env: {{{env}}}; parameters are named, so there is no $1"
     )
@@ -92,9 +107,14 @@ def _output(key: ForeignKey) -> Entries:
 
 
 def _retry(key: ForeignKey) -> Entries:
+    """Port `retryPolicy`. Dagu's fixed interval becomes a backoff that does not grow.
+
+    For example, `{limit: 3, intervalSec: 5}` becomes `{limit: 3, backoff: {initial: 5s, factor: 1, max: 5s}}`.
+    """
     pause = text_at(key.value, "intervalSec") or text_at(key.value, "interval_sec")
     backoff = f", backoff: {{initial: {shortened(pause)}s, factor: 1, max: {shortened(pause)}s}}" if pause else ""
-    return key.is_called("retry", f"write retry: {{limit: {shortened(text_at(key.value, 'limit')) or 1}{backoff}}}")
+    limit = shortened(text_at(key.value, "limit")) or 1
+    return key.is_called("retry", f"write retry: {{limit: {limit}{backoff}}}")
 
 
 _PRECONDITIONS: Final = unsupported_key(

@@ -1,4 +1,8 @@
-"""Validation of supplied values against a pipeline's declared inputs, with type conversion and a list of all errors."""
+"""Validation of supplied values against a pipeline's declared inputs, with type conversion and a list of all errors.
+
+An input's "domain" is its type together with its constraints. A `label` names a value in messages, as in "the input
+'port'".
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from math import isfinite
 
 from pistage.core import limits
 from pistage.core.cron.days import parse_iso_date
-from pistage.core.definition.inputs.declaration import VERSION_PATTERN, InputDomain, Inputs, InputType
+from pistage.core.definition.inputs.declaration import VERSION_PATTERN, Input, InputDomain, Inputs, InputType
 from pistage.core.definition.templates.secret_values import SecretText
 from pistage.core.definition.templates.values import Boolean, Number, Value
 from pistage.core.values.nodes import describe_text, shortened
@@ -58,7 +62,7 @@ def check_inputs(
 
     The values come from JSON or a pipeline file. Invalid values never raise an exception: the result lists up to
     limits.FINDINGS_MAX errors instead. `pending` names the inputs that will get a value later, which do not count as
-    missing. `whose` is a phrase that is appended to an input's name in messages.
+    missing. `whose` is a phrase that is appended to an input's name in messages, such as " of the approval".
     """
     values: dict[str, Value] = {}
     faults: list[InputFault] = []
@@ -73,14 +77,10 @@ def check_inputs(
         label = f"the input '{shortened(name)}'{whose}"
         value = given.get(name)
         if value is not None:
-            converted, value_faults = convert_input_value(one.domain, value, label, (name,))
+            converted, value_faults = _check_supplied(one, value, label, (name,))
+            faults += value_faults
             if not value_faults:
-                # Conversion would lose the secret marker.
-                values[name] = value if isinstance(value, SecretText) else converted
-            elif one.is_secret or isinstance(value, SecretText):
-                faults += [_hidden(fault, one.domain, label) for fault in value_faults]
-            else:
-                faults += value_faults
+                values[name] = converted
         elif name in pending:
             continue
         elif one.default is not None:
@@ -90,12 +90,31 @@ def check_inputs(
             faults.append(InputFault((name,), MISSING, f"{label} is required", f"provide {what}"))
         if len(faults) >= limits.FINDINGS_MAX:
             break
+    faults += _undeclared_faults(declared, given, pending, whose)
+    return CheckedInputs(values, tuple(faults[: limits.FINDINGS_MAX]))
+
+
+def _check_supplied(declared: Input, value: object, label: str, at: At) -> tuple[Value, list[InputFault]]:
+    """Like `convert_input_value`, but keep a secret value marked as secret, and keep it out of the errors."""
+    converted, faults = convert_input_value(declared.domain, value, label, at)
+    if declared.is_secret or isinstance(value, SecretText):
+        faults = [_hidden(fault, declared.domain, label) for fault in faults]
+    if isinstance(value, SecretText):
+        return value, faults  # the converted value might no longer be a `SecretText`
+    return converted, faults
+
+
+def _undeclared_faults(
+    declared: Inputs, given: Mapping[str, object], pending: Collection[str], whose: str
+) -> list[InputFault]:
+    """Return an error for each name in `given` or `pending` that is not a declared input."""
     supplied = [name for name, value in given.items() if value is not None]
     supplied += pending
     undeclared = [name for name in dict.fromkeys(supplied) if name not in declared.entries]
-    for number, name in enumerate(undeclared[: limits.FINDINGS_MAX]):
-        faults.append(_unknown(name, declared, whose, suggests_name=number < _NEAR_MAX))
-    return CheckedInputs(values, tuple(faults[: limits.FINDINGS_MAX]))
+    return [
+        _unknown(name, declared, whose, suggests_name=number < _NEAR_MAX)
+        for number, name in enumerate(undeclared[: limits.FINDINGS_MAX])
+    ]
 
 
 def _hidden(fault: InputFault, domain: InputDomain, label: str) -> InputFault:
@@ -243,7 +262,8 @@ def _list_in(domain: InputDomain, value: object, label: str, at: At) -> tuple[Va
     faults = []
     most = limits.INPUT_ITEMS_MAX if domain.length_max is None else domain.length_max
     if not _is_between(len(items), domain.length_min, most):
-        shown_max = most if len(items) > most else domain.length_max  # the general limit is named only if exceeded
+        # If the input has no maximum of its own, mention `INPUT_ITEMS_MAX` only when the list exceeds it.
+        shown_max = most if len(items) > most else domain.length_max
         allowed = _span(domain.length_min, shown_max, "item")
         faults.append(InputFault(at, WRONG, f"{label} must have {allowed}, not {len(items)}", "add or remove items"))
     item_domain = domain.items or InputDomain()  # by default, any string

@@ -70,10 +70,10 @@ class Input(Frozen, not_compared="declared"):
     name: str
     domain: InputDomain = InputDomain()
     is_required: bool = False
-    is_required_if_manual: bool = False  # `default` is then only for other runs
+    is_required_if_manual: bool = False  # a person who starts a run must give a value; other runs use `default`
     is_secret: bool = False
     default: Value = None
-    of_schedule: str = ""  # the field of `.schedule` that provides the default
+    of_schedule: str = ""  # the field of `.schedule` that provides the default: "date" for `{{ .schedule.date }}`
     days_added: int = 0  # days added to the default from `.schedule`
     title: str = ""
     description: str = ""
@@ -94,7 +94,7 @@ class Inputs(Frozen):
     place: SourcePosition = field(default_factory=SourcePosition)
 
     def for_manual_run(self) -> Inputs:
-        """Return the inputs as a person who starts a run has to give them."""
+        """Return the inputs for a run that a person starts: each `is_required_if_manual` input becomes required."""
         asked = {
             name: replace(one, is_required=True, default=None, of_schedule="")
             for name, one in self.entries.items()

@@ -1,4 +1,8 @@
-"""Parser for the `inputs` key of a pipeline file, which also validates each input's default and options."""
+"""Parser for the `inputs` key of a pipeline file, which also validates each input's default and options.
+
+An input's "domain" is its type together with its constraints. A `label` is the path of a key for messages, such as
+`inputs.port`.
+"""
 
 from __future__ import annotations
 
@@ -111,8 +115,9 @@ def _bounds_schema(kind: InputType) -> Schema:
     type_names = [kind, *(other for other, same in SAME_TYPES.items() if same is kind)]
     keys_of_other_types = _ALL_KEYS - KEYS_OF_TYPES[kind]
     spellings_by_key = {key: spellings for spellings in INPUT_SPELLINGS for key in spellings}
+    # `is_kind` matches a declaration of this type. String is the default type, so its `type` may be null or missing.
     is_kind: Schema = {"properties": {"type": {"enum": [str(one) for one in type_names]}}}
-    if kind is InputType.STRING:  # the default type
+    if kind is InputType.STRING:
         is_kind["properties"]["type"]["enum"].append(None)
     else:
         is_kind["required"] = ["type"]
@@ -183,17 +188,22 @@ def inputs_field(
         unusable = check_names(scope, report, mapping)
     own_values = with_.entries if with_ else {}
     own_names = frozenset(name for name, item in own_values.items() if not is_null(item))
-    for name in mapping.entries:
-        if with_ is not None and name in with_.entries:
+    if with_ is not None:
+        _report_repeated_names(report, mapping, with_)
+    entries = {name: _input(report, name, mapping, what, has_time) for name in mapping.entries if name not in unusable}
+    is_sound = report.lint_report.errors_count == errors_before
+    return Inputs(entries=entries, own_names=own_names, is_sound=is_sound, place=mapping)
+
+
+def _report_repeated_names(report: DocumentReport, inputs: MapNode, with_: MapNode) -> None:
+    for name in inputs.entries:
+        if name in with_.entries:
             report.error(
                 with_.keys[name],
                 "repeated-name",
                 f"'{shortened(name)}' is both in 'inputs' and in 'with'",
                 f"keep the input, and move the value to its 'default': inputs.{shortened(name, 40)}.default",
             )
-    entries = {name: _input(report, name, mapping, what, has_time) for name in mapping.entries if name not in unusable}
-    is_sound = report.lint_report.errors_count == errors_before
-    return Inputs(entries=entries, own_names=own_names, is_sound=is_sound, place=mapping)
 
 
 def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_time: bool) -> Input:
@@ -217,19 +227,10 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
         default = _default(report, node.get("default"), domain, label)
     required = node.get("required")
     is_manual = has_time and isinstance(required, ScalarNode) and required.text == "manual"
-    is_required = not is_manual and boolean_field(report, required, f"{label}.required")
-    if is_required and node.get("default") is not None:
-        report.warn(
-            node.keys["required"],
-            "no-effect",
-            f"{label} is 'required', but its default makes it optional",
-            "remove one of them",
-        )
+    is_required = not is_manual and _read_required(report, node, label)
     if is_secret:
         default = _default_of_secret(report, node.get("default"), label)
-        if domain is not None and domain.type is not InputType.STRING:
-            message = f"{label} is secret, so it must be a string"
-            report.error(node.entries["type"], "wrong-kind", message, "remove 'type'")
+        _check_type_of_secret(report, node, domain, label)
     has_default = default is not None or bool(schedule_field)
     return Input(
         name=name,
@@ -242,9 +243,33 @@ def _input(report: DocumentReport, name: str, mapping: MapNode, what: str, has_t
         default=default,
         title=scalar_field(report, node.get("title"), f"{label}.title") or "",
         description=scalar_field(report, node.get("description"), f"{label}.description") or "",
-        declared=dumps({key: value_of(item) for key, item in node.entries.items() if key in {"type", *_ALL_KEYS}}),
+        declared=_domain_as_json(node),
         place=place,
     )
+
+
+def _read_required(report: DocumentReport, node: MapNode, label: str) -> bool:
+    """Read the boolean `required` of an input, and warn if a default makes it pointless."""
+    is_required = boolean_field(report, node.get("required"), f"{label}.required")
+    if is_required and node.get("default") is not None:
+        report.warn(
+            node.keys["required"],
+            "no-effect",
+            f"{label} is 'required', but its default makes it optional",
+            "remove one of them",
+        )
+    return is_required
+
+
+def _check_type_of_secret(report: DocumentReport, node: MapNode, domain: InputDomain | None, label: str) -> None:
+    if domain is not None and domain.type is not InputType.STRING:
+        message = f"{label} is secret, so it must be a string"
+        report.error(node.entries["type"], "wrong-kind", message, "remove 'type'")
+
+
+def _domain_as_json(node: MapNode) -> str:
+    """Return an input's `type` and its constraint keys, such as `min`, as a JSON object."""
+    return dumps({key: value_of(item) for key, item in node.entries.items() if key in {"type", *_ALL_KEYS}})
 
 
 def _hint_for_non_mapping(node: Node) -> str:

@@ -2,6 +2,9 @@
 
 In the YAML dialect, the levels are `DEFINITION` (the file), `GROUP` (a task) and `STEP`. In pipeline JSON, they are
 `PIPELINE`, `JSON_TASK` and `JSON_STEP`.
+
+A "setting" is a key whose value tasks and steps inherit, such as a timeout. Its declaration has a reader function,
+`KeySpec.read`. `ROOTS`, `TASKS` and `STEPS` are `KeyPlacement` flags that each cover one level in both dialects.
 """
 
 from __future__ import annotations
@@ -37,25 +40,28 @@ def _settings_of(level: Level) -> tuple[KeySpec, ...]:
 
 
 def _is_of_plan(key: KeySpec) -> bool:
-    """Return whether a key sets a field of `Plan`. `key.sets` is a class and the name of its field."""
-    return key.sets is not None and key.sets[0] is Plan
+    """Return whether a key sets a field of `Plan`, rather than a field of a task or a step."""
+    if key.sets is None:
+        return False
+    target_class, _field_name = key.sets
+    return target_class is Plan
 
 
 def _home_of(name: str) -> str:
     """Describe where the key `name` is valid, such as "a task or a step", for an error about a misplaced key.
 
-    The description normally lists the levels (file, task, step) at which the key is read. If the key is read at no
-    level or at all three, the result is the `home` text of the key's declaration, which is usually "".
+    The description normally lists the levels at which the key has a reader. If it has a reader at no level, or at all
+    of them, the result is the `home` text of the key's declaration, which is usually "".
     """
-    keys = [key for key in KEYS if key.name == name]
-    read_at = [key.places for key in keys if key.read]
-    places = [level for level in (ROOTS, TASKS, STEPS) if any(level & place for place in read_at)]
-    if places == [ROOTS]:
+    level_names = {ROOTS: "a pipeline", TASKS: "a task", STEPS: "a step"}
+    keys = [key for key in KEYS if key.name == name]  # the table may declare one name several times
+    with_reader = [key for key in keys if key.read]
+    levels = [level for level in level_names if any(level & key.places for key in with_reader)]
+    if levels == [ROOTS]:
         return WHOLE_DEFINITION
-    if not places or len(places) == 3:
+    if not levels or len(levels) == len(level_names):
         return next((key.home for key in keys if key.home), "")
-    called = {ROOTS: "a pipeline", TASKS: "a task", STEPS: "a step"}
-    *first, last = (called[place] for place in places)
+    *first, last = (level_names[level] for level in levels)
     return f"{', '.join(first)} or {last}" if first else last
 
 
@@ -96,14 +102,21 @@ JSON_TASK: Final = level_of("a task", *_keys_at(KeyPlacement.JSON_TASK), has_wor
 JSON_STEP: Final = level_of("a step", *_keys_at(KeyPlacement.JSON_STEP), has_work=True, is_pipeline=True)
 PIPELINE_SPELLINGS: Final = spellings_of((*PIPELINE.declared, *JSON_TASK.declared, *JSON_STEP.declared))
 
-_LEVELS: Final = dict(zip(KeyPlacement, (DEFINITION, GROUP, STEP, PIPELINE, JSON_TASK, JSON_STEP), strict=True))
+_LEVELS: Final = {
+    KeyPlacement.DEFINITION: DEFINITION,
+    KeyPlacement.TASK: GROUP,
+    KeyPlacement.STEP: STEP,
+    KeyPlacement.JSON_PIPELINE: PIPELINE,
+    KeyPlacement.JSON_TASK: JSON_TASK,
+    KeyPlacement.JSON_STEP: JSON_STEP,
+}
 #: The settings of each level: the keys that have a reader and whose values tasks and steps inherit.
 SETTINGS_AT: Final[Mapping[KeyPlacement, tuple[KeySpec, ...]]] = {
     place: _settings_of(level) for place, level in _LEVELS.items()
 }
-#: The names of the settings in the `run`/`uses` dialect. Templates are rendered in their values.
+#: The names of the settings in the YAML dialect. Templates are rendered in their values.
 SETTINGS: Final = frozenset(key.name for level in (DEFINITION, GROUP, STEP) for key in _settings_of(level))
-#: The keys that set a field of the plan itself, by dialect.
+#: The keys that set a field of the plan itself, by dialect: "pistages" is YAML, and "pipeline" is pipeline JSON.
 OF_PLAN: Final[Mapping[str, tuple[KeySpec, ...]]] = {
     "pistages": tuple(filter(_is_of_plan, DEFINITION.declared)),
     "pipeline": tuple(filter(_is_of_plan, PIPELINE.declared)),

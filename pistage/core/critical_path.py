@@ -21,9 +21,12 @@ class TaskEnd(Frozen):
 class RunGraph:
     """Finds the task that each task of a run waited for last. Building the graph takes linear time.
 
-    A task's blocker is the one among its direct and indirect dependencies that finished last. Its window is the time
-    from the end of its blocker to its own end. An unfinished task ends at infinity. A matrix depends on its jobs and is
-    never a blocker itself: the job that finished last takes its place.
+    - A task's "blocker" is the direct or indirect dependency that finished last.
+    - A task's "window" is the time from the end of its blocker to its own end. For example, if `deploy` needs `build`
+      (finished at 10) and `test` (finished at 30), and finishes at 35, its blocker is `test` and its window is from
+      30 to 35.
+    - An unfinished task ends at infinity.
+    - A matrix depends on its jobs. It is never a blocker itself: the job that finished last takes its place.
     """
 
     def __init__(self, created_at: int, tasks: Sequence[TaskEnd]) -> None:
@@ -37,8 +40,8 @@ class RunGraph:
                 needs[task.matrix].append(task.name)
         self._matrices = {task.matrix for task in tasks}
         self._blockers: dict[str, str | None] = {}
-        # `latest` has, for each task, whichever of it and its blocker finished later. That is the blocker if the task
-        # was cancelled before its dependencies finished.
+        # `latest[name]` is the task that finished last among `name` and all its dependencies. That is usually `name`
+        # itself, but a task can be cancelled before its dependencies finish.
         latest: dict[str, str | None] = {}
         for name in TopologicalSorter(needs).static_order():
             blocker = self._last_of([latest[need] for need in needs[name]])
@@ -48,15 +51,21 @@ class RunGraph:
     def window_of(self, name: str) -> tuple[int, int] | None:
         """Return when the last dependency of a task finished, and when the task did.
 
-        Return None if the task is unfinished, took no time, or is a matrix, for which its jobs stand.
+        Return None if the task is unfinished or took no time. A matrix has no window either, but its jobs do.
         """
         blocker = self._blockers[name]
         end = self._ends[name]
         ready = max(self._created_at, 0 if blocker is None else self._ends[blocker])
-        return (int(ready), int(end)) if ready < end < math.inf and name not in self._matrices else None
+        is_unfinished = end == math.inf
+        if is_unfinished or end <= ready or name in self._matrices:
+            return None
+        return int(ready), int(end)
 
     def critical_path(self) -> list[str]:
-        """Return the tasks whose windows lead from the run's creation to its last result, or [] before that result."""
+        """Return the chain of blockers that ends with the last task to finish, or [] while any task is unfinished.
+
+        Tasks without a window are left out.
+        """
         if math.inf in self._ends.values():
             return []
         path = []
@@ -68,4 +77,5 @@ class RunGraph:
         return path[::-1]
 
     def _last_of(self, names: Sequence[str | None]) -> str | None:
+        """Return the task among `names` that finished last, or None if there is none. None values are ignored."""
         return max(filter(None, names), key=self._ends.__getitem__, default=None)

@@ -5,6 +5,10 @@ the cluster's command version, which is raised once every master supports the ne
 
 A new command declares `since=` with the value of `NEWEST`; increase `NEWEST` first if the latest release already has
 that value. A new field must have no effect at its default value, and declares `Annotated[…, Since(number)]`.
+
+Each `*_SINCE` constant below is a switch for one change of behavior. Code compares it with the cluster's command
+version, as in `command_version >= APPROVALS_SINCE`, and keeps the old behavior until then. The comments here only
+identify each change. Search for a constant's name to find the exact rule.
 """
 
 from __future__ import annotations
@@ -79,7 +83,8 @@ PARTIAL_DEPLOYMENTS_SINCE: Final = 6
 #: From this version on, environments belong to repositories, have approvers and secrets, and identify releases by their
 #: contents.
 ENVIRONMENT_RULES_SINCE: Final = 6
-#: From this version on, a service account's push has an unknown starter until its merged pull requests are known.
+#: From this version on, when a service account pushes, the users who started the run count as unknown until the authors
+#: of the merged pull requests are known.
 MERGE_AUTHORS_SINCE: Final = 6
 #: From this version on, the state records the destinations whose latest notification was not delivered.
 FAILING_NOTICES_SINCE: Final = 6
@@ -103,9 +108,9 @@ PLAN_PARAMETERS_SINCE: Final = 7
 SECRET_VALUES_SINCE: Final = 7
 #: From this version on, a secret can have a value for each repository.
 REPOSITORY_VALUES_SINCE: Final = 8
-#: From this version on, the reason of a task that was refused its secrets has the remedy as data.
+#: From this version on, a task that was denied its secrets stores the suggested fix as structured data.
 STORED_REMEDIES_SINCE: Final = 8
-#: From this version on, rights that depend on a Git provider need its positive answer.
+#: From this version on, a right that depends on a Git provider is granted only if the provider confirms it.
 POSITIVE_ANSWERS_SINCE: Final = 7
 #: From this version on, a repository follows a rename at its Git provider, and a transfer is recorded.
 RENAMES_SINCE: Final = 7
@@ -115,7 +120,8 @@ TOKEN_EXPIRY_SINCE: Final = 7
 REASON_CODES_SINCE: Final = 7
 #: From this version on, rollbacks and lost deployments pause environments, and a rollback is a run of its own.
 PAUSES_SINCE: Final = 7
-#: From this version on, a test keeps its deployment's lock during a `wait`, and `run_timeout` spares deployments.
+#: From this version on, a task that tests a deployment keeps that deployment's lock during a `wait`. Also,
+#: `run_timeout` spares deployments.
 TEST_WAITS_SINCE: Final = 8
 #: From this version on, a deployment that a pause has held back can be retried, and its commit status always ends.
 HELD_DEPLOYMENTS_SINCE: Final = 8
@@ -138,9 +144,10 @@ PULL_REQUEST_EDITS_SINCE: Final = 7
 PROVIDER_SETUP_SINCE: Final = 7
 #: From this version on, webhooks have a state, a repository's settings can change alone, and a Git provider can move.
 RECONNECTS_SINCE: Final = 8
-#: From this version on, a wait records all runs that it accepted and is woken by backfills, and retries store warnings.
+#: From this version on, a task that waits for other runs records all the runs that it accepted, and is checked again
+#: when a backfill changes. Also, retries store their warnings.
 ACCEPTED_RUNS_SINCE: Final = 8
-#: From this version on, a repository records its organization, and outlasts the lapse of its owner's role.
+#: From this version on, a repository records its organization, and keeps working when its owner's role lapses.
 ORGANIZATIONS_SINCE: Final = 8
 #: From this version on, the run of an invalid pipeline file stores all its errors.
 STORED_ERRORS_SINCE: Final = 8

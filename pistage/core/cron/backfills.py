@@ -69,7 +69,7 @@ class Backfill(Frozen):
     reason: str = ""
     stops_on_failure: Annotated[bool, Since(6)] = False
     resumed_at: Annotated[int | None, Since(6)] = None  # cursor of the backfill that this one resumes
-    known_by: KnownBy = ()
+    known_by: KnownBy = ()  # other users who could have sent the request, because they created the token that it used
 
     @property
     def has_room(self) -> bool:
@@ -81,9 +81,10 @@ class Backfill(Frozen):
         return self.state is not BackfillState.RUNNING and not self.running
 
     def will_run(self, state: TimeState, nominal: int) -> bool:
-        """Return whether the backfill has still to run the time `nominal`, whose latest result is `state`.
+        """Return whether the backfill is still going to run the scheduled time `nominal`, in milliseconds UTC.
 
-        A stopped backfill is meant to be resumed, so it counts until a person cancels it.
+        `state` is the latest result for that time. A stopped backfill is meant to be resumed, so it is expected to run
+        its remaining times until a person cancels it.
         """
         is_open = self.state in {BackfillState.RUNNING, BackfillState.STOPPED}
         return is_open and self.cursor < nominal <= self.until and self.chooses(state, nominal)
@@ -93,17 +94,25 @@ class Backfill(Frozen):
         this one has completed.
         """
         fresh = replace(self, started=0, failed=0, running=(), last_at="", state=BackfillState.RUNNING, reason="")
-        return replace(fresh, resumed_at=max(self.cursor, self.resumed_at or self.cursor))
+        # If this backfill itself resumed an earlier one, that earlier backfill may have got further.
+        furthest_cursor = max(self.cursor, self.resumed_at) if self.resumed_at else self.cursor
+        return replace(fresh, resumed_at=furthest_cursor)
 
     def chooses(self, state: TimeState, nominal: int | None = None) -> bool:
         """Return whether a backfill (a run of a schedule for past dates) includes the time `nominal`.
 
-        `state` is the outcome of the latest run for that scheduled time. A resumed backfill has already processed the
-        times up to `resumed_at`. It omits those that succeeded, and includes those still running in order to wait for
-        their result.
+        `state` is the outcome of the latest run for that scheduled time. Without `nominal`, only `only` decides.
         """
-        if nominal is None or self.resumed_at is None or nominal > self.resumed_at:
-            return state in _CHOSEN[self.only]
+        was_processed_before = nominal is not None and self.resumed_at is not None and nominal <= self.resumed_at
+        if was_processed_before:
+            return self._chooses_again(state)
+        return state in _CHOSEN[self.only]
+
+    def _chooses_again(self, state: TimeState) -> bool:
+        """Return whether a resumed backfill includes a time that the earlier backfill has already processed.
+
+        It omits the times that succeeded. It includes those that are still running, in order to wait for their result.
+        """
         if state is TimeState.MISSING:
             return self.only != "failed"
         return state is TimeState.RUNNING or state in _CHOSEN["failed"]

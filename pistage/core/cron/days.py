@@ -23,6 +23,7 @@ from pistage.value import Frozen, replace
 FIRST_DAY: Final = date(1970, 1, 1)
 _DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 _DAY_S: Final = 86_400
+_BEFORE_1970_MS: Final = -1  # an exclusive lower bound that admits every scheduled time
 
 
 class Slot(Frozen, kw_only=False):
@@ -69,7 +70,9 @@ def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
     zone = zone_named(schedule.timezone)
     local_start_s = (first - FIRST_DAY).days * _DAY_S
     local_end_s = ((last - FIRST_DAY).days + 1) * _DAY_S
-    return first_instant_at(zone, local_start_s) * 1000 - 1, first_instant_at(zone, local_end_s) * 1000 - 1
+    opening_midnight = first_instant_at(zone, local_start_s) * 1000
+    closing_midnight = first_instant_at(zone, local_end_s) * 1000
+    return opening_midnight - 1, closing_midnight - 1
 
 
 def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
@@ -80,18 +83,22 @@ def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
     cron = parse_cron(schedule.cron)
     zone = zone_named(schedule.timezone)
     at = next_after(cron, zone, after)
-    while at is not None and at <= until:
+    while at is not None and at <= until:  # one round for each day on which the schedule fires
         day = day_of(schedule, at)
         before, end = bounds_of(schedule, day, day)
         is_first_of_day = next_after(cron, zone, before) == at
-        since = before + 1 if is_first_of_day else at  # a day's first slot starts at midnight
-        end = max(end, at)  # a date repeats when clocks are set back across midnight
+        midnight = before + 1
+        since = midnight if is_first_of_day else at  # a day's first slot starts at midnight
+        # If clocks are set back across midnight, the date repeats, and `at` can lie after the day's regular end.
+        end = max(end, at)
+        next_day = end + 1
         while at is not None and at <= min(until, end):
             following = next_after(cron, zone, at)
-            next_day = end + 1
-            yield Slot(at, day, since, min(following, next_day) if following else next_day)
+            slot_end = min(following, next_day) if following else next_day
+            yield Slot(nominal=at, day=day, since=since, until=slot_end)
             at = following
-            since = following or 0  # unused if there is no following time
+            if following is not None:
+                since = following
 
 
 def parse_scheduled_time(schedule: Schedule, text: str) -> int:
@@ -105,8 +112,9 @@ def parse_scheduled_time(schedule: Schedule, text: str) -> int:
         at = parse_instant(text, schedule)
         day = day_of(schedule, at)
     before, end = bounds_of(schedule, day, day)
-    if at is not None and any(slots_between(schedule, at - 1, at)):
+    if at is not None and _fires_at(schedule, at):
         return at
+    # A date alone is enough if the schedule fires exactly once on that day. Two times suffice to tell.
     times = [slot.nominal for slot in islice(slots_between(schedule, before, end), 2)]
     if at is None and len(times) == 1:
         return times[0]
@@ -127,7 +135,8 @@ def logical_time(schedule: Schedule | None, at: int) -> ScheduledTime:
     """
     if schedule is None:
         return ScheduledTime(at=local_time(at, "UTC"))
-    return _logical_time(schedule.cron, schedule.timezone, at - at % 1000)
+    at_whole_second = at - at % 1000
+    return _logical_time(schedule.cron, schedule.timezone, at_whole_second)
 
 
 def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: bool = False) -> ScheduledTime:
@@ -152,9 +161,13 @@ def local_time(at: int, timezone: str) -> str:
     return datetime.fromtimestamp(at // 1000, zone_named(timezone)).isoformat().replace("+00:00", "Z")
 
 
+def _fires_at(schedule: Schedule, at: int) -> bool:
+    return any(slots_between(schedule, at - 1, at))
+
+
 @memoized(2 * limits.MIB)  # thousands of schedules may share an expression, and fire together
 def _logical_time(cron: str, timezone: str, at: int) -> ScheduledTime:
-    previous = last_between(parse_cron(cron), zone_named(timezone), -1, at - 1)
+    previous = last_between(parse_cron(cron), zone_named(timezone), _BEFORE_1970_MS, at - 1)
     previous_text = "" if previous is None else local_time(previous, timezone)
     return ScheduledTime(at=local_time(at, timezone), previous=previous_text, timezone=timezone)
 
@@ -168,4 +181,5 @@ def parse_instant(text: str, schedule: Schedule) -> int:
         raise PistageError(Code.INVALID, message, hint="write it as 2026-03-31 or 2026-03-31T02:30") from None
     if moment.tzinfo is not None:
         return round(moment.timestamp() * 1000)
-    return first_instant_at(zone_named(schedule.timezone), int((moment - datetime(1970, 1, 1)).total_seconds())) * 1000  # noqa: DTZ001 - a local time
+    local_s = int((moment - datetime(1970, 1, 1)).total_seconds())  # noqa: DTZ001 - a local time
+    return first_instant_at(zone_named(schedule.timezone), local_s) * 1000

@@ -32,7 +32,8 @@ from pistage.core.cron.zones import change_between, first_instant_at, latest_loc
 _LOOK_S = 2 * 86_400
 #: Instants outside this range are not computed, since nothing fires before 1970 or after 2199.
 _AT_S_MIN = -1
-_AT_S_MAX = (YEAR_LAST - 1969) * 366 * 86_400
+_YEAR_COUNT = YEAR_LAST - 1970 + 1
+_AT_S_MAX = _YEAR_COUNT * 366 * 86_400  # errs on the late side, by counting every year as a leap year
 
 
 def next_after(cron: Cron, zone: ZoneInfo, after_ms: int) -> int | None:
@@ -96,15 +97,18 @@ def _next_wildcard(cron: Cron, zone: ZoneInfo, after_s: int) -> int | None:
 
     These fire whenever the local clock shows a matching time, even in an hour that daylight saving repeats. The search
     therefore restarts at each clock change.
+
+    `at` is the instant that the search has reached, and `offset` is the zone's UTC offset there. `local` is the next
+    matching local time, which is an instant plus its offset. All three are in seconds.
     """
     at = after_s
     offset = offset_at(zone, at)
     local = at_or_after(cron, at + offset + 1)
     while local is not None:
-        due = local - offset
+        due = local - offset  # correct only if the clock does not change before then
         change = change_between(zone, at, min(due, at + _LOOK_S))
         if change is not None:
-            at = change
+            at = change  # search again with the new offset; the instant of the change itself may match
             offset = offset_at(zone, at)
             local = at_or_after(cron, at + offset)
         elif due <= at + _LOOK_S:

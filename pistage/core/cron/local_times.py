@@ -34,30 +34,21 @@ def at_or_after(cron: Cron, local_s: int) -> int | None:
         first = _day_at_or_after(cron, day + 1)
     if first is None:
         return None
-    return (
-        first * _DAY_S + _lowest(cron.hours.bits) * 3600 + _lowest(cron.minutes.bits) * 60 + _lowest(cron.seconds.bits)
-    )
+    earliest_time = _lowest(cron.hours.bits) * 3600 + _lowest(cron.minutes.bits) * 60 + _lowest(cron.seconds.bits)
+    return first * _DAY_S + earliest_time
 
 
 def days_in(cron: Cron, year: int, month: int) -> int:
     """Return the days of a month that match the day fields, as a bit set. The month and year fields are ignored."""
-    first = date(year, month, 1).toordinal() % 7  # the weekday of day 1
-    last = month_length(year, month)
-    whole = (2 << last) - 2  # the bits from 1 to `last`
-    days = cron.days.bits & whole
-    for rule in cron.day_rules:
-        day = last - rule.day if rule.is_from_end else rule.day
-        if 1 <= day <= last:
-            days |= 1 << (_nearest_weekday(day, first, last) if rule.is_nearest_weekday else day)
-    weekdays = _on_weekdays(cron.weekdays.bits, first) & whole
-    for each in cron.weekday_rules:
-        # The nth Friday is the one in the month's nth seven days, and the last Friday the one in its last seven days.
-        on_weekday = _on_weekdays(1 << each.weekday, first) & whole
-        week_end = last if each.nth is None else each.nth * 7
-        week = _SEVEN_DAYS << (week_end - 6)
-        weekdays |= on_weekday & week
+    first_weekday = date(year, month, 1).toordinal() % 7
+    last_day = month_length(year, month)
+    whole_month = (2 << last_day) - 2  # the bits from 1 to `last_day`
+    days = _matching_day_field(cron, first_weekday, last_day) & whole_month
+    weekdays = _matching_weekday_field(cron, first_weekday, last_day) & whole_month
     # Vixie cron's rule: if either field is a star, a day must match both fields. Otherwise one is enough.
-    return days & weekdays if cron.days.is_star or cron.weekdays.is_star else days | weekdays
+    if cron.days.is_star or cron.weekdays.is_star:
+        return days & weekdays
+    return days | weekdays
 
 
 def month_length(year: int, month: int) -> int:
@@ -66,6 +57,28 @@ def month_length(year: int, month: int) -> int:
         return _MONTH_DAYS[month]
     is_leap_year = year % 4 == 0 and (year % 100 != 0 or year % 400 == 0)
     return 29 if is_leap_year else 28
+
+
+def _matching_day_field(cron: Cron, first_weekday: int, last_day: int) -> int:
+    """Return the days that the day-of-the-month field names, as a bit set that may extend beyond the month."""
+    days = cron.days.bits
+    for rule in cron.day_rules:  # such as `L-3`, three days before the last, or `15W`, the weekday nearest the 15th
+        day = last_day - rule.day if rule.is_from_end else rule.day
+        if 1 <= day <= last_day:
+            days |= 1 << (_nearest_weekday(day, first_weekday, last_day) if rule.is_nearest_weekday else day)
+    return days
+
+
+def _matching_weekday_field(cron: Cron, first_weekday: int, last_day: int) -> int:
+    """Return the days that the day-of-the-week field names, as a bit set that may extend beyond the month."""
+    days = _on_weekdays(cron.weekdays.bits, first_weekday)
+    for rule in cron.weekday_rules:
+        # `FRI#3` is the Friday among days 15 to 21. `FRIL`, which has no `nth`, is the Friday in the last seven days.
+        week_end = last_day if rule.nth is None else rule.nth * 7
+        week_start = week_end - 6
+        week = _SEVEN_DAYS << week_start
+        days |= _on_weekdays(1 << rule.weekday, first_weekday) & week
+    return days
 
 
 def _day_at_or_after(cron: Cron, day: int) -> int | None:
@@ -78,7 +91,8 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
     month = start.month
     least = start.day  # the first day of `month` that may match
     while year <= YEAR_LAST:
-        if cron.years.bits and not cron.years.bits >> year & 1:
+        restricts_years = cron.years.bits != 0
+        if restricts_years and not _has_bit(cron.years.bits, year):
             later = _next_bit(cron.years.bits, year)
             if later is None:
                 return None
@@ -102,13 +116,16 @@ def _day_at_or_after(cron: Cron, day: int) -> int | None:
     return None
 
 
-def _time_at_or_after(cron: Cron, second: int) -> int | None:
-    """Return the first matching time of day at or after `second`, in seconds since midnight."""
-    hour = second // 3600
-    minute = second // 60 % 60
-    second = second % 60
-    if cron.hours.bits >> hour & 1:
-        if cron.minutes.bits >> minute & 1:
+def _time_at_or_after(cron: Cron, time_of_day: int) -> int | None:
+    """Return the first matching time at or after `time_of_day`, or None. Both are in seconds since midnight.
+
+    Look in the same minute first, then in the rest of the hour, and then in the later hours.
+    """
+    hour = time_of_day // 3600
+    minute = time_of_day // 60 % 60
+    second = time_of_day % 60
+    if _has_bit(cron.hours.bits, hour):
+        if _has_bit(cron.minutes.bits, minute):
             found = _next_bit(cron.seconds.bits, second)
             if found is not None:
                 return hour * 3600 + minute * 60 + found
@@ -143,6 +160,10 @@ def _on_weekdays(bits: int, first: int) -> int:
     """
     first_week = (bits >> first | bits << (7 - first)) & _SEVEN_DAYS  # rotated, so that bit 0 is day 1
     return (first_week * _EVERY_WEEK) << 1
+
+
+def _has_bit(bits: int, value: int) -> bool:
+    return (bits >> value) & 1 == 1
 
 
 def _next_bit(bits: int, least: int) -> int | None:

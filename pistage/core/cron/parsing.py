@@ -156,9 +156,14 @@ def _shown(text: str) -> str:
     return text if len(text) <= _SHOWN_CHARS_MAX else f"{text[:_SHOWN_CHARS_MAX]}…"
 
 
+def _starting_with_second(parts: list[str]) -> list[str]:
+    """Put the second 0 before the five fields of classic cron, so that `_DAY` and the other indexes apply."""
+    return ["0", *parts] if len(parts) == 5 else parts
+
+
 def _is_quartz(parts: list[str]) -> bool:
     """Return whether a day field has a Quartz-only character, ignoring names such as WED and JUL."""
-    fields = ["0", *parts] if len(parts) == 5 else parts
+    fields = _starting_with_second(parts)
     day_fields = (fields[_DAY], fields[_WEEKDAY])
     bare = re.sub(r"[A-Z]{3}", "", " ".join(day_fields))
     return any(char in bare for char in "?LW#")
@@ -169,8 +174,8 @@ def _with_seconds(parts: list[str]) -> list[str]:
 
     Weekday numbers become names, because Quartz counts from 1 where classic cron counts from 0.
     """
-    # Replace each single digit, unless it follows `#` or `/` and so is a count: `5#3` becomes `FRI#3`.
     *other_fields, weekdays = parts
+    # Replace each single digit, unless it follows `#` or `/` and so is a count: `5#3` becomes `FRI#3`.
     named = re.sub(r"(?<![#/0-9])[0-7](?![0-9])", lambda digit: _DAYS[int(digit[0]) % 7], weekdays)
     return ["0", *other_fields, "?" if named == "*" else named]
 
@@ -189,9 +194,8 @@ def _hint_to_write(parts: list[str]) -> str | None:
 
 def _classic(text: str, parts: list[str]) -> Cron:
     dialect = Dialect.CRON if len(parts) == 5 else Dialect.SECONDS
-    parts = ["0", *parts] if len(parts) == 5 else parts
     seconds, minutes, hours, days, months, weekdays = (
-        _field(part, shape) for part, shape in zip(parts, _CRON, strict=True)
+        _field(part, shape) for part, shape in zip(_starting_with_second(parts), _CRON, strict=True)
     )
     return Cron(
         text=text,
@@ -303,7 +307,8 @@ def _days(part: str) -> tuple[Field, tuple[DayRule, ...]]:
     plain = []
     rules = []
     for term in part.split(","):
-        # Either L with an optional offset and an optional W, or a day with W.
+        # `L` is the month's last day, and `L-3` is three days before it. `W` selects the nearest day from Monday to
+        # Friday. The term is either L with an optional offset and an optional W, or a day with W.
         found = re.fullmatch(r"(L)(?:-([0-9]{1,2}))?(W)?|([0-9]{1,2})(W)", term)
         if found is None:
             plain.append(term)
@@ -341,9 +346,11 @@ def _weekdays(part: str) -> tuple[Field, tuple[WeekdayRule, ...]]:
                 f"the day of the week field '{_shown(part)}': a month has no {_shown(term)}",
                 "use a number from 1 to 5 after '#'",
             )
-        rules.append(WeekdayRule(weekday=_number(day, part, shape) - 1, nth=None if nth is None else int(nth)))
+        weekday = _number(day, part, shape) - 1  # Sunday is 1 in Quartz, but 0 in a `Cron`
+        rules.append(WeekdayRule(weekday=weekday, nth=None if nth is None else int(nth)))
     field = _field(",".join(plain), shape) if plain else Field(bits=0)
-    return Field(bits=field.bits >> 1, is_star=field.is_star), tuple(rules)  # in a `Cron`, Sunday is 0
+    bits_from_zero = field.bits >> 1  # likewise moves Sunday from bit 1 to bit 0
+    return Field(bits=bits_from_zero, is_star=field.is_star), tuple(rules)
 
 
 def _check_that_it_fires(cron: Cron, parts: list[str]) -> None:
@@ -352,15 +359,15 @@ def _check_that_it_fires(cron: Cron, parts: list[str]) -> None:
     A year's calendar depends only on its length and its first weekday, so there are only fourteen calendars to check.
     The years 2000 to 2027 include all of them.
     """
-    kinds: set[tuple[int, int]] = set()
+    checked_calendars: set[tuple[int, int]] = set()
     for year in cron.years.values or range(2000, 2028):
-        kind = (month_length(year, 2), date(year, 1, 1).weekday())
-        if kind in kinds:
+        calendar = (month_length(year, 2), date(year, 1, 1).weekday())
+        if calendar in checked_calendars:
             continue
-        kinds.add(kind)
+        checked_calendars.add(calendar)
         if any(days_in(cron, year, month) for month in cron.months.values):
             return
-    fields = ["0", *parts] if len(parts) == 5 else parts
+    fields = _starting_with_second(parts)
     days, month, weekdays, *year_part = fields[_DAY:]
     if cron.weekdays.is_star and not cron.day_rules and cron.years is _EVERY_YEAR:
         raise CronError(

@@ -54,6 +54,11 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
     return ported(root, _TOP, report)
 
 
+# Most functions below are rules, which the tables `_TOP` and `_STEP` at the end assign to Woodpecker's keys. A rule
+# gets one key, with its `value` and the mapping that contains it (`owner`). It reports what the author must change, and
+# returns the Pistage keys that replace the key.
+
+
 def _steps(key: ForeignKey) -> Entries:
     if "true" in (text_at(key.owner, "skip_clone"), text_at(key.owner, "clone", "disable")):
         hint = "write checkout: false and workspace: shared"
@@ -109,10 +114,15 @@ def _when(key: ForeignKey) -> Entries:
         return key.is_condition(_STATES.get(tuple(statuses)))
     is_of_file = work_key_of(key.owner) is not None
     filters = {name for entry in alternatives for name in entry.entries}
-    notes = ["'when' is either a condition or one of failure and always"] if "status" in filters else []
-    notes += ["prefer listing events and branches in 'on', so that other events start no run"] if is_of_file else []
-    notes += [f"for 'path' {BY_PATHS}"] if "path" in filters else []
-    notes += ["for 'cron' write schedule: '30 2 * * *'"] if "cron" in filters else []
+    notes = []
+    if "status" in filters:
+        notes.append("'when' is either a condition or one of failure and always")
+    if is_of_file:
+        notes.append("prefer listing events and branches in 'on', so that other events start no run")
+    if "path" in filters:
+        notes.append(f"for 'path' {BY_PATHS}")
+    if "cron" in filters:
+        notes.append("for 'cron' write schedule: '30 2 * * *'")
     return key.is_condition(any_of(map(_condition_of, alternatives)), notes)
 
 
@@ -147,7 +157,7 @@ def _filter(name: str, node: Node) -> str | None:
 def _matrix(key: ForeignKey) -> Entries:
     rows = items_of(node_at(key.value, "include")) or (key.value,)
     names = dict.fromkeys(name for row in rows if isinstance(row, MapNode) for name in row.entries)
-    env = ", ".join(f"{name}: '{{{{ .matrix.{name} }}}}'" for name in names)
+    env = ", ".join(f"{name}: '{{{{ .matrix.{name} }}}}'" for name in names)  # such as GO: '{{ .matrix.GO }}'
     hint = f"move it there, with env: {{{env}}}; outside of scripts write {{{{ .matrix.NAME }}}} for ${{NAME}}"
     return key.changes(hint, "is a task key in Pistage")
 

@@ -33,7 +33,10 @@ def tasks_within_limit(tasks: Mapping[str, Value], chars_max: int) -> Value:
 
 
 def awaited_runs_in(stored: str) -> Value:
-    """Decode the runs by pipeline. Each has `run` and `tasks`, which is a string if it only gives a reason."""
+    """Decode the stored JSON into the value of `.needs.TASK.runs`, which maps each pipeline to its awaited run.
+
+    Outputs that were too large to store are replaced by a value that raises TemplateError when a template reads it.
+    """
     runs = loads(stored)
     for pipeline, run in runs.items():
         run.pop(ACCEPTED, None)
@@ -44,7 +47,7 @@ def awaited_runs_in(stored: str) -> Value:
         for name, task in tasks.items():
             if task is None:
                 tasks[name] = _UnavailableOutputs(f"the task {name!r} of {pipeline!r} cannot be read: {_TOO_LARGE}")
-            elif "legs" in task:
+            elif "legs" in task:  # the jobs of a matrix
                 task["legs"] = [JobRecord(leg) for leg in task["legs"]]
     return dict(runs)
 

@@ -38,8 +38,8 @@ class EnclosingCall(Frozen):
     def needs_of_member(self, declared: Sequence[str]) -> tuple[str, ...]:
         """Return the dependencies of a task of the called pipeline, given those that it declares.
 
-        A task that declares none needs what the call needs. So does every task of a template, which gets an item's
-        values.
+        A task that declares no dependencies inherits those of the call. With `is_template`, every task inherits them
+        in addition to its own, because every task is copied with the values of a matrix item.
         """
         if self.is_template or not declared:
             return (*declared, *self.needs)
@@ -61,7 +61,7 @@ class CallSite(Frozen):
     chain: tuple[str, ...] = ()  # the names in each `call` or `dep` that leads here, outermost first
     images: InheritedImages = _NO_IMAGES
     beside: SharedSettings = _NO_SETTINGS  # settings on the calling `dep` step
-    reactions: FailureHooks = _NO_REACTIONS
+    reactions: FailureHooks = _NO_REACTIONS  # the caller's failure hooks, from its `on` key
     entry: PreviousContainer | None = None  # the container of the step before the `dep`
     skip_reason: str | None = None
     conditions: tuple[RuntimeString, ...] = ()  # runtime conditions of the calling steps and of the action itself

@@ -74,7 +74,8 @@ class CallPlanner(Frozen, kw_only=False):
     def _check_may_fail(self, use: CallSite, group: TaskSource, tasks: Sequence[Task]) -> None:
         """Report each task with `approve`, `deploys` or `changed` that is within a call that may fail."""
         calling_task = tasks[0]
-        # It has a matrix only if its items are copied from a template. Any copy may then get the `may_fail` of a row.
+        # The calling task keeps its matrix only if its items are copied from a template during the run. If any row of
+        # the matrix's `include` sets `may_fail`, any of those copies might get it.
         rows = loads(calling_task.matrix.include) if calling_task.matrix else []
         row_may_fail = any("may_fail" in row for row in rows)
         calls = (one for one in tasks if one.call)
@@ -110,20 +111,7 @@ class CallPlanner(Frozen, kw_only=False):
             expressions = (*late_lists, *_conditions(verdict))
             late = (replace(one, text=written_in(use.call.name, one.text)) for one in expressions)
             task = replace(members[0], matrix=matrix, late=tuple(late), when=verdict.when or members[0].when)
-        assert task.call is not None, "an item is a call"
-        # `task` is still a copy of the first item. Replace what is specific to that item.
-        call = replace(
-            task.call, has_items=True, values="", has_paths=False, computed=matrix.computed if matrix else ()
-        )
-        task = replace(
-            task,
-            name=inner.name,
-            needs=(*inner.needs, *(one.name for one in members if one.called_by == inner.name)),
-            may_fail=group.may_fail,
-            call=replace(call, max_parallel=group.max_parallel, fail_fast=group.fail_fast),
-            called_by=use.call.name or None,
-            is_template=use.call.is_template,
-        )
+        task = _as_calling_task(task, use, group, inner, members, computed=matrix.computed if matrix else ())
         # The calling task now has the `when`, so its items get the default.
         members = [replace(one, when=When.SUCCESS) if one.called_by == task.name else one for one in members]
         return [task, *members]
@@ -140,22 +128,26 @@ class CallPlanner(Frozen, kw_only=False):
             use.definition.report.warn(group.matrix, "unused-matrix", message, f"add with: {{{passed}}}")
 
     def _items(self, use: CallSite, group: TaskSource, inner: EnclosingCall, legs: Sequence[LegValues]) -> list[Task]:
-        """Plan one item for each of `legs`, with its values as the parameter `.matrix`.
+        """Plan one item for each of `legs`, which are the matrix's combinations, such as `{os: linux, python: 3.12}`.
 
-        That parameter is a copy of `entry`, the rendered `matrix` key, so it is untrusted if that key reads untrusted
-        text. Without `legs`, one placeholder item with unknown values is planned.
+        Each item gets its values as the parameter `.matrix`. The parameter is a copy of `entry`, the rendered `matrix`
+        key, so that the values count as untrusted if the key reads untrusted text.
+
+        If `legs` is empty, one placeholder item with unknown values is planned. Tasks that depend on the call need the
+        placeholder to know which outputs and artifacts the call exports.
         """
         assert group.matrix is not None, "only a matrix has items"
         renderer = self.expander.renderer
         written = MapNode(entries={MATRIX: group.matrix}, keys={})
         entry = renderer.entries(written, use.scope, use.definition.report, "the matrix")[MATRIX]
-        if not legs and not entry.is_unknown:  # one skipped item tells the dependents what the call exports
+        is_placeholder = not legs
+        if is_placeholder and not entry.is_unknown:
             use = use.skipped("its matrix has no items")
         tasks: list[Task] = []
         for leg in legs or [LegValues(values={})]:
-            label = leg.label if legs else TEMPLATE_LABEL
+            label = TEMPLATE_LABEL if is_placeholder else leg.label
             name = free_name(f"{inner.name}:{label}", {one.name for one in tasks})
-            item_entry = replace(entry, value=leg.values, is_unknown=entry.is_unknown or not legs)
+            item_entry = replace(entry, value=leg.values, is_unknown=entry.is_unknown or is_placeholder)
             paths = None if item_entry.is_unknown else _paths_of(use, group, inner, leg)
             item = replace(inner, name=name, paths=paths)
             with_values = replace(use, scope=replace(use.scope, entries={MATRIX: item_entry, **use.scope.entries}))
@@ -211,7 +203,7 @@ class CallPlanner(Frozen, kw_only=False):
             )
             members = self._members(site.skipped(use.skip_reason or of_callee.skip_reason))
         _check_deployments(use, group, members)
-        # The call's direct members, by their names without the prefix `CALL/`.
+        # The call's direct members, by their short names. For example, the member `ci/test` of `ci` has the key `test`.
         direct = {one.name[len(inner.name) + 1 :]: one for one in members if one.called_by == inner.name}
         outputs = exports_of({key: [one.name for one in task.outputs] for key, task in direct.items()})
         artifacts = exports_of({key: _artifact_names(task) for key, task in direct.items()})
@@ -261,7 +253,8 @@ class CallPlanner(Frozen, kw_only=False):
         earlier_count = len(injected)
         action = site.chain[-1]
         tasks = self.plan_file(self, site) if site.definition.groups else self._plan_json(site)
-        newly_injected = injected[earlier_count:]  # values from the caller that became code in the called pipeline
+        # Planning has appended the values from the caller that became code in the called pipeline.
+        newly_injected = injected[earlier_count:]
         # Describe what the caller passes in that breaks the isolation. It is "" if there is nothing.
         if site.call.files:
             given = "'files'"
@@ -270,7 +263,7 @@ class CallPlanner(Frozen, kw_only=False):
         else:
             given = shared_with_caller(and_variants(tasks), action)
         for task in tasks:
-            all_steps = range(1, len([*task.steps()]) + 1)
+            all_steps = range(1, len([*task.steps()]) + 1)  # steps are numbered from 1
             action_use = ActionUse(action=action, task=task.name, steps=all_steps, given=given)
             if task.variants:
                 self.graph.action_uses += [replace(action_use, variant=index) for index in range(len(task.variants))]
@@ -298,6 +291,29 @@ class CallPlanner(Frozen, kw_only=False):
         tasks = tuple(replace(one, skip_reason=reason) if one.name in before else one for one in parts.tasks)
         paths = dict.fromkeys(parts.needs, site.call.paths) if site.call.paths else {}
         return self.graph.add(site, replace(parts, tasks=tasks, paths=paths))
+
+
+def _as_calling_task(
+    first_item: Task,
+    use: CallSite,
+    group: TaskSource,
+    inner: EnclosingCall,
+    members: Sequence[Task],
+    *,
+    computed: tuple[str, ...],
+) -> Task:
+    """Turn a copy of a matrix call's first item into the calling task, by replacing what is specific to that item."""
+    assert first_item.call is not None, "an item is a call"
+    call = replace(first_item.call, has_items=True, values="", has_paths=False, computed=computed)
+    return replace(
+        first_item,
+        name=inner.name,
+        needs=(*inner.needs, *(one.name for one in members if one.called_by == inner.name)),
+        may_fail=group.may_fail,
+        call=replace(call, max_parallel=group.max_parallel, fail_fast=group.fail_fast),
+        called_by=use.call.name or None,
+        is_template=use.call.is_template,
+    )
 
 
 def _conditions(*verdicts: ConditionResult) -> list[LateValue]:

@@ -58,7 +58,8 @@ def check_containers(task: Task, report: DocumentReport, at: SourcePosition) -> 
             continue
         services = [one for one in task.services if local in {port.local for port in one.ports}]
         names = " and ".join(f"'{one.name}'" for one in services)
-        hint = f"give each its own port on localhost, as in ports: ['{local % 65535 + 1}:{local}']"
+        next_port = local % 65535 + 1  # wraps around after the highest port
+        hint = f"give each its own port on localhost, as in ports: ['{next_port}:{local}']"
         report.error(at, "port-conflict", f"localhost:{local} appears more than once in the 'ports' of {names}", hint)
     _check_localhost(task, set(ports), report, at)
 
@@ -74,9 +75,10 @@ def _check_localhost(task: Task, ports: set[int], report: DocumentReport, at: So
     for step in task.steps():
         text = "\n".join((step.script or "", *step.env.values(), *(step.command or ())))
         for found in _LOOPBACK.finditer(text):
-            is_published = int(found[1]) in ports if found[1] else bool(ports)
+            port = found[1]  # None for a bare `localhost`, which any published port may explain
+            is_published = (int(port) in ports) if port else bool(ports)
             if not is_published:
                 message = f"'{shortened(step.name, 40)}' uses {found[0]}, where the service '{hidden}' is not reachable"
-                hint = f"give the service ports: [{found[1] or 'PORT'}], or use its host name '{hidden}'"
+                hint = f"give the service ports: [{port or 'PORT'}], or use its host name '{hidden}'"
                 report.warn(at, "service-not-on-localhost", message, hint)
                 return

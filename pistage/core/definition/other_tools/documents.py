@@ -133,20 +133,25 @@ def tool_of(root: MapNode) -> OtherTool | None:
     """Return the tool that a YAML file was written for, or None if it is a Pistage pipeline file or has no jobs to
     port.
     """
-    # Pistage has four forms: a single step, pipeline JSON, `uses` and `tasks`. Rule them out first.
-    commands = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
-    # A mapping under one of these keys may be a GitLab job of that name.
-    has_command = any(one is not None and not isinstance(one, MapNode) for one in commands)
-    is_step = has_command or root.get("settings") is not None
-    is_pipeline_json = "pipelineTasks" in root.entries or isinstance(root.get("pipeline"), ListNode)
-    if is_step or is_pipeline_json or "uses" in root.entries:
-        return None
-    if _has_pistage_tasks(root):
+    # A Pistage file has one of four forms. Rule them out first.
+    if _is_single_step(root) or _is_pipeline_json(root) or "uses" in root.entries or _has_pistage_tasks(root):
         return None
     if jobs_at_the_top(root) is not None:
         return OtherTool.GITLAB
     key = work_key_of(root)
     return None if key is None else _tool_with(key, root)
+
+
+def _is_single_step(root: MapNode) -> bool:
+    """Return whether the top level is itself a step: it has a command, as in `run: make`, or a plugin's `settings`."""
+    commands = (root.get(key) for key in ("run", "script", "command", "entrypoint", "dep"))
+    # A mapping under one of these keys is no command. It may be a GitLab job with that name.
+    has_command = any(one is not None and not isinstance(one, MapNode) for one in commands)
+    return has_command or root.get("settings") is not None
+
+
+def _is_pipeline_json(root: MapNode) -> bool:
+    return "pipelineTasks" in root.entries or isinstance(root.get("pipeline"), ListNode)
 
 
 def _has_pistage_tasks(root: MapNode) -> bool:
@@ -204,15 +209,21 @@ def jobs_at_the_top(root: MapNode) -> MapNode | None:
         may_name_job = key not in GITLAB_SETTINGS and not re.match(NOTE, key)
         if may_name_job and isinstance(node, MapNode):
             jobs[key] = node
-    # Look for `script`, `trigger` or `extends` in a job. A mapping under such a key proves nothing: in a pipeline file,
-    # a task or a step may also be named `script`.
-    values = (node.get(key) for node in jobs.values() for key in _OF_GITLAB_JOB)
-    has_gitlab_job = any(value is not None and not isinstance(value, MapNode) for value in values)
+    has_gitlab_job = any(map(_is_gitlab_job, jobs.values()))
     has_gitlab_settings = bool(root.entries.keys() & {"include", "stages"}) and work_key_of(root) is None
     is_gitlab = has_gitlab_job or (bool(jobs) and has_gitlab_settings)
     if not is_gitlab:
         return None
     return MapNode(entries={**jobs}, keys={key: root.keys[key] for key in jobs}, line=root.line)
+
+
+def _is_gitlab_job(node: MapNode) -> bool:
+    """Return whether a mapping has `script`, `trigger` or `extends` with a string or a list as its value.
+
+    A mapping as the value proves nothing, because in a Pistage file it may be a task that is named `script`.
+    """
+    values = (node.get(key) for key in _OF_GITLAB_JOB)
+    return any(value is not None and not isinstance(value, MapNode) for value in values)
 
 
 _OF_COMPOSE: Final = frozenset({"services", "volumes", "networks", "version", "name", "configs", "secrets"})

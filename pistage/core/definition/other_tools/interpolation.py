@@ -151,9 +151,13 @@ def check_texts(root: MapNode, report: DocumentReport, tool: OtherTool | None = 
 
 
 def check_expressions(root: MapNode, report: DocumentReport) -> None:
-    """Report each `${{ … }}` of a pipeline file that gives a wrong string, which a strict project rejects.
+    """Warn of each `${{ … }}` in a Pistage file that is certainly a mistake. A strict project rejects such a file.
 
-    The string is wrong if the expression is GitHub's, or if the shell reads the `$` and the value as a variable.
+    Pistage renders the `{{ … }}` and leaves the `$` in the string. That is certainly a mistake in two cases:
+
+    - The expression is written for GitHub Actions, as in `${{ github.sha }}`.
+    - A shell will read the `$` and the rendered value as the name of a variable, as in `run: echo ${{ .region }}`.
+
     Otherwise the `$` may be intended, as in `'${{ .price }}'`.
     """
     for node, place in _texts_in(root, _top_of(root, None)):
@@ -258,11 +262,11 @@ def _keys_below(root: Node) -> set[str]:
 
 
 def _assigned_in(text: str) -> set[str]:
-    return {first or second for first, second in _ASSIGNED.findall(text)}
+    return {after_keyword or before_equals for after_keyword, before_equals in _ASSIGNED.findall(text)}
 
 
 def _wrong_expressions(text: str, place: _Place) -> dict[str, str]:
-    """Map each `${{ … }}` that gives a wrong string to its source, as in `{"${{ github.sha }}": "github.sha"}`."""
+    """Find each `${{ … }}` that `check_expressions` must report. Return, e.g., {"${{ github.sha }}": "github.sha"}."""
     shell = ShellReader(text)
     wrong = {}
     for found in islice(EXPRESSION.finditer(text), PORTING_FINDINGS_MAX):
@@ -298,7 +302,7 @@ def _explained(written: str, source: str, text: str, place: _Place) -> Iterator[
     elif secret and place.section in {"env", "settings"}:
         yield message, _for_secret(place, secret[1])
     elif place.section == "script" and place.tool is None and _OF_GITHUB.search(source):
-        # A value of GitHub's in a Pistage `script`, whose author may really want this text.
+        # A GitHub expression in the `script` of a Pistage file. The script may be meant to contain this very text.
         if translation.text is not None:
             way = _how_to_write(translation.text, place)
         else:
@@ -306,11 +310,13 @@ def _explained(written: str, source: str, text: str, place: _Place) -> Iterator[
         yield message, f"{way}; if the text is intended, join it from two strings"
     elif translation.text is not None:  # Pistage has an equivalent expression
         yield message, "; ".join((_how_to_write(translation.text, place), *translation.notes))
-    elif translation.notes or place.tool is not None:  # it has none, but the expression is surely another tool's
+    elif translation.notes or place.tool is not None:  # no equivalent, but the expression is from another tool
         yield message, "; ".join(translation.notes) or "rewrite it as a template, {{ … }}, or compute it in the script"
-    elif place.section != "script":  # in `script`, braces belong to the script's own language
+    elif place.section != "script":
         yield message, "remove the '$'; if it is intended, write {{ '$' }} for it"
-    elif re.fullmatch(r"\.?\w+", source):  # in `script`, only what looks like a parameter: `${{ .region }}`
+    elif re.fullmatch(r"\.?\w+", source):
+        # In `script`, braces may be syntax of the script's own language. Only an expression that looks like a
+        # parameter is reported, such as `${{ .region }}`.
         yield message, f"'script' has no templates: read the variable {variable_of(source.lstrip('.'))}"
 
 
@@ -345,14 +351,31 @@ def _variables(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     is_literal = place.use is _Use.LITERAL
     assigned = _assigned_in(text)
     for name in dict.fromkeys(_VARIABLE.findall(text)):
-        is_of_plugin = place.tool is None and place.is_plugin and name.startswith(("CI", "DRONE"))
-        is_of_compat = place.compat in set(Compat) and is_set_by(Compat(place.compat), name)
-        is_defined = name in place.variables or name in assigned or is_of_plugin or is_of_compat
+        is_defined = name in place.variables or name in assigned or _is_emulated(name, place)
         if is_defined and not is_literal:  # in literal text, even a defined variable is not expanded
             continue
         if hint := hint_for_variable(name, is_literal=is_literal):
             effect = "stays in the string" if is_literal else "is not set"
             yield f"${name} is a variable of other tools, and {effect} here", hint
+
+
+def _is_emulated(name: str, place: _Place) -> bool:
+    """Return whether Pistage sets another tool's variable at `place`: for a plugin, or because of the key `compat`."""
+    if place.tool is None and place.is_plugin and name.startswith(("CI", "DRONE")):
+        return True
+    return place.compat in set(Compat) and is_set_by(Compat(place.compat), name)
+
+
+def _is_reference_allowed(place: _Place) -> bool:
+    """Return whether `_references` must accept `$NAME` in a literal string at `place`."""
+    if place.tool is not None:
+        return False
+    if not place.has_templates:
+        return True
+    if place.section == "image":  # images have their own check
+        return True
+    # A plugin passes a setting such as `script` or `commands` to a shell.
+    return place.section == "settings" and _USES.get(place.key) is _Use.SCRIPT
 
 
 def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
@@ -362,14 +385,11 @@ def _references(text: str, place: _Place) -> Iterator[tuple[str, str]]:
     `_variables` reports them. In a Woodpecker CI file only `${NAME}` is reported, since Woodpecker does not expand
     `$NAME` either.
     """
-    if place.use is not _Use.LITERAL:
+    if place.use is not _Use.LITERAL or _is_reference_allowed(place):
         return
-    if place.tool is None and (not place.has_templates or place.section == "image"):  # images have their own check
-        return
-    if place.tool is None and place.section == "settings" and _USES.get(place.key) is _Use.SCRIPT:
-        return  # the plugin passes this setting to a shell
-    distinct_references = dict.fromkeys((one[0], one[1], one[2]) for one in _REFERENCE.finditer(text))
-    for written, in_braces, bare in distinct_references:
+    distinct_references = {found[0]: found for found in _REFERENCE.finditer(text)}
+    for written, found in distinct_references.items():
+        in_braces, bare = found.groups()
         name = in_braces or bare
         is_predefined = hint_for_variable(name) is not None
         is_literal_in_woodpecker = place.tool is OtherTool.WOODPECKER and not in_braces

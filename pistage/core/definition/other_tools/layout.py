@@ -49,8 +49,8 @@ def with_tasks_key(root: MapNode, report: DocumentReport, *, is_of_commit: bool)
 def _has_tasks_as_jobs(root: MapNode, jobs: MapNode, *, is_of_commit: bool) -> bool:
     """Return whether `jobs` holds Pistage tasks, so that the file is not really another tool's.
 
-    The evidence is the keys of the file, and its being in the pipeline directory of a repository. A file that could be
-    a valid GitHub workflow needs both kinds of evidence.
+    There are two kinds of evidence: the file uses Pistage's keys, or it is in a repository's pipeline directory
+    (`is_of_commit`). Either is normally enough. A file that could be a valid GitHub workflow needs both.
     """
     tool = tool_of(root)
     keys = {key for job in jobs.entries.values() if isinstance(job, MapNode) for key in job.entries}
@@ -68,10 +68,14 @@ def _has_tasks_as_jobs(root: MapNode, jobs: MapNode, *, is_of_commit: bool) -> b
 
 
 def _tasks_at_the_top(root: MapNode) -> list[str]:
-    """Return the top-level keys that hold tasks, in a file that has no other work and is not GitLab's."""
+    """Return the top-level keys that hold tasks, such as `test` in `test: {run: make}`.
+
+    Return none if the file is for GitLab CI, or if it also defines jobs, tasks or commands in another way.
+    """
     if work_key_of(root) is not None:
         return []
-    if tool_of(root) is not None and "on" not in root.entries:  # the tool can only be GitLab, which has no `on`
+    # After the check above, `tool_of` can only find GitLab. But a file with the key `on` is not really GitLab's.
+    if tool_of(root) is not None and "on" not in root.entries:
         return []
     # Skip keys that start with a dot, as GitLab's job templates do, and the keys that Pistage ignores.
     others = (key for key in root.entries if key not in _NO_TASK_NAMES and not re.match(rf"\.|{NOTE}", key))
@@ -87,5 +91,6 @@ def _is_task(node: Node) -> bool:
 
 
 def _with_tasks(root: MapNode, tasks: MapNode, at: ScalarNode) -> MapNode:
+    """Return `root` with the key `tasks` added. The new key gets the source position of `at`."""
     keys = {key: root.keys[key] for key in root.entries} | {"tasks": replace(at, text="tasks")}
     return replace(root, entries={**root.entries, "tasks": tasks}, keys=keys)

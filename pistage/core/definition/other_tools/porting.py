@@ -48,7 +48,8 @@ def ported_draft(
     if tool is OtherTool.DAGU and root.get("retry") is None:
         at = root.keys[work_key_of(root) or next(iter(root.entries))]
         report.warn(at, "no-retry", "Pistage retries a failed task once by default", "write retry: 0 in the pipeline")
-    has_own_texts = tool is OtherTool.UNKNOWN and "on" in root.entries  # only its layout is another tool's
+    # An unrecognized file with the key `on` is probably meant for Pistage, so check its strings as Pistage's own.
+    has_own_texts = tool is OtherTool.UNKNOWN and "on" in root.entries
     check_texts(root, report, None if has_own_texts else tool)
     port = _PORTS.get(tool, _ported_work)
     draft = _with_pistage_templates(port(root, report))
@@ -80,7 +81,9 @@ def _ported_work(root: MapNode, report: DocumentReport) -> Node:
             "'tasks' must be a mapping of tasks by name, not a list" if key.at.text == "tasks" else unknown.message
         )
         report.error(key.at, "no-dialect", message, _LISTED_TASKS if key.at.text == "tasks" else unknown.hint)
-        return {"uses": map_node(key.value, {"main": key.value}) if isinstance(key.value, ListNode) else key.value}
+        if isinstance(key.value, ListNode):  # a list of steps becomes a single task, named `main`
+            return {"uses": map_node(key.value, {"main": key.value})}
+        return {"uses": key.value}
 
     return ported(root, {work_key_of(root) or "": work}, report)
 
@@ -95,18 +98,30 @@ def _with_pistage_templates(node: Node, key: str = "") -> Node:
         return replace(node, entries={name: _with_pistage_templates(item, name) for name, item in node.entries.items()})
     if isinstance(node, ListNode):
         return replace(node, items=tuple(_with_pistage_templates(item, key) for item in node.items))
-    if key == "when" or ("$" not in node.text and not is_template(node.text)):
+    if key == "when" or not _may_interpolate(node.text):
         return node
-    rest = EXPRESSION.sub("", node.text)
-    # `text` is None if the string cannot be translated.
-    text = None if "$" in rest or is_template(rest) else as_template(node.text)
-    if key == "image" and text is None:
-        return replace(node, text="x")
-    if key in _NEEDED and key != "image":
-        # Make it plain text: replace each expression with "x", and drop the first brace of each `{{` and `{%`.
-        without_expressions = EXPRESSION.sub("x", node.text)
-        return replace(node, text=re.sub(r"\{(?=[{%])", "", without_expressions))
-    return replace(node, text="<…>", is_unknown=True) if text is None else replace(node, text=text)
+    template = _translated_string(node.text)
+    if key == "image":
+        return replace(node, text="x" if template is None else template)
+    if key in _NEEDED:
+        return replace(node, text=_as_plain_text(node.text))
+    return replace(node, text="<…>", is_unknown=True) if template is None else replace(node, text=template)
+
+
+def _may_interpolate(text: str) -> bool:
+    return "$" in text or is_template(text)
+
+
+def _translated_string(text: str) -> str | None:
+    """Return `text` as a Pistage template. Return None if it also interpolates in other ways, such as `$NAME`."""
+    outside_expressions = EXPRESSION.sub("", text)
+    return None if _may_interpolate(outside_expressions) else as_template(text)
+
+
+def _as_plain_text(text: str) -> str:
+    """Replace each `${{ … }}` with the placeholder "x", and drop the first brace of each remaining `{{` and `{%`."""
+    without_expressions = EXPRESSION.sub("x", text)
+    return re.sub(r"\{(?=[{%])", "", without_expressions)
 
 
 _PORTS: Final[Mapping[OtherTool, Callable[[MapNode, DocumentReport], Node]]] = {

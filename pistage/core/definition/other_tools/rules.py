@@ -31,7 +31,11 @@ _CODE: Final = "unknown-key"
 
 
 class ForeignKey(Frozen, kw_only=False):
-    """A key in another tool's file, with its value and its enclosing mapping, as passed to a porting rule."""
+    """A key in another tool's file, as passed to a porting rule.
+
+    `at` is the node of the key itself, and `owner` is the mapping that contains it. Despite their names, `is_called`,
+    `changes` and `is_condition` are not tests: each reports an error, and returns the entries that replace the key.
+    """
 
     at: ScalarNode
     value: Node
@@ -92,12 +96,14 @@ def ported(node: Node, rules: Mapping[str, Rule], report: DocumentReport) -> Nod
     made = replace(node, entries={}, keys={})
     for name, value in node.entries.items():
         at = node.keys[name]
-        if name in rules and is_null(value):
-            ForeignKey(at, value, node, report).changes("remove it")
+        if name not in rules:
+            entries = {name: value}
+        elif is_null(value):
+            entries = ForeignKey(at, value, node, report).changes("remove it")
         else:
-            entries = rules[name](ForeignKey(at, value, node, report)) if name in rules else {name: value}
-            made.entries.update(entries)
-            made.keys.update(dict.fromkeys(entries, at))
+            entries = rules[name](ForeignKey(at, value, node, report))
+        made.entries.update(entries)
+        made.keys.update(dict.fromkeys(entries, at))  # errors about the new keys point at the original key
     return made
 
 
@@ -181,13 +187,16 @@ def listed(texts: Iterable[str]) -> str:
 
 
 def any_of(conditions: Iterable[str | None]) -> str | None:
-    """Join conditions with `or`. Return None if there are none, or if any of them is None."""
+    """Join conditions with `or`. None stands for a condition that could not be translated.
+
+    The result is None if any condition is None, or if there are no conditions.
+    """
     parts = list(conditions)
     return None if None in parts or not parts else " or ".join(map(str, parts))
 
 
 def all_of(conditions: Iterable[str | None]) -> str | None:
-    """Join conditions with `and`. Return None if there are none, or if any of them is None."""
+    """Join conditions with `and`. None is treated as in `any_of`."""
     parts = list(conditions)
     if None in parts or not parts:
         return None

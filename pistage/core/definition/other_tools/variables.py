@@ -93,13 +93,14 @@ def hint_for_variable(name: str, *, is_literal: bool = False) -> str | None:
     `is_literal` means that the variable is used in a value that no shell expands.
     """
     if expression := _EXPRESSION_OF.get(name):
-        if is_literal:
+        if is_literal:  # in an f-string, `{{{{` gives `{{`, so the hint is "write {{ .git.commit }}, …"
             return f"write {{{{ {expression} }}}}, which is set for files in .pistage/"
         variable = variable_for(expression)
         how = f"${variable}" if variable else f'env: {{{name}: "{{{{ {expression} }}}}"}}'
         return f"write {how}, which is set for files in .pistage/"
     if value := _VALUE_OF.get(name):
-        return f"build the value in the script, from {value}" if is_literal and "$" in value else f"write {value}"
+        needs_shell = "$" in value  # the equivalent is another variable, such as $PISTAGE_TASK
+        return f"build the value in the script, from {value}" if is_literal and needs_shell else f"write {value}"
     if name in _HINT_OF:
         return _HINT_OF[name]
     how = "write the value literally" if is_literal else "set it in 'env'"

@@ -1,7 +1,13 @@
 """Warnings for keys whose meaning changes when `dep` turns the tasks of an action into steps of one task.
 
-`group` is a task of the action, and `own` has its settings. `task` is the calling task, which `outer` and `retry`
-describe. The helpers yield pairs of a change and its remedy. The remedy is "" if only `call` can avoid the change.
+An action is a reusable pipeline. With `call`, its tasks stay separate tasks. With `dep`, they become steps of the
+calling task, so keys such as `retry` and `timeout` work differently. The functions use these names:
+
+- `group` is one task of the action, and `own` has the settings of `group`.
+- `task` is the calling task. `outer` has its settings, and `retry` has its retries.
+
+The helpers yield pairs of a change and its remedy. The remedy is "" if only `call` can avoid the change. In their
+texts, "this task" is the calling task, and "its" refers to the action.
 """
 
 from __future__ import annotations
@@ -36,29 +42,39 @@ def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: T
     report, at = use.caller
     outer = task.settings
     retry = outer.retry.task if outer.retry else task.retry
-    changes = [*_retries_and_timeouts(group, own, outer, retry), *_ignored_keys(use.definition, group, own, task)]
+    changes = [
+        *_changed_retries(group, own, retry),
+        *_changed_timeouts(group, own, outer),
+        *_ignored_keys(use.definition, group, own, task),
+    ]
     if len(use.definition.groups) > 1:
-        changes += _merged_tasks(use.definition, group, own, retry)
+        changes += _keys_shared_by_all_tasks(group, own)
+        if group.name == use.definition.groups[0].name:  # what concerns the whole action is reported only once
+            changes += _changed_failures(use.definition, retry)
     for change, remedy in changes:
         message = f"'dep' changes the action '{shortened(use.title or '', 40)}': {change}"
         report.warn(at, "changed-meaning", message, f"{USE_CALL}; or {remedy}" if remedy else USE_CALL)
 
 
-def _retries_and_timeouts(
-    group: TaskSource, own: SharedSettings, outer: SharedSettings, retry: Retry
-) -> Iterator[tuple[str, str]]:
-    if own.retry is not None:
-        # The action's `retry` becomes a retry of its steps, which covers only the failures in `in_place`. For all other
-        # failures, the calling task's limits replace those of the action.
-        others = (kind for kind in FailureClass if kind not in own.retry.in_place)
-        has_other_limits = any(retry.limits.get(kind, 0) != own.retry.task.limits.get(kind, 0) for kind in others)
-        is_retried_twice = any(retry.limits.get(kind) for kind in own.retry.in_place)
-        if has_other_limits or is_retried_twice:
-            remedy = "" if has_other_limits else "write retry: 0 in this task"
-            yield "this task's retries apply on top of its 'retry'", remedy
-        has_more_than_limits = own.retry.task != Retry(limits=own.retry.task.limits)
-        if own.retry.limit and (len(group.steps) > 1 or has_more_than_limits):
-            yield "its 'retry' repeats a single step, without 'backoff' or 'memory'", "move 'retry' to its steps"
+def _changed_retries(group: TaskSource, own: SharedSettings, retry: Retry) -> Iterator[tuple[str, str]]:
+    if own.retry is None:
+        return
+    # The action's `retry` becomes a retry of single steps. A step can be retried only after some kinds of failure, such
+    # as a non-zero exit code. After the other kinds, such as a lost agent, the calling task's limits apply instead.
+    action_retry = own.retry.task
+    step_kinds = own.retry.in_place
+    other_kinds = (kind for kind in FailureClass if kind not in step_kinds)
+    has_other_limits = any(retry.limits.get(kind, 0) != action_retry.limits.get(kind, 0) for kind in other_kinds)
+    is_retried_twice = any(retry.limits.get(kind) for kind in step_kinds)  # as a step, and again as a task
+    if has_other_limits or is_retried_twice:
+        remedy = "" if has_other_limits else "write retry: 0 in this task"
+        yield "this task's retries apply on top of its 'retry'", remedy
+    has_more_than_limits = action_retry != Retry(limits=action_retry.limits)  # for example, a backoff
+    if own.retry.limit and (len(group.steps) > 1 or has_more_than_limits):
+        yield "its 'retry' repeats a single step, without 'backoff' or 'memory'", "move 'retry' to its steps"
+
+
+def _changed_timeouts(group: TaskSource, own: SharedSettings, outer: SharedSettings) -> Iterator[tuple[str, str]]:
     if own.timeout_s and outer.timeout_s and outer.timeout_s < own.timeout_s:
         yield "this task's 'timeout' is shorter than its own", "raise this task's 'timeout'"
     if own.timeout_s and len(group.steps) > 1:
@@ -68,7 +84,10 @@ def _retries_and_timeouts(
 def _ignored_keys(
     definition: Definition, group: TaskSource, own: SharedSettings, task: TaskBuilder
 ) -> Iterator[tuple[str, str]]:
-    """Yield the action's keys for a whole task or run, which `dep` ignores, unless the caller has them too."""
+    """Report the action's keys that apply to a whole task or run, such as `may_fail`, because `dep` ignores them.
+
+    A key is not reported if the caller sets it too.
+    """
     keys = [
         _OF_TASKS[key]
         for key, value in own.fields.items()
@@ -83,45 +102,52 @@ def _ignored_keys(
         yield f"its '{key}' is ignored", f"write '{key}' in this {'pipeline' if key in OF_WHOLE_RUNS else 'task'}"
 
 
-def _merged_tasks(
-    definition: Definition, group: TaskSource, own: SharedSettings, retry: Retry
-) -> Iterator[tuple[str, str]]:
+def _keys_shared_by_all_tasks(group: TaskSource, own: SharedSettings) -> Iterator[tuple[str, str]]:
+    """Report the keys of one task of the action that affect its other tasks too, once they are merged into one."""
     shared = {"approve": group.approve, "deploys": group.deploys, "retires": group.retires, "services": own.services}
     for key, value in {**shared, "agent": group.settings.get("agent")}.items():
         if value:
             yield f"all its tasks share the '{key}' of each", ""
-    if group.name != definition.groups[0].name:  # the rest concerns the whole action, and is reported only once
-        return
+
+
+def _changed_failures(definition: Definition, retry: Retry) -> Iterator[tuple[str, str]]:
+    """Report how a failure of one task of the action affects its other tasks, once they are merged into one."""
     if retry.limits.get(FailureClass.FAILURE):
         yield "if one of its tasks fails, the others run again too", "write retry: 0 in this task"
     needs = needs_of(definition.groups, definition.report, definition.invalid_tasks)
     layers = layers_of(needs)
-    # The layers run in sequence, so each task depends on the whole layer before it, whatever it declares.
+    # `dep` sorts the tasks into layers by their `needs`, and runs the layers in sequence. Each task therefore depends
+    # on the whole layer before it, whatever it declares.
     needs_whole_layer = (set(before).issubset(needs[name]) for before, layer in pairwise(layers) for name in layer)
     if not all(needs_whole_layer):
         yield "a failed task also stops tasks that do not need it", ""
 
 
 class StorageUsers(Mutable):
-    """Finds the volumes and networks that several calls with `dep` share, although their caller does not name them."""
+    """Finds the volumes and networks that several `dep` steps share by accident.
+
+    For example, two tasks both use an action that mounts the volume `data`, and the pipeline itself never mentions it.
+    """
 
     # For each volume or network: the distinct calls that use it, each with the place at which to warn.
     _calls: dict[Storage, dict[object, tuple[DocumentReport, SourcePosition]]] = field(default_factory=dict)
-    _of_caller: set[Storage] = field(default_factory=set)
+    _of_caller: set[Storage] = field(default_factory=set)  # used by the calling pipeline itself
 
     def add(self, use: CallSite, settings: SharedSettings, task: TaskBuilder) -> None:
+        """Record the volumes and networks in `settings`, which belong to a task or step in the file of `use`."""
         used = [("volume", one.source) for one in settings.mounts if one.kind == "volume"]
         used += [("network", one.network) for one in settings.networks]
         if use.caller is None:
             self._of_caller.update(used)
         elif use.skip_reason is None:
             jobs = 2 if "matrix" in task.written_keys else 1  # a matrix makes the same call several times
-            calls = [(task.name, id(use.caller[1]), job) for job in range(jobs)]
+            _report, dep_step = use.caller
+            calls = [(task.name, id(dep_step), job) for job in range(jobs)]
             for one in used:
                 self._calls.setdefault(one, {}).update(dict.fromkeys(calls, use.caller))
 
     def check(self, meant: Container[Storage]) -> None:
-        """Warn about each of them, except those that are `meant` to be shared."""
+        """Warn about each volume or network that several calls share, unless it is `meant` to be shared."""
         for (kind, name), calls in self._calls.items():
             if len(calls) > 1 and (kind, name) not in meant and (kind, name) not in self._of_caller:
                 report, at = [*calls.values()][1]  # warn at the second call

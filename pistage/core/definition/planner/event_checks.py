@@ -1,4 +1,7 @@
-"""Plans a repository's pipeline file for the events in its `on`, to find what they would reject or can never run."""
+"""Checks a repository's pipeline file against examples of the Git events in its `on` key.
+
+There are two warnings: the file cannot be planned for some event, or a `when` condition is false for every event.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ from pistage.value import Frozen, replace
 #: A wildcard of a ref pattern: `*`, `**`, `?` or a class. Captures the first character of a class that is not negated.
 _WILDCARD: Final = re.compile(r"\*+|\?|\[(?:!|(.))[^\]]*\]")
 _PLANS_MAX: Final = 5  # for each kind of event
-_OF_REF: Final = frozenset({"branch", "tag", "ref"})
+_OF_REF: Final = frozenset({"branch", "tag", "ref"})  # the fields of `.git` that a pattern without wildcards fixes
 #: The fields of `.git` that are empty in every event of a kind.
 _EMPTY: Final = {
     GitEvent.PUSH: {"tag"},
@@ -55,7 +58,10 @@ class _Sample(Frozen, kw_only=False):
 
 
 def event_warnings(checked: Lint, commit: Commit, actions: Actions, *, now_ms: int) -> list[Finding]:
-    """Return further warnings for the linted file of `commit`. Its simulated event, if any, replaces those in `on`."""
+    """Return further warnings for the linted file of `commit`.
+
+    If the commit has a simulated event, only that event is checked. Otherwise the events in `on` are checked.
+    """
     if checked.errors:
         return []
     git = replace(commit.git, commit=commit.git.commit or "0" * 40)
@@ -67,18 +73,26 @@ def event_warnings(checked: Lint, commit: Commit, actions: Actions, *, now_ms: i
             planned += [one.event for one in of_kind if filters[kind].takes(one.name)][:_PLANS_MAX]
     if checked.actions_missing:
         planned = []
+    rejected = _warnings_of_rejections(planned, replace(commit, git=git), actions, now_ms)
+    events = [one for some in samples.values() for one in some]
+    if events and checked.schedules:
+        events.append(_sample_of_kind(GitEvent.SCHEDULE))
+    return [*rejected, *_never_true(checked.conditions if events else (), events, git)]
+
+
+def _warnings_of_rejections(
+    planned: Sequence[SimulatedEvent], commit: Commit, actions: Actions, now_ms: int
+) -> list[Finding]:
+    """Plan the file for each of the `planned` events, and return the errors as warnings."""
     found: dict[object, Finding] = {}  # a problem that several events have is reported for the first
     for event in planned:
-        for one in _rejections(replace(commit, git=replace(git, simulated=event)), actions, now_ms):
+        for one in _rejections(replace(commit, git=replace(commit.git, simulated=event)), actions, now_ms):
             message = f"the event {event} would be rejected: {one.message}"
             hint = _NO_PARAMETERS if one.code == "missing-parameter" else one.hint
             found.setdefault(
                 (one.action, one.path, one.code), replace(one, severity="warning", message=message, hint=hint)
             )
-    events = [one for some in samples.values() for one in some]
-    if events and checked.schedules:
-        events.append(_sample_of_kind(GitEvent.SCHEDULE))
-    return [*found.values(), *_never_true(checked.conditions if events else (), events, git)]
+    return list(found.values())
 
 
 def _sample_of_kind(kind: GitEvent) -> _Sample:
@@ -86,6 +100,7 @@ def _sample_of_kind(kind: GitEvent) -> _Sample:
 
 
 def _samples_of(events: Events, kind: GitEvent, git: GitFacts) -> Iterator[_Sample]:
+    """Yield one example event for each pattern that `on` includes for this `kind` of event."""
     patterns = events.filters[kind].patterns
     included = [one for one in patterns if not one.startswith(NOT)]
     if patterns[0].startswith(NOT):  # such a list implicitly starts with `**`
@@ -124,18 +139,30 @@ def _never_true(conditions: Sequence[ScalarNode], events: Sequence[_Sample], git
         condition = segments[0] if len(segments) == 1 else None
         if not isinstance(condition, Expression):
             continue
-        is_about_event = set(paths_of({GIT}, condition.tree)) == {(GIT, "event")}
-        is_about_event |= nodes.Const(GitEvent.LOCAL.value) in walk(condition.tree)
-        is_for_local_runs = is_about_event and not _is_false(condition, _sample_of_kind(GitEvent.LOCAL), git, renderer)
-        if not is_for_local_runs and all(_is_false(condition, one, git, renderer) for one in events):
+        if _is_for_local_runs(condition, git, renderer):
+            continue
+        if all(_is_false(condition, one, git, renderer) for one in events):
             message = f"the condition {shortened(node.text)} is false for every event in 'on'"
             hint = "add the branch, tag or event to 'on'; the branch of a pull request is .git.pull_request.branch"
             report.for_document().warn(node, "never-runs", message, hint)
     return report.findings
 
 
+def _is_for_local_runs(condition: Expression, git: GitFacts, renderer: Renderer) -> bool:
+    """Return whether a condition tests the kind of event and may be true locally, as `.git.event == 'local'` does."""
+    reads_only_event = set(paths_of({GIT}, condition.tree)) == {(GIT, "event")}
+    mentions_local = nodes.Const(GitEvent.LOCAL.value) in walk(condition.tree)
+    if not (reads_only_event or mentions_local):
+        return False
+    return not _is_false(condition, _sample_of_kind(GitEvent.LOCAL), git, renderer)
+
+
 def _is_false(condition: Expression, sample: _Sample, git: GitFacts, renderer: Renderer) -> bool:
-    """Return whether an operand of `a and b …` is false, and reads only what is certain in `sample`."""
+    """Return whether the condition is false for every event that `sample` stands for.
+
+    A condition `a and b` is false if one operand is false. An operand counts only if it reads nothing but the fields of
+    `.git` that are equal in all those events.
+    """
     values = {GIT: git_parameter(replace(git, simulated=sample.event)).value}
     for operand in conjuncts_of(condition):
         # A path is ("git", FIELD, ...). A use of `.git` as a whole counts as the field "", which is never certain.

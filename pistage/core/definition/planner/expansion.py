@@ -12,6 +12,8 @@ Terms in this module:
 - A "context" is a container of the plan. The "exit" of a step or group is the container that the next step inherits.
 - A "verdict" is an evaluated `when`. It is "late" if it can only be decided during the run.
 - "Reactions" are the failure hooks in a step's `on` key.
+- `use.chain` has the names in the `call` and `dep` keys that lead to the file, outermost first.
+- `use.asking(settings)` labels the secrets in `settings` with the action that asks for them.
 - Settings apply in this order of precedence, where `a.over(b)` lets `a` win: `use.beside` (on the calling `dep` step),
   the step's, the group's, `use.own` (the file's), and `use.far` (the caller's task and file).
 """
@@ -144,9 +146,8 @@ class Expander(Mutable, kw_only=False):
         # Sharing is intended if this file declares the volume or network, or if it is external.
         intended = {one for one, chain in self.declared_in.items() if chain == use.chain}
         intended |= {("volume", name) for name, one in self.volumes.items() if one.is_external}
-        self.storage_users.check(
-            intended | {("network", name) for name, one in self.networks.items() if one.is_external}
-        )
+        intended |= {("network", name) for name, one in self.networks.items() if one.is_external}
+        self.storage_users.check(intended)
 
     def settled(self, use: CallSite) -> CallSite:
         """Read the top-level settings of a pipeline file or action, and return a copy of `use` that includes them.
@@ -175,20 +176,13 @@ class Expander(Mutable, kw_only=False):
         task.todos += group.todos
         is_called_directly = len(use.chain) == use.call.depth + 1  # by a `dep` in a task of the run
         if task.takes_matrix and is_called_directly:
-            # This action is the only step of the run's task, so the action's matrix becomes the matrix of that task.
-            names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
-            task.matrix = matrix_of(group, use.scope, report, self.renderer)
-            scope = self.renderer.matrix.bound(replace(use.scope, late=names))
-            use = replace(use, scope=scope)
-            group = replace(group, matrix=None)
+            use, group = self._move_matrix_to_task(use, group, task)
         verdict = decide_when(group.when, use.scope, self.renderer, report, may_be_list=use.is_root)
         use = use.skipped(verdict.skip_reason)
         rendered = self.renderer.settings(group.settings, use.scope, report)
         own = use.asking(read_settings(rendered, report, SETTINGS_AT[KeyPlacement.TASK])).over(use.own)
         if use.is_root:
-            gets_files = use.call.files and any(step.publish is None for step in group.steps)
-            asked = workspace_in_call(own.workspace, group.node, report) if gets_files else own.workspace
-            own = replace(own, workspace=_workspace_of(group, asked, task, report), checkout=task.checkout)
+            own = _with_workspace(own, use, group, task)
             task.settings = own
         self.storage_users.add(use, own, task)
         check_meaning(use, group, own, task)
@@ -202,13 +196,24 @@ class Expander(Mutable, kw_only=False):
         self._add_environments(use, group, task)
         return self._expand_steps(use, group, task, own.over(use.far), verdict)
 
+    def _move_matrix_to_task(self, use: CallSite, group: TaskSource, task: TaskBuilder) -> tuple[CallSite, TaskSource]:
+        """Make an action's matrix the matrix of the run's task, whose only step is that action.
+
+        Return `use` with the matrix's names in its scope, and `group` without its matrix.
+        """
+        names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
+        task.matrix = matrix_of(group, use.scope, use.definition.report, self.renderer)
+        scope = self.renderer.matrix.bound(replace(use.scope, late=names))
+        return replace(use, scope=scope), replace(group, matrix=None)
+
     def _expand_steps(
         self, use: CallSite, group: TaskSource, task: TaskBuilder, settings: SharedSettings, verdict: ConditionResult
     ) -> ExpandedTask:
         """Expand the steps of `group` in order, passing each step's container on to the next step."""
         # The timeout and retries of a task of the run apply to the whole task, so its steps do not inherit them.
         base = replace(settings, timeout_s=None, retry=None) if use.is_root else settings
-        images = first_images = self._images_of(use, group)
+        first_images = self._images_of(use, group)
+        images = first_images
         previous = use.entry
         children: list[PlanNode] = []
         for step in group.steps:
@@ -218,6 +223,7 @@ class Expander(Mutable, kw_only=False):
                 images = InheritedImages()  # later steps inherit that container instead of an image
             if node is not None:
                 children.append(node)
+        # Without a container, either all steps are `build` or `publish` steps, or no step could be expanded.
         exit_ = previous or (NO_CONTAINER if children else PreviousContainer(context=UNKNOWN))
         return ExpandedTask(tuple(children), exit_, settings, verdict, first_images.fallback)
 
@@ -517,8 +523,8 @@ class Expander(Mutable, kw_only=False):
         if has_own_images(definition, self.actions_with_images):
             self.actions_with_images.add(use.chain[-1])
             use = replace(use, images=replace(use.images, fallback=None))
-        # `given` describes something from the caller that could expose the action's secrets, or is "" if there is none.
-        # That includes a value of the caller that became code while the action was expanded.
+        # `given` describes what the caller has passed in that could expose the action's secrets, or is "" for nothing.
+        # `injected` lists the caller's values that became code. The entries added since the start are this action's.
         newly_injected = injected[injected_before:]
         code = f"shell syntax or an image in '{shortened(newly_injected[0].name, 40)}'" if newly_injected else ""
         given = use.given_by_caller or code
@@ -561,10 +567,12 @@ class Expander(Mutable, kw_only=False):
         if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
             surroundings.task.actions_with_effects.append(definition.name)
         surroundings.task.add_constraints(None if skip_reason else beside.constraints, conditions)
+        # An action that brings its own images does not inherit the `tools` of the caller's task.
+        far = surroundings.base.without_step_fields("tools") if has_own_images(definition, ()) else surroundings.base
         return CallSite(
             definition=definition,
             scope=replace(inner_scope, is_skipped=skip_reason is not None),
-            far=surroundings.base.without_step_fields("tools") if has_own_images(definition, ()) else surroundings.base,
+            far=far,
             chain=(*use.chain, step.dep.text),
             images=InheritedImages(replacement=image, fallback=surroundings.images.fallback),
             beside=use.beside.over(beside),
@@ -698,6 +706,14 @@ def matrix_of(
 def _error_location(use: CallSite, group: TaskSource) -> tuple[DocumentReport, SourcePosition]:
     """Return where to report an error about `group`: at the `dep` step that led to it, or else at the task itself."""
     return use.caller or (use.definition.report, group.node)
+
+
+def _with_workspace(own: SharedSettings, use: CallSite, group: TaskSource, task: TaskBuilder) -> SharedSettings:
+    """Return the settings `own` of a task of the run, completed by the workspace and the checkout that it needs."""
+    report = use.definition.report
+    gets_files = use.call.files and any(step.publish is None for step in group.steps)
+    asked = workspace_in_call(own.workspace, group.node, report) if gets_files else own.workspace
+    return replace(own, workspace=_workspace_of(group, asked, task, report), checkout=task.checkout)
 
 
 def _workspace_of(

@@ -90,10 +90,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     given = renderer.with_time(definition.node, definition.with_, given)
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
     scope = replace(scope, late=RuntimeNames())
-    for name in LATE_NAMES & scope.entries.keys():
-        at = definition.with_.keys.get(name) if definition.with_ is not None else None
-        message = f"the parameter '{name}' hides the built-in '.{name}' in the templates of tasks"
-        report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename the parameter")
+    _warn_of_hidden_names(definition, scope)
     concurrency = _concurrency(definition, scope, renderer, library)
     expander = Expander(library, renderer, PlanBudget(may_share=renderer.may_share))
     verdict = decide_when(definition.when, scope, renderer, report)
@@ -102,11 +99,7 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     calls = CallPlanner(expander, sizes, graph, _plan_file)
     planned = map(with_sources_needed, _plan_file(calls, use))
     tasks = tuple(sorted(planned, key=lambda task: task.is_template))  # templates go last; the sort is stable
-    for name, count in Counter(task.name for task in tasks).items():
-        if count > 1:
-            message = f"a call adds a second task with the name '{shortened(name)}'"
-            report.error(definition.node, "repeated-name", message, "rename one of them")
-            raise StopError
+    _refuse_repeated_names(definition, tasks)
     needs = {task.name: task.needs for task in tasks}
     tasks = _blocked_by_todos(tasks, needs)
     if library.is_of_repository:
@@ -130,6 +123,22 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
         with_changed=frozenset(graph.with_changed),
         with_approve=frozenset(graph.with_approve),
     )
+
+
+def _warn_of_hidden_names(definition: Definition, scope: Scope) -> None:
+    """Warn about each parameter that has the name of a built-in value, such as `matrix`."""
+    for name in LATE_NAMES & scope.entries.keys():
+        at = definition.with_.keys.get(name) if definition.with_ is not None else None
+        message = f"the parameter '{name}' hides the built-in '.{name}' in the templates of tasks"
+        definition.report.warn(at or NOT_IN_THE_DOCUMENT, "hidden-name", message, "rename the parameter")
+
+
+def _refuse_repeated_names(definition: Definition, tasks: Sequence[Task]) -> None:
+    for name, count in Counter(task.name for task in tasks).items():
+        if count > 1:
+            message = f"a call adds a second task with the name '{shortened(name)}'"
+            definition.report.error(definition.node, "repeated-name", message, "rename one of them")
+            raise StopError
 
 
 def _plan_file(calls: CallPlanner, use: CallSite) -> list[Task]:
@@ -244,8 +253,8 @@ def _with_paths(group: TaskSource, use: CallSite) -> TaskSource:
 def _with_free_text_marked(definition: Definition, given: Scope, library: Library, renderer: Renderer) -> Scope:
     """Return the run's parameters, with the free-text inputs marked as untrusted.
 
-    A user without push access may be able to set such an input. In a repository's file, that takes a manual run or a
-    schedule, so lint assumes no such value if the file has neither.
+    A user without push access may be able to set a free-text input. For a repository's file, users can set inputs only
+    through a manual run or a schedule. If the file allows neither, lint does not assume that its inputs are untrusted.
     """
     if library.is_of_repository:
         is_manual = definition.events is not None and GitEvent.MANUAL in definition.events.filters
@@ -350,7 +359,8 @@ def _task_if_changed(
     if is_changed is None:  # the changed files are unknown, so the task can be neither run nor skipped
         task = _task(expander, use, group, needed, when)
         return task if task.skip_reason or task.refusal else replace(task, refusal=UNKNOWN_CHANGES)
-    # No file matches, so the task is skipped. If that is the only reason, the skip must not hide an earlier failure.
+    # No changed file matches, so the task is skipped. If it has no other reason to be skipped, `matcher.guarded` makes
+    # sure that the skip does not hide a failure of the same task in an earlier run.
     verdict = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
     other_reason = use.skip_reason or verdict.skip_reason
     if not other_reason:
@@ -452,10 +462,7 @@ def _one_task(
     builder.settle_constraints()
     body = SequenceBlock(name=group.name, children=expanded.children)
     contexts = with_default_for_tools(builder.contexts, body.steps())
-    # In lint the memory limit may still come from a parameter, an action or a caller that is not known yet.
-    unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)
-    knows_memory_limit = expander.renderer.is_strict or not any(unknown)
-    if knows_memory_limit and not expander.renderer.matrix.is_needed:
+    if _knows_memory_limit(expander):
         check_growth(use.definition.report, expanded.settings.retry, group.name, contexts)
     steps = () if expander.library.missing else tuple(body.steps())
     kept = FilesReader(use.definition.report, expander.renderer, scope, steps=steps).of_group(
@@ -495,6 +502,15 @@ def _one_task(
     _check_containers(task, group, expanded.image, expander.renderer, use.definition.report)
     task = _with_reuse_and_split(task, group, expander, use.definition.report, builder)
     return _skipped_without_an_image(task) if expander.renderer.is_strict else task
+
+
+def _knows_memory_limit(expander: Expander) -> bool:
+    """Return whether the memory limit of the task being planned is final, so that it can be checked."""
+    if expander.renderer.matrix.is_needed:  # the task still has placeholders for matrix values
+        return False
+    # In lint the limit may still come from a parameter, an action or a caller that is not known yet.
+    unknown = (expander.renderer.needed, expander.library.missing, expander.images_missing)
+    return expander.renderer.is_strict or not any(unknown)
 
 
 def _builder_of(expander: Expander, use: CallSite, group: TaskSource) -> TaskBuilder:

@@ -1,4 +1,9 @@
-"""Plans a matrix task once for each combination of its literal values; see `core.plans.variants`."""
+"""Plans a matrix task once for each combination of its literal values; see `core.plans.variants`.
+
+Usually all jobs of a matrix share one plan, and `{{ .matrix.NAME }}` is filled in during the run. Some keys need their
+values at planning time, however. The task then gets one "variant", a separately planned copy, for each combination of
+the values that those keys read. A variant's "key" is its combination as JSON, such as `[{"os": "linux"}]`.
+"""
 
 from __future__ import annotations
 
@@ -42,11 +47,9 @@ def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, pla
     for key in keys:
         errors = report.lint_report.errors_count
         first_use = len(expander.action_uses)
-        variant = _variant(expander, use, group, plan, loads(key)[0])
-        # Mark the action uses that this variant has added with its index.
-        expander.action_uses[first_use:] = [
-            replace(one, variant=len(variants)) for one in expander.action_uses[first_use:]
-        ]
+        values = loads(key)[0]  # a key is a list with one row
+        variant = _variant(expander, use, group, plan, values)
+        _label_action_uses(expander, first_use, variant_index=len(variants))
         matrix = Matrix(lists=(), include=key, split_jobs=task.matrix.split_jobs if task.matrix else 0)
         variants.append(replace(variant, matrix=matrix))
         if variant.when is not task.when:
@@ -57,9 +60,16 @@ def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, pla
     renderer.matrix = LiteralMatrix()
     if variants and variants[0].wait and not task.contexts:  # the task only waits, so it has no container to extend
         return replace(task, variants=tuple(variants))
-    if whole.is_needed and not variants:  # if there are jobs after all, they must not run the placeholders
+    if whole.is_needed and not variants:
+        # The task still has placeholders instead of matrix values. Should it get any jobs, they must fail, not run.
         return replace(task, refusal=task.refusal or "its matrix has too many combinations: shorten its lists")
     return _covering(task, tuple(variants)) if variants and task.contexts else task
+
+
+def _label_action_uses(expander: Expander, first_use: int, *, variant_index: int) -> None:
+    """Record that the entries of `expander.action_uses` from the position `first_use` on belong to one variant."""
+    added = expander.action_uses[first_use:]
+    expander.action_uses[first_use:] = [replace(one, variant=variant_index) for one in added]
 
 
 def _keys_of(task: Task, names: frozenset[str]) -> list[str]:
@@ -88,7 +98,10 @@ def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planne
 
 
 def _covering(task: Task, variants: tuple[Task, ...]) -> Task:
-    """Add the variants to a task, and the artifacts, volumes and networks by which they relate to other tasks."""
+    """Return the task with its variants, and with all the artifacts, volumes and networks that any variant uses.
+
+    Those resources relate a task to other tasks. The volumes and networks are listed in the task's first container.
+    """
     containers = [container for job in variants for container in job.containers]
     contexts = [context for job in variants for context in job.contexts]
     mounts = dict.fromkeys(mount for container in containers for mount in container.mounts)

@@ -10,7 +10,7 @@ from pistage.core.definition.source.parsing import TaskSource
 from pistage.core.definition.templates.schedule_values import SAMPLE_TIME, days_added_in, name_alone_in
 from pistage.core.definition.templates.scope import Scope
 from pistage.core.plans.plan import Task
-from pistage.core.values.nodes import MapNode
+from pistage.core.values.nodes import MapNode, Node
 from pistage.value import replace
 
 
@@ -19,7 +19,7 @@ def with_wait(task: Task, group: TaskSource, scope: Scope, expander: Expander, r
     if (node := group.wait) is None:
         return task
     renderer = expander.renderer
-    renderer.is_dated |= has_key(node, "runs") or has_key(node, "until")
+    renderer.is_dated |= has_key(node, "runs") or has_key(node, "until")  # both depend on the run's scheduled time
     rendered = renderer.node(node, scope, report)
     wait = None if rendered is None else wait_field(report, rendered, renderer.time or SAMPLE_TIME)
     if wait is not None:
@@ -31,6 +31,12 @@ def with_wait(task: Task, group: TaskSource, scope: Scope, expander: Expander, r
         report.error(node, "bad-wait", message, "move 'wait' to a task of its own, and list that in 'needs'")
     if group.steps:
         return replace(task, wait=wait)
+    _report_keys_that_need_steps(group, node, report)
+    return replace(task, wait=wait, checkout=None, has_docker=False, constraints=())
+
+
+def _report_keys_that_need_steps(group: TaskSource, node: Node, report: DocumentReport) -> None:
+    """Report the keys that have no meaning in a task that only waits. `node` is the task's `wait`."""
     if has_key(node, "every"):
         report.error(
             node, "bad-wait", "wait.every needs a step to repeat", "add one, as in run: test -e FILE || exit 75"
@@ -40,11 +46,14 @@ def with_wait(task: Task, group: TaskSource, scope: Scope, expander: Expander, r
             report.error(
                 group.node, "no-effect", f"a task without steps cannot have '{key}'", "remove it, or add a step"
             )
-    return replace(task, wait=wait, checkout=None, has_docker=False, constraints=())
 
 
 def _check_own_time(node: MapNode, pipelines: tuple[str, ...], library: Library, report: DocumentReport) -> None:
-    """Report a scheduled pipeline that waits for itself on every date. The leader fails the remaining cases."""
+    """Report a scheduled pipeline that waits for its own run of the same date or a later one, which can never end.
+
+    Only a `date` that is absent, or has a form like `{{ .schedule.date + 1 }}`, can be judged here. The leader detects
+    other cases during the run, and fails the task.
+    """
     date = node.get("date")
     is_not_earlier = date is None or (name_alone_in(date) == "date" and days_added_in(date) >= 0)
     if library.root_name in pipelines and is_not_earlier and library.has_root_schedule():

@@ -166,9 +166,10 @@ def checked_inputs(declared: Inputs, given: Mapping[str, object], bytes_max: int
     checked = check_inputs(declared, given, whose=" of the approval")
     if checked.faults:
         message = "; ".join(one.message for one in checked.faults[:5])
-        missing = [one.at[0] for one in checked.faults if one.code == MISSING]
+        missing = [one.at[0] for one in checked.faults if one.code == MISSING]  # `at` starts with the input's name
         first = checked.faults[0]
         domain = declared.entries[str(first.at[0])].domain if first.code == MISSING else None
+        # The hint is left out if the first error is a missing input for which any string would do.
         takes_any_string = domain and domain.type is InputType.STRING and not domain.options
         hint = None if takes_any_string else first.hint
         raise PistageError(Code.INVALID, message, hint=hint, details={"missing_inputs": missing})

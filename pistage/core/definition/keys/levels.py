@@ -3,7 +3,7 @@
 In the YAML dialect, the levels are `DEFINITION` (the file), `GROUP` (a task) and `STEP`. In pipeline JSON, they are
 `PIPELINE`, `JSON_TASK` and `JSON_STEP`.
 
-A "setting" is a key whose value tasks and steps inherit, such as a timeout. Its declaration has a reader function,
+A "setting" is a key that configures tasks or steps, such as `timeout`. Its declaration has a reader function,
 `KeySpec.read`. `ROOTS`, `TASKS` and `STEPS` are `KeyPlacement` flags that each cover one level in both dialects.
 """
 

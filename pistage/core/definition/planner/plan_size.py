@@ -29,12 +29,13 @@ class ExpansionSize(Frozen, kw_only=False):
 class PlanSizeCounter(Mutable, kw_only=False):
     """Counts the steps that a pipeline file expands to, caching the count of each action.
 
-    A `chain` lists the actions that are being expanded, from the outermost one, so that recursion can be detected.
+    A step with `dep` inlines an action's steps, and a task with `call` adds all tasks of another pipeline. A `chain`
+    lists the actions that are being expanded, from the outermost one, so that recursion can be detected.
     """
 
     library: Library
     _counts: dict[str, ExpansionSize] = field(default_factory=dict)
-    _total: ExpansionSize = ExpansionSize(0, 0)
+    _total: ExpansionSize = ExpansionSize(steps=0, nodes=0)
     _called_tasks: int = 0
 
     def add_call(
@@ -43,7 +44,7 @@ class PlanSizeCounter(Mutable, kw_only=False):
         """Add one `call`, or one item of a call, to the totals. Raise StopError if the plan becomes too large."""
         self._called_tasks += 1
         if callee is not None:
-            # The calls within `callee` are counted when they are added themselves.
+            # A "group" is a task. Those with a `call` of their own are counted by a later `add_call`.
             self._called_tasks += sum(group.call is None for group in callee.groups)
             self._total = ExpansionSize(self._total.steps, self._total.nodes + callee.node_count)
         if self._called_tasks > limits.PLAN_TASKS_MAX or self._total.nodes > NODES_MAX:
@@ -70,16 +71,16 @@ class PlanSizeCounter(Mutable, kw_only=False):
     def _step(self, caller: StepSource, definition: Definition, chain: tuple[str, ...]) -> ExpansionSize:
         """Return the size that one step expands to. A count that exceeds its limit is capped just above that limit."""
         if (dep := caller.dep) is None:
-            return ExpansionSize(1, 0)
+            return ExpansionSize(steps=1, nodes=0)
         if dep.text in self._counts and dep.text not in chain:
             return self._counts[dep.text]
         used = self.library.definition_of(dep, definition.report, chain, caller.remote)
-        if used is None:
-            return ExpansionSize(1, 1)
+        if used is None:  # the action could not be loaded, so only the calling step counts
+            return ExpansionSize(steps=1, nodes=1)
         inner = [self._step(step, used, (*chain, dep.text)) for group in used.groups for step in group.steps]
         count = ExpansionSize(
-            min(sum(each.steps for each in inner), limits.PLAN_STEPS_MAX + 1),
-            min(sum(each.nodes for each in inner) + used.node_count, NODES_MAX + 1),
+            steps=min(sum(each.steps for each in inner), limits.PLAN_STEPS_MAX + 1),
+            nodes=min(sum(each.nodes for each in inner) + used.node_count, NODES_MAX + 1),
         )
         self._counts[dep.text] = count
         return count

@@ -103,6 +103,8 @@ from pistage.core.values.documents import read_tree
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT, MapNode, ScalarNode, SourcePosition, shortened
 from pistage.value import Frozen, Hidden, field, replace
 
+_NO_TIME = 0  # `_Planner.now_ms` if the run has its own logical date, or if the caller gave no time
+
 
 class PlanningResult(Frozen):
     """The result of planning a pipeline file: the plan, its warnings, and the supplied secret values.
@@ -253,7 +255,8 @@ def lint_pipeline(
         with suppress(StopError):
             for finding in _errors_for_any_date(dated.lint_report):
                 lint_report.add(finding)
-    # If whoever starts a run can give an input free text, check again as if they had, and warn of what would fail.
+    # Some input may accept arbitrary text from the user who starts a run. Check again as if such text had been given,
+    # and warn about each place where the run would then be rejected.
     if planner.renderer.takes_text and not lint_report.errors:
         started = check(LintReport(is_stored=lint_report.is_stored, homes=HOMES), time=None, assumes_text=True)
         for finding in started.lint_report.errors:
@@ -327,7 +330,7 @@ class _Planner:
         self.lint_report = lint_report
         self._is_unattended = is_unattended
         self.names_secrets = False
-        self.now_ms = 0  # the current time, for a run that has no logical date of its own; otherwise 0
+        self.now_ms = _NO_TIME  # the current time, if it serves as the run's logical date
         self.foreign: frozenset[str] = frozenset()
         self.knows_approvals = True
         self.check_import: ImportCheck = suggest_import
@@ -375,7 +378,7 @@ class _Planner:
 
         Set `library.commit` and `renderer.keeps_parameters` first, since they decide whether the run is manual.
         """
-        self.now_ms = 0 if scheduled else now_ms
+        self.now_ms = _NO_TIME if scheduled else now_ms
         self.renderer.time = scheduled
         if self.library.commit is not None:
             self.renderer.is_manual = self.library.commit.git.as_seen.event is GitEvent.MANUAL
@@ -433,7 +436,7 @@ class _Planner:
         the date from environment variables.
         """
         is_dated = self.renderer.is_dated or names_schedule(plan)
-        is_manual_run_of_schedule = self.now_ms and self.schedules
+        is_manual_run_of_schedule = self.now_ms != _NO_TIME and bool(self.schedules)
         return replace(plan, scheduled=self.renderer.time) if is_dated or is_manual_run_of_schedule else plan
 
     def _list_changes(self, documents: Mapping[MapNode, OtherTool], report: DocumentReport) -> None:
@@ -554,37 +557,43 @@ class _Planner:
         if definition is None:
             return None
         parts = plan_groups(definition, given, self.library, self.renderer)
-        reason = definition.events.reason_to_skip_tree(commit) if commit and definition.events else None
-        if reason:  # a remote run whose changes do not match `on.changed` skips every task
-            self.renderer.skips_unchanged = True
-            skipped = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in parts.tasks)
-            parts = replace(parts, tasks=skipped)
+        parts = self._skip_all_if_unchanged(parts, definition.events, commit)
         self.images_missing = parts.images_missing
         self.events = definition.events
-        if self.events is not None and not self.library.is_of_repository and not self.lint_report.errors_count:
-            message = "this run has no Git context: 'on' triggers nothing, and tasks have no checkout"
-            report.warn(
-                root.keys["on"], "no-commit", message, f"put the file in {DIRECTORY}/, and see pistage repo add"
-            )
-        if commit is not None and not self.renderer.is_strict and _has_no_start(root, commit):
-            message = "nothing on a server starts this file: it has 'inputs', but no 'on' or 'schedule'"
-            report.warn(root.keys["inputs"], "no-start", message, "to start it by hand, add on: {manual: true}")
+        self._warn_if_on_has_no_effect(root, report)
+        self._warn_if_never_started(root, report, commit)
         check_scheduled(definition.inputs, root.get("schedule"), report, self.renderer)
         group = parts.concurrency
         schedules = schedules_field(report, root.get("schedule"), self.name or "", has_group=bool(group), group=group)
         return replace(parts, schedules=schedules)
 
+    def _skip_all_if_unchanged(self, parts: PlanParts, events: Events | None, commit: Commit | None) -> PlanParts:
+        """Skip every task of a remote run whose changed files do not match the file's `on.changed`."""
+        reason = events.reason_to_skip_tree(commit) if commit and events else None
+        if not reason:
+            return parts
+        self.renderer.skips_unchanged = True
+        skipped = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in parts.tasks)
+        return replace(parts, tasks=skipped)
+
+    def _warn_if_on_has_no_effect(self, root: MapNode, report: DocumentReport) -> None:
+        if self.events is not None and not self.library.is_of_repository and not self.lint_report.errors_count:
+            message = "this run has no Git context: 'on' triggers nothing, and tasks have no checkout"
+            report.warn(
+                root.keys["on"], "no-commit", message, f"put the file in {DIRECTORY}/, and see pistage repo add"
+            )
+
+    def _warn_if_never_started(self, root: MapNode, report: DocumentReport, commit: Commit | None) -> None:
+        is_lint = not self.renderer.is_strict
+        if commit is not None and is_lint and _has_no_start(root, commit):
+            message = "nothing on a server starts this file: it has 'inputs', but no 'on' or 'schedule'"
+            report.warn(root.keys["inputs"], "no-start", message, "to start it by hand, add on: {manual: true}")
+
     def _assembled(
         self, root: MapNode, report: DocumentReport, parts: PlanParts, start_node: str | None
     ) -> Plan | None:
         """Build the plan from its parts, and run the checks that need the whole plan."""
-        self.schedules = parts.schedules
-        self.paths = parts.paths
-        self.caption = parts.caption
-        self.with_changed = parts.with_changed
-        self.parameters = parts.parameters
-        approvals = [task.approval for task in parts.tasks if task.approval]
-        self.approvers = tuple(dict.fromkeys(approver for approval in approvals for approver in approval.by))
+        self._note_results(parts)
         start, at = _start_of(parts, start_node)
         dialect: Literal["pistages", "pipeline"] = "pistages" if self.dialect == "pistages" else "pipeline"
         fields = _plan_fields(root, report, dialect)
@@ -593,9 +602,9 @@ class _Planner:
         tasks = with_needs_past_skipped(self._skip_before_start(parts, start, at, report))
         if self.lint_report.errors or self.dialect is None:
             return None
-        gangs = colocation_groups(tasks)
+        gangs = colocation_groups(tasks)  # a "gang" is a group of tasks that must run on the same agent
         check_agent_expressions(tasks, gangs, report, root)
-        # The labels of a skipped task must not restrict the agent of the others.
+        # The labels of a skipped task must not restrict the choice of agent for the rest of its gang.
         tasks = tuple(_without_labels_if_skipped(task) if task.name in gangs else task for task in tasks)
         self._check_legs(tasks, root, report)
         plan = Plan(
@@ -611,6 +620,20 @@ class _Planner:
             **fields,
         )
         plan = plan if self.library.commit is None else _of_commit(plan, self.library.commit)
+        self._check_whole_plan(plan, parts, root, report)
+        return plan
+
+    def _note_results(self, parts: PlanParts) -> None:
+        """Record the results that the caller reads from the planner rather than from the plan."""
+        self.schedules = parts.schedules
+        self.paths = parts.paths
+        self.caption = parts.caption
+        self.with_changed = parts.with_changed
+        self.parameters = parts.parameters
+        approvals = [task.approval for task in parts.tasks if task.approval]
+        self.approvers = tuple(dict.fromkeys(approver for approval in approvals for approver in approval.by))
+
+    def _check_whole_plan(self, plan: Plan, parts: PlanParts, root: MapNode, report: DocumentReport) -> None:
         # Lint cannot tell which tasks are skipped if that may depend on parameters, on a commit or on the date.
         has_unknowns = self.renderer.needed or self.library.commit or root.get("on") or parts.schedules
         check_agent_labels(plan.tasks, report, root, is_certain=self.renderer.is_strict or not has_unknowns)
@@ -621,10 +644,12 @@ class _Planner:
             report.error(
                 root, "plan-too-large", f"the plan is larger than {limits.PLAN_BYTES_MAX} bytes", "split it up"
             )
-        return plan
 
     def _check_legs(self, tasks: Sequence[Task], root: MapNode, report: DocumentReport) -> None:
-        """Check the number of matrix jobs. If lint lacks no parameter, also try each job's values in the templates."""
+        """Check the number of matrix jobs ("legs").
+
+        In lint, if all parameters are known, also render the templates with the values of each job.
+        """
         groups = root.get(tasks_key_of(root) or "uses")
         tries_values = not self.renderer.is_strict and not self.renderer.needed
         check_legs(tasks, groups.keys if isinstance(groups, MapNode) else {}, report, tries_values=tries_values)
@@ -644,9 +669,10 @@ class _Planner:
             )
             return parts.tasks
         upstream = upstream_of(start, parts.needs)
-        # Starting at `deploy` must not bypass an approval that comes before it, which `check_start` verifies below. But
-        # a task with a `todo` has lost its dependencies and its `approve`, so that check could miss the approval.
-        # If any approval may come before the start, the tasks with a `todo` are therefore not skipped, and will fail.
+        # Starting at a task must not bypass an approval that comes before it, and `check_start` verifies that below.
+        # However, a task with a `todo` (a placeholder that fails the task) has lost its dependencies and its `approve`
+        # by now, so `check_start` could miss an approval. If any approval may come before the start, the tasks with a
+        # `todo` are therefore not skipped. They then fail.
         possibly_earlier_approvals = parts.with_approve - {start} - set(dependents_of([start], parts.needs))
         if possibly_earlier_approvals:
             upstream -= {task.name for task in parts.tasks if task.has_todo}
@@ -671,27 +697,32 @@ def _without_labels_if_skipped(task: Task) -> Task:
 
 
 def _guarded(planner: _Planner, plan: Plan, actions: Actions, *, has_fingerprints: bool) -> Plan:
-    """Finish a plan: settle optional secrets, withhold restricted ones if a parameter injects code, and add hashes.
+    """Finish a plan: settle its optional secrets, restrict it if a parameter injects code, and add fingerprints.
 
-    A parameter supplied to the run injects code if it becomes shell syntax or selects an image. The plan then loses
-    access to the secrets that are restricted to an action.
-
-    The hashes are added only with `has_fingerprints`. Path filters use them to detect tasks whose definition changed.
+    The fingerprints are hashes with which path filters detect the tasks whose definition has changed.
     """
     plan = settle_optional_secrets(plan, actions, planner.lint_report.for_document())
+    plan = _restricted_if_injected(planner, plan, actions)
     commit = planner.library.commit
-    injected = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
-    if injected is not None:
-        why = f"the value of '{shortened(injected.name, 40)}' is code: shell syntax in a script, or an image"
-        if actions(plan.name) is not None:  # the injected code must not use the caches of the action with this name
-            plan = without_caches(plan)
-        # The secrets are withheld in any case, because this source may be registered as an action later.
-        plan = with_exposed_secrets(plan, why)
     if has_fingerprints and commit is not None and _has_path_filters(commit.git):
-        plan = replace(
-            plan, fingerprints=with_changed_tasks(plan, fingerprints_of(plan, planner.paths), planner.with_changed)
-        )
+        fingerprints = fingerprints_of(plan, planner.paths)
+        plan = replace(plan, fingerprints=with_changed_tasks(plan, fingerprints, planner.with_changed))
     return plan
+
+
+def _restricted_if_injected(planner: _Planner, plan: Plan, actions: Actions) -> Plan:
+    """Take away the secrets that are restricted to an action if a parameter supplied to the run injects code.
+
+    A parameter injects code if it becomes shell syntax or selects an image.
+    """
+    injected = next((one for one in planner.renderer.scripts.injected if one.giver is not ValueSupplier.CALLER), None)
+    if injected is None:
+        return plan
+    why = f"the value of '{shortened(injected.name, 40)}' is code: shell syntax in a script, or an image"
+    if actions(plan.name) is not None:  # the injected code must not use the caches of the action with this name
+        plan = without_caches(plan)
+    # The secrets are withheld even if there is no such action, because this source may be registered as one later.
+    return with_exposed_secrets(plan, why)
 
 
 def _has_path_filters(git: GitFacts) -> bool:

@@ -3,6 +3,9 @@
 A remote run executes a user's uploaded working tree, and is untrusted. It may not deploy, for example, so a task with
 `deploys` is skipped instead of failing. This is a convenience, not a security boundary: the checks of every untrusted
 run still apply to what remains.
+
+Each skip has a "cause", a `Withheld` value that names the task and what it would have needed, such as a secret. The
+`variants` of a task are its matrix jobs, if they were planned one by one.
 """
 
 from __future__ import annotations
@@ -107,7 +110,10 @@ class _Skipper:
         return Withheld(task=task.name, need=WithheldNeed.SECRET, name=secret)
 
     def without_unaccepted(self, plan: Plan) -> Plan:
-        """Skip the tasks and matrix jobs that have suitable agents, none of which accepts untrusted runs."""
+        """Skip each task or matrix job that only lacks an agent because the run is untrusted.
+
+        That is the case if some agent could run the task in a trusted run, but no agent accepts it in an untrusted run.
+        """
         tasks = []
         for task, demand_json in zip(plan.tasks, demands_of(plan), strict=True):
             demand = from_json(demand_json)
@@ -119,13 +125,17 @@ class _Skipper:
         return replace(plan, tasks=tuple(tasks))
 
     def _unless_accepted(self, task: Task, demand: Demand) -> Task:
-        if task.skip_reason is not None or not task.contexts:
+        if task.skip_reason is not None or not task.contexts:  # a task without contexts runs no steps on an agent
             return task
         is_refused = self._has_agent_for(demand) and not self._has_agent_for(replace(demand, is_untrusted=True))
         return self._skipped(task, WithheldNeed.AGENT) if is_refused else task
 
     def _has_agent_for(self, demand: Demand) -> bool:
-        return any(not any(mismatches(demand, agent)) for agent in self._agents)
+        for agent in self._agents:
+            has_mismatch = any(mismatches(demand, agent))
+            if not has_mismatch:
+                return True
+        return False
 
     def without_dependents(self, plan: Plan, flow: DataFlow) -> Plan:
         """Skip the tasks after a skipped deployment or wait, and those that use the data of any task skipped here."""
@@ -150,7 +160,8 @@ class _Skipper:
     def _skipped(self, task: Task, need: WithheldNeed, name: str = "") -> Task:
         cause = Withheld(task=task.name, need=need, name=name)
         self._causes[cause] = None
-        # The labels of a skipped task must not restrict the agent of the tasks that share its volumes.
+        # The tasks of a `gang` share volumes and so run on one agent. A skipped task's label constraints must not
+        # restrict the choice of that agent.
         constraints = task.constraints if task.gang is None else ()
         return replace(task, skip_reason=cause.sentence, late=(), constraints=constraints)
 
@@ -158,7 +169,8 @@ class _Skipper:
 def _dependents(flow: DataFlow, after: dict[str, str], skipped: set[str]) -> Iterator[tuple[str, str]]:
     """Yield the name of each further task to skip, and the name of the skipped task that it depends on.
 
-    `skipped` has the tasks that are skipped so far. A task depends on one if `after` says so, or if it uses its data.
+    `skipped` has the tasks that are skipped so far. A task depends on a skipped task if `after` maps it to that task,
+    or if it uses that task's data. `flow.sources` maps each task to the tasks whose data it uses.
     """
     for name, sources in flow.sources.items():
         source = after.get(name) or min(skipped.intersection(sources), default="")
@@ -181,12 +193,12 @@ def _is_skipped(task: Task) -> bool:
 def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bool:
     """Return whether the run fails if no step runs and nothing is reused.
 
-    It does if skipping could hide that nothing was tested. There is one exception. If tasks were skipped because the
-    user's edit does not touch their files, the run may pass without a step, provided that only deployments and their
-    dependents were withheld.
+    Such a run would otherwise succeed, and hide that nothing was tested.
     """
-    if any(one.need not in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld):
+    withholds_only_deployments = all(one.need in {WithheldNeed.DEPLOYMENT, WithheldNeed.TASK} for one in withheld)
+    if not withholds_only_deployments:  # `TASK` is the cause for the dependents of a skipped task
         return True
+    # If tasks were skipped because the user's edit does not touch their files, there may be nothing to test.
     has_unchanged = planned.has_unchanged_tasks or any(one.relies_on for one in planned.plan.fingerprints)
     if has_unchanged:
         return False
@@ -194,7 +206,10 @@ def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bo
 
 
 def _warnings(withheld: Sequence[Withheld]) -> Iterator[Finding]:
-    """Yield one warning for each distinct cause, naming the first task. Tasks that merely depend on one get none."""
+    """Yield one warning for each distinct cause, which names the first task with that cause.
+
+    There is no warning for a task that is skipped only because it depends on another skipped task.
+    """
     firsts: dict[str, Withheld] = {}
     for one in withheld:
         if one.need is not WithheldNeed.TASK:

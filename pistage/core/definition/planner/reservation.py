@@ -15,9 +15,13 @@ from pistage.core.plans.plan import Block, Context, Node, ParallelBlock, Resourc
 
 
 def reservation_of(body: Block, contexts: tuple[Context, ...], services: Collection[Service] = ()) -> Resources:
-    """Return the resources to reserve for a task. A resource that no container requests is None."""
+    """Return the resources to reserve for a task. A resource that no container requests is None.
+
+    `contexts` are the containers in which the steps of `body` run.
+    """
 
     def peak_of(weigh: Callable[[Context | Service], int]) -> int:
+        """Return the peak of one resource. `weigh` returns a container's "weight": the amount that it needs."""
         weights = {context.id: weigh(context) for context in contexts if weigh(context)}
         of_steps = _weight(_peak(body, weights), weights) if weights else 0
         return min(of_steps + sum(map(weigh, services)), limits.AMOUNT_MAX)
@@ -59,14 +63,17 @@ def _peak(node: Node, weights: dict[str, int]) -> frozenset[str]:
 
 def _peak_in_order(node: Block, weights: dict[str, int]) -> frozenset[str]:
     """Return the heaviest set of containers that exist while any one child of the sequence `node` runs."""
-    uses = [_held(child, weights) for child in node.children]
-    last = {name: index for index, names in enumerate(uses) for name in names}  # the last child to use each container
-    worst: frozenset[str] = frozenset()
+    used_by_child = [_held(child, weights) for child in node.children]
+    # The index of the last child to use each container.
+    last_use = {name: index for index, names in enumerate(used_by_child) for name in names}
+    heaviest: frozenset[str] = frozenset()
     reused: frozenset[str] = frozenset()  # containers used earlier and needed again later
     running: frozenset[str] = frozenset()  # containers of async steps, which last until the sequence ends
     for index, child in enumerate(node.children):
-        moment = _peak(child, weights) | reused | running
-        worst = max(worst, moment, key=lambda names: _weight(names, weights))
-        reused = frozenset(name for name in reused | uses[index] if last[name] > index)
-        running = running | uses[index] if child.is_async else running
-    return worst
+        existing = _peak(child, weights) | reused | running
+        if _weight(existing, weights) > _weight(heaviest, weights):
+            heaviest = existing
+        reused = frozenset(name for name in reused | used_by_child[index] if last_use[name] > index)
+        if child.is_async:
+            running |= used_by_child[index]
+    return heaviest

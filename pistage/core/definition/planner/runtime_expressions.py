@@ -18,6 +18,7 @@ from pistage.core.definition.readers.artifacts_and_caches import cache_key_probl
 from pistage.core.definition.readers.images import can_be_image
 from pistage.core.definition.readers.matrix import (
     JobRecord,
+    LegValues,
     is_valid_matrix_list,
     legs_of,
     merged_items,
@@ -34,7 +35,7 @@ from pistage.core.paths.matrix_values import pattern_for_job
 from pistage.core.paths.patterns import PathPatternError, clean_pattern
 from pistage.core.plans.calls import Call, member_name
 from pistage.core.plans.env_vars import bytes_of
-from pistage.core.plans.plan import Constraint, Task
+from pistage.core.plans.plan import Constraint, Step, Task
 from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.plans.runtime_expressions import LateKind, LateValue, Matrix, Output
 from pistage.core.plans.service_steps import is_service_step
@@ -118,11 +119,10 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
     It holds the task's state, and its outputs or, for a matrix task, the matrix values, state and outputs of each job.
     """
     if needed.call is not None and needed.call.has_items:  # a call with a matrix, whose items appear as matrix jobs
-        members = () if needed.state == State.SKIPPED else needed.members
-        items = ((loads(one.call.values), one) for one in members if one.call)
+        items = () if needed.state == State.SKIPPED else needed.members
         return {
             "state": needed.state,
-            "legs": [JobRecord(matrix=values, **values_of_task(one)) for values, one in items],
+            "legs": [JobRecord(matrix=loads(item.call.values), **values_of_task(item)) for item in items if item.call],
         }
     if needed.call is not None:
         return {"state": needed.state, "outputs": dict(_exported(needed, needed.call))}
@@ -139,7 +139,10 @@ def values_of_task(needed: NeededTask) -> dict[str, Any]:
 
 
 def _exported(needed: NeededTask, call: Call) -> Iterator[tuple[str, Value]]:
-    """Yield the outputs of a call. The output of a matrix in it is a list of the values that its jobs produced."""
+    """Yield the name and value of each output that a called pipeline exports.
+
+    Each comes from a task in that pipeline. If that task is a matrix, the value is the list of its jobs' values.
+    """
     members = {one.name: values_of_task(one) for one in needed.members}
     if not members:
         return
@@ -171,12 +174,23 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
         legs = [leg for leg in legs if leg.label in matrix.only]
     if not legs:
         return ResolvedTask(skip_reason="its matrix has no legs")
+    resolved_legs = _resolved_legs(task, legs, evaluation, needed)
+    reasons = [leg.task.skip_reason for leg in resolved_legs]
+    if all(reason is not None for reason in reasons):  # every job is skipped
+        return ResolvedTask(skip_reason=reasons[0])
+    return ResolvedTask(legs=tuple(resolved_legs), notes=tuple(merged_items(matrix, lists)))
+
+
+def _resolved_legs(
+    task: Task, legs: Sequence[LegValues], evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
+) -> list[ResolvedLeg]:
+    """Evaluate the expressions of each matrix job, with that job's values as `.matrix`."""
     made = []
     size = 0
     unchanged = set(task.unchanged_jobs.patterns if task.unchanged_jobs else ())
     variant_of = variant_finder(task)
     for leg in legs:
-        variant = variant_of(leg.values)
+        variant = variant_of(leg.values)  # the jobs may have different plans, which are the task's "variants"
         if variant is None and task.variants:
             raise ResolutionError(f"the job {leg.label!r} merges items of 'include' by an output: write them as one")
         job = task_of_job(task, variant)
@@ -196,10 +210,7 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
         made.append(
             ResolvedLeg(label=leg.label, matrix=text, task=resolved_leg, may_fail=leg.may_fail, variant=variant)
         )
-    reasons = [leg.task.skip_reason for leg in made]
-    if all(reason is not None for reason in reasons):  # every job is skipped
-        return ResolvedTask(skip_reason=reasons[0])
-    return ResolvedTask(legs=tuple(made), notes=tuple(merged_items(matrix, lists)))
+    return made
 
 
 def _resolved_job(
@@ -238,10 +249,14 @@ def _list(one: LateValue, evaluation: RuntimeEvaluator, needed: Sequence[NeededT
 
 
 def _skipped_source(one: LateValue, needed: Sequence[NeededTask]) -> str | None:
-    """Return a skipped task whose outputs a template reads, if all others that it reads succeeded or were skipped."""
+    """Return the name of a skipped task that explains why the template `one` could not be evaluated, or None.
+
+    The template must read from that task. If it also reads from a task that did not succeed for another reason, such as
+    a failure, the skip is not accepted as the explanation.
+    """
     tasks = {task.name: task for task in needed}
     sources = []
-    for path in paths_read_by(one.text):  # (needs, TASK, outputs, NAME), or only the start of that
+    for path in paths_read_by(one.text):  # such as ("needs", "build", "outputs", "x"), or only the start of that
         if path[0] != NEEDS or len(path) < 2:
             continue
         task_name = path[1]
@@ -298,12 +313,11 @@ def _resolved(
         return ResolvedTask(skip_reason=skipped[_WHOLE_TASK])
     running = [step for step in task.steps() if step.id not in skipped]
     first = next(task.steps(), None)
-    # A task whose steps are all skipped still transfers its files, in the container of its first step. That needs an
-    # image: neither a runtime expression, which would stay unevaluated, nor a placeholder such as `<template>`.
-    if not running and task.has_files and first is not None:
-        is_late = any(one.kind is LateKind.IMAGE and one.at == first.context for one in task.late)
-        if is_late or task.context_of(first).image.startswith("<"):
-            return ResolvedTask(skip_reason=skipped[first.id])
+    # A task whose steps are all skipped still transfers its files, in the container of its first step. If the image of
+    # that container is unknown, the whole task is skipped instead.
+    only_transfers_files = not running and task.has_files
+    if only_transfers_files and first is not None and not _has_planned_image(task, first):
+        return ResolvedTask(skip_reason=skipped[first.id])
     used_containers = {step.context for step in running}
     are_shared_parameters_read = any(step.shares_parameters for step in running)
     values: list[str] = []
@@ -332,8 +346,20 @@ def _resolved(
     return ResolvedTask(values=tuple(values), constraints=tuple(constraints))
 
 
+def _has_planned_image(task: Task, step: Step) -> bool:
+    """Return whether the plan has a real image name for the container of `step`.
+
+    A runtime expression does not count, because it is not evaluated for a container in which no step runs.
+    """
+    is_runtime_expression = any(one.kind is LateKind.IMAGE and one.at == step.context for one in task.late)
+    if is_runtime_expression:
+        return False
+    is_placeholder = task.context_of(step).image.startswith("<")  # such as `<template>`
+    return not is_placeholder
+
+
 def _is_shared_parameter(one: LateValue) -> bool:
-    return one.kind is LateKind.PARAMETER and not one.at
+    return one.kind is LateKind.PARAMETER and one.at == _WHOLE_TASK
 
 
 def _checked(one: LateValue, text: str) -> str:
@@ -354,7 +380,8 @@ def _checked(one: LateValue, text: str) -> str:
     if one.kind is LateKind.CACHE and (problem := cache_key_problem(text)):
         raise ResolutionError(f"the key of its cache {problem}: {shortened(text)!r}")
     if one.kind is LateKind.PATTERN:
-        return _pattern(text, may_be_anywhere=bool(one.at))  # only a step's cache may be outside the workspace
+        is_of_step = one.at != _WHOLE_TASK
+        return _pattern(text, may_be_anywhere=is_of_step)  # only a step's cache may be outside the workspace
     return text
 
 

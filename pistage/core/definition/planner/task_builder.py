@@ -46,6 +46,8 @@ from pistage.value import Mutable, field, replace
 _STEP_BYTES = 50  # the least that a step adds to the `sparse_size` of a plan, excluding its strings
 _Constraints = tuple[Constraint | RuntimeConstraint, ...]
 _HINT = "pass it in a file"
+_SPLIT = "split the work into several runs"
+_WHOLE_TASK = ""  # the `at` of a late value that belongs to the task itself
 
 
 class ArgumentSizeChecker(Mutable, kw_only=False):
@@ -71,10 +73,9 @@ class ArgumentSizeChecker(Mutable, kw_only=False):
         for excess in oversized_arguments(step):
             report.error(at, "argument-too-long", excess, _HINT)
         searched = (*texts, *step.reentry, *step.failed, step.program.text if step.program else "")
-        for parameter in omitted_parameters(step):
+        for parameter in omitted_parameters(step):  # too large to be put into the step's environment
             variable = variable_of(parameter.name)
-            # The step reads the variable if a text has its name, other than as the start of a longer name.
-            if any(compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) for text in searched if variable in text):
+            if any(_mentions(text, variable) for text in searched):
                 name = shortened(parameter.name, 40)
                 size = bytes_of(parameter.value)
                 report.error(
@@ -134,7 +135,11 @@ class PlanBudget(Mutable, kw_only=False):
             raise StopError
 
 
-_SPLIT = "split the work into several runs"
+def _mentions(text: str, variable: str) -> bool:
+    """Return whether `text` contains the name `variable`, other than as the start of a longer name."""
+    if variable not in text:  # avoids compiling the expression
+        return False
+    return compile_regex(rf"{variable}(?![A-Za-z0-9_])").search(text) is not None
 
 
 def _env_size(env: Mapping[str, str]) -> int:
@@ -148,7 +153,7 @@ def _late_in(kind: LateKind, at: str, texts: Mapping[str, str]) -> Iterator[Late
             yield LateValue(kind=kind, at=at, name=name, text=text.late)
 
 
-def _late_agent(constraint: Constraint | RuntimeConstraint, at: str = "") -> LateValue:
+def _late_agent(constraint: Constraint | RuntimeConstraint, at: str = _WHOLE_TASK) -> LateValue:
     if isinstance(constraint, Constraint):
         return LateValue(kind=LateKind.AGENT, at=at, text=LateText(template=constraint_text(constraint)))
     return LateValue(kind=LateKind.AGENT, at=at, name=constraint.label, text=constraint.late)
@@ -182,8 +187,8 @@ class TaskBuilder(Mutable, kw_only=False):
     _deploys: str | None = None
     _is_retirement: bool = False
     _steps: int = 0
-    # The file's parameters that `reuse.parameters` names. Cached, because steps share parameters only if they have the
-    # same scope.
+    # The part of the file's scope that `reuse.parameters` names. It is built only once, so that all steps get the same
+    # object. Steps can share their parameters only if they have the same scope.
     _inherited: Scope | None = None
     # The label constraints and the `when` conditions of each step whose conditions are evaluated during the run.
     _conditional: list[tuple[_Constraints, tuple[RuntimeString, ...]]] = field(default_factory=list)
@@ -201,8 +206,8 @@ class TaskBuilder(Mutable, kw_only=False):
     def exported(self, scope: Scope, of_file: Scope) -> Scope:
         """Return the part of a step's `scope` that becomes its parameters.
 
-        `reuse.parameters` limits what the step inherits from the root file's scope, `of_file`. What `with` passes to
-        the step or to an action is never removed.
+        That is the whole scope, unless the task has `reuse.parameters`. Then the step inherits only the named entries
+        of the root file's scope, `of_file`. Values that `with` passes to the step or to an action are always kept.
         """
         if (names := self.parameter_names) is None:
             return scope
@@ -239,8 +244,10 @@ class TaskBuilder(Mutable, kw_only=False):
         """
         cleanup_s = _time_limit_s(limits.CLEANUP_S, _cleanup_timeouts_s(body))
         fields = {"cleanup_s": cleanup_s} | settings.fields_of(Task)
-        # `may_share` is false while a master runs the first release, which also has one fixed timeout for all cleanups.
-        if not self.budget.may_share:
+        # The first release has one fixed timeout for all cleanups, and does not know `cleanup_s`. It is also the only
+        # release that cannot share parameters, so `may_share` tells whether a master still runs it.
+        has_master_of_first_release = not self.budget.may_share
+        if has_master_of_first_release:
             fields.pop("cleanup_s", None)
         return fields | {
             "retry": settings.retry.task if settings.retry else self.retry,
@@ -299,7 +306,7 @@ class TaskBuilder(Mutable, kw_only=False):
 
         Call this method only once, after all steps are built.
         """
-        return self._with_plain_texts(self.shared.parameters, "")
+        return self._with_plain_texts(self.shared.parameters, _WHOLE_TASK)
 
     def _with_plain_texts(self, parameters: tuple[Parameter, ...], at: str) -> tuple[Parameter, ...]:
         late = list(_late_in(LateKind.PARAMETER, at, {one.name: one.value for one in parameters}))
@@ -335,9 +342,9 @@ class TaskBuilder(Mutable, kw_only=False):
         containers: list[Context | Service] = [*self.contexts, *self.services.values()]
         mounts = (mount for one in containers for mount in one.mounts)
         has_volumes = any(mount.kind == "volume" for mount in mounts)
-        is_bound = has_volumes or any(one.networks for one in self.contexts)
+        has_networks = any(one.networks for one in self.contexts)
         for number, (constraints, conditions) in enumerate(self._conditional, 1):
-            if is_bound:
+            if has_volumes or has_networks:
                 self.add_constraints(constraints)
                 continue
             at = f"a{number}"  # an id that ties the constraints to their conditions
@@ -393,7 +400,9 @@ class TaskBuilder(Mutable, kw_only=False):
                 )
 
     def _add_service(self, service: Service, at: str) -> None:
-        self.late += (*_late_in(LateKind.IMAGE, at, {"": service.image}), *_late_in(LateKind.ENV, at, service.env))
+        if isinstance(service.image, RuntimeString):
+            self.late.append(LateValue(kind=LateKind.IMAGE, at=at, name="", text=service.image.late))
+        self.late += _late_in(LateKind.ENV, at, service.env)
         env = {name: str(value) for name, value in service.env.items()}
         self.services[service.name] = replace(service, image=str(service.image), env=env)
 

@@ -12,6 +12,7 @@ from pistage.core.plans.runtime_expressions import LateKind, LateValue
 from pistage.core.values.nodes import MapNode, Node, ScalarNode
 from pistage.value import replace
 
+# A template in a group's name may use runtime expressions (`LATE`) and free-text inputs (`TEXT`).
 _IN_GROUP = SpecialValues.LATE | SpecialValues.TEXT
 
 
@@ -32,9 +33,11 @@ def with_concurrency(
             return task
         node = renderer.map(node, scope, report, {"group": _IN_GROUP})
         group = node.get("group")
-    else:
-        node = group = renderer.node(node, scope, report, _IN_GROUP)
+    else:  # the short form, in which the whole value may be the group's name
+        node = renderer.node(node, scope, report, _IN_GROUP)
+        group = node
     if isinstance(group, ScalarNode) and isinstance(group.text, RuntimeString) and task.skip_reason is None:
+        # The group is a runtime expression. `late` lists the expressions that are evaluated during the run.
         task = replace(task, late=(*task.late, LateValue(kind=LateKind.GROUP, text=group.text.late)))
     found = concurrency_field(report, node, default_group, TASK_CONCURRENCY)
     if found is not None:

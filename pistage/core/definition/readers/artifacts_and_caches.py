@@ -1,4 +1,7 @@
-"""Readers for the keys that transfer files: `artifacts` (including checkpoints), `files`, `reports` and `cache`."""
+"""Readers for the keys that transfer files: `artifacts` (including checkpoints), `files`, `reports` and `cache`.
+
+In identifiers, a "late" value is a runtime expression: a template that can be evaluated only during the run.
+"""
 
 from __future__ import annotations
 
@@ -329,18 +332,8 @@ class FilesReader(Frozen, kw_only=False):
     def _artifacts(self, node: Node | None, late: dict[str, LateValue]) -> tuple[Artifact, ...]:
         mapping = map_field(self.report, node, "artifacts", "a mapping of names to paths")
         found: dict[str, Artifact] = {}  # keyed by `_as_file_name`
-        if mapping is None:
+        if mapping is None or not self._check_foreign_syntax(mapping):
             return ()
-        # Two common mistakes use another tool's syntax: GitLab's `{paths: …, expire_in: …}`, GitHub's `{name, path}`.
-        if "paths" in mapping.entries and mapping.entries.keys() & _OPTIONS_OF_ONE_ARTIFACT:
-            message = "each artifact needs a name, but these are an artifact's options"
-            hint = "write artifacts: {site: {paths: public/, keep: 7d}}"
-            self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is treated as an artifact")
-            if not self.report.forgives_slips:  # it was reported as an error
-                return ()
-        elif {"name", "path"} <= mapping.entries.keys():
-            message = "this declares artifacts that are called 'name' and 'path'"
-            self.report.warn(mapping, "unnamed-artifact", message, "write artifacts: {NAME: PATH}, as in {dist: dist/}")
         for name, at, item in _entries_of(mapping):
             file_name = _as_file_name(name)
             if file_name in found:
@@ -348,21 +341,41 @@ class FilesReader(Frozen, kw_only=False):
                     f"the artifacts '{found[file_name].name}' and '{shortened(name)}' collide on some file systems"
                 )
                 self.report.error(at, "repeated-name", message, "rename one of them")
-            elif name == "touch" and isinstance(item, ScalarNode) and item.kind is ScalarKind.BOOLEAN:
-                hint = "write artifacts: {modules: {paths: node_modules, touch: false}}"
-                self.report.error(at, "unnamed-artifact", "'touch' is an option of one artifact", hint)
-            elif name == "reports" and isinstance(item, MapNode) and item.get("paths") is None:
-                hint = "move it out of 'artifacts': reports: {junit: junit.xml}"
-                self.report.error(at, "misplaced-key", "'reports' is a key of the task", hint)
-            elif name in _RETENTION_KEYS and isinstance(item, ScalarNode) and item.kind is not ScalarKind.TEXT:
-                hint = "write artifacts: {dist: {paths: dist/, keep: 7d}}"
-                self.report.error(at, "unnamed-artifact", f"'{name}' is called 'keep', an option of one artifact", hint)
-            elif _is_artifact_name(self.report, at, name):
+            elif self._check_not_misplaced(name, at, item) and _is_artifact_name(self.report, at, name):
                 found[file_name] = self._artifact(with_plain_spaces(name), at, item, late)
         if len(found) > limits.ARTIFACTS_MAX:
             message = f"a task has at most {limits.ARTIFACTS_MAX} artifacts"
             self.report.error(mapping, "too-many-files", message, "combine files into fewer artifacts")
         return tuple(found.values())
+
+    def _check_foreign_syntax(self, mapping: MapNode) -> bool:
+        """Report `artifacts` in another tool's syntax. Return whether its entries can still be read as artifacts."""
+        if "paths" in mapping.entries and mapping.entries.keys() & _OPTIONS_OF_ONE_ARTIFACT:  # GitLab's syntax
+            message = "each artifact needs a name, but these are an artifact's options"
+            hint = "write artifacts: {site: {paths: public/, keep: 7d}}"
+            # A "slip" is an error in a new file, but only a warning in a file that is already stored.
+            self.report.slip(mapping, "unnamed-artifact", message, hint, effect="; each is treated as an artifact")
+            return self.report.forgives_slips
+        if {"name", "path"} <= mapping.entries.keys():  # GitHub's syntax
+            message = "this declares artifacts that are called 'name' and 'path'"
+            self.report.warn(mapping, "unnamed-artifact", message, "write artifacts: {NAME: PATH}, as in {dist: dist/}")
+        return True
+
+    def _check_not_misplaced(self, name: str, at: SourcePosition, item: Node) -> bool:
+        """Report an entry of `artifacts` that is really a key of another level, and return False for it."""
+        if name == "touch" and isinstance(item, ScalarNode) and item.kind is ScalarKind.BOOLEAN:
+            hint = "write artifacts: {modules: {paths: node_modules, touch: false}}"
+            self.report.error(at, "unnamed-artifact", "'touch' is an option of one artifact", hint)
+            return False
+        if name == "reports" and isinstance(item, MapNode) and item.get("paths") is None:
+            hint = "move it out of 'artifacts': reports: {junit: junit.xml}"
+            self.report.error(at, "misplaced-key", "'reports' is a key of the task", hint)
+            return False
+        if name in _RETENTION_KEYS and isinstance(item, ScalarNode) and item.kind is not ScalarKind.TEXT:
+            hint = "write artifacts: {dist: {paths: dist/, keep: 7d}}"
+            self.report.error(at, "unnamed-artifact", f"'{name}' is called 'keep', an option of one artifact", hint)
+            return False
+        return True
 
     def _artifact(self, name: str, at: SourcePosition, item: Node, late: dict[str, LateValue]) -> Artifact:
         label = f"artifacts.{shortened(name, 40)}"

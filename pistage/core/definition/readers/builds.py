@@ -147,7 +147,8 @@ def looks_like_build(node: Node | None) -> bool:
 def with_build_outputs(outputs: tuple[Output, ...], builds: Sequence[MapNode]) -> tuple[Output, ...]:
     """Add `image` and `digest` to the outputs of a task whose build steps are `builds`.
 
-    They are empty by default if every build may be skipped or may fail.
+    If every build may be skipped or may fail, the task can succeed without an image. The two outputs then get the
+    default value "". An output's declaration is written as JSON.
     """
     if not builds:
         return outputs
@@ -173,7 +174,8 @@ def docker_field(report: DocumentReport, node: Node, label: str) -> bool | None:
 class BuildReader(Mutable, kw_only=False):
     """Reads the `build` or `publish` of one step, and collects the variables and secrets that it needs.
 
-    A runtime expression becomes a variable, so that the build itself never changes after planning.
+    The plan of a build must not change during the run. A value that is known only then, such as another task's output,
+    is therefore put into a new variable in `env`, such as BUILD_VALUE_1. The build refers to that variable.
     """
 
     report: DocumentReport
@@ -198,11 +200,9 @@ class BuildReader(Mutable, kw_only=False):
         if may_push and node.get("tags") is None:
             self.report.error(node.keys["push"], "no-tags", "'push' needs 'tags'", "write tags: ['HOST/NAME:TAG']")
         logins = tuple(self._logins(node.get("login")))
-        # If a condition rules the push out, the build must work without the password: a fork would not get it. At this
-        # point, `self.secrets` has only the passwords of the logins.
-        written = node.get("push")
-        is_condition = isinstance(written, ScalarNode) and written.kind is ScalarKind.TEXT
-        if is_condition and not may_push:
+        if _is_condition(node.get("push")) and not may_push:
+            # The condition is false in this run, for example in a pull request from a fork. Such a run may be denied
+            # the passwords, and must still be able to build. Drop the logins, whose passwords are the only secrets yet.
             self.secrets.clear()
             logins = ()
         return Build(
@@ -242,7 +242,7 @@ class BuildReader(Mutable, kw_only=False):
         return tuple(self._value(self._checked_tag(one), "a tag") for one in self._items(node.get("tags"), "tags"))
 
     def _check_literals(self, build: MapNode) -> None:
-        """Report the strings that the agent would reject. A bad value of a template fails only its step."""
+        """Report literal strings that the agent would reject. Templates are checked later, when their step runs."""
         if self.scope.is_skipped:
             return
         for key, check in _LITERAL_CHECKS.items():
@@ -360,10 +360,16 @@ class BuildReader(Mutable, kw_only=False):
                 self.report.error(login, "bad-login", "a login needs 'username' and 'password'", hint)
                 continue
             is_from_env = isinstance(password, MapNode) and "from_env" in password.entries
-            # Either way, the login gets the name of the variable that holds the password.
+            # The password is `{from_env: NAME}` or the name of a secret. In both cases, the login stores only the name
+            # of the variable that will hold the password.
             yield BuildLogin(
                 registry=self._value(login.get("registry"), "registry"),
                 username=self._value(login.get("username"), "username"),
                 password=self._value(password, "").variable if is_from_env else self._secret(password, "password"),
                 is_from_env=is_from_env,
             )
+
+
+def _is_condition(push: Node | None) -> bool:
+    """Return whether the value of `push` is a condition, as opposed to a plain `true` or `false`."""
+    return isinstance(push, ScalarNode) and push.kind is ScalarKind.TEXT

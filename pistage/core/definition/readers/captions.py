@@ -47,17 +47,27 @@ def supplied_parameters(tasks: Iterable[Task]) -> dict[str, object]:
     """
     given: dict[str, object] = {}
     for step in (step for task in tasks for step in task.steps()):
-        # The name of the secret in each variable. The prefix SECRET_GIVEN marks a value that came with the run instead
-        # of a stored secret. Such parameters are omitted.
-        secrets = {secret.variable: secret.name for secret in step.secrets}
-        # A secret inside a list or mapping has a variable such as `VARIABLE/path`. Omit that whole parameter too.
-        secrets |= {name.partition(INSIDE)[0]: SECRET_GIVEN for name in secrets if INSIDE in name}
+        secret_by_variable = {secret.variable: secret.name for secret in step.secrets}
+        omitted = _variables_to_omit(secret_by_variable)
         for one in step.parameters:
-            name = secrets.get(variable_of(one.name))
-            is_omitted = name is not None and name.startswith(SECRET_GIVEN)
-            if one.origin == GIVEN_TO_RUN and not is_omitted:
-                given[one.name] = one.value if name is None else {FROM_SECRET: name}
+            variable = variable_of(one.name)
+            if one.origin != GIVEN_TO_RUN or variable in omitted:
+                continue
+            secret_name = secret_by_variable.get(variable)
+            given[one.name] = one.value if secret_name is None else {FROM_SECRET: secret_name}
     return given
+
+
+def _variables_to_omit(secret_by_variable: dict[str, str]) -> set[str]:
+    """Return the variables of the secret parameters that cannot be written as `{from_secret: NAME}`."""
+    omitted = set()
+    for variable, secret_name in secret_by_variable.items():
+        if secret_name.startswith(SECRET_GIVEN):  # the value came with the run, and is not a stored secret
+            omitted.add(variable)
+        if INSIDE in variable:  # the secret is inside a list or a mapping, and its variable is `VARIABLE/path`
+            outer_variable, _, _ = variable.partition(INSIDE)
+            omitted.add(outer_variable)
+    return omitted
 
 
 def _text(value: Value) -> str:

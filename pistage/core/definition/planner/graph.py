@@ -35,8 +35,7 @@ def checked_needs(
             if node.text in asked:
                 known.append(node.text)
             elif node.text not in invalid:
-                others = [other for other in [*asked, *invalid][:20] if other != name]
-                names = ", ".join(shortened(other, 40) for other in others) or "none"
+                names = _list_others(name, [*asked, *invalid])
                 report.error(
                     node,
                     "unknown-need",
@@ -52,6 +51,12 @@ def checked_needs(
     chain = " -> ".join(shortened(name, 40) for name in cycle)
     report.error(at, "needs-cycle", f"{what}s have a circular dependency: {chain}", "remove one of the dependencies")
     return dict.fromkeys(needs, ())
+
+
+def _list_others(name: str, all_names: Sequence[str]) -> str:
+    """List the first few of `all_names` for a hint, without `name` itself."""
+    others = [other for other in all_names[:20] if other != name]
+    return ", ".join(shortened(other, 40) for other in others) or "none"
 
 
 def _find_cycle(needs: Needs) -> list[str] | None:
@@ -122,19 +127,21 @@ def with_needs_past_skipped(tasks: Sequence[Task]) -> tuple[Task, ...]:
     skipped = {task.name: task.needs for task in tasks if task.skip_reason is not None}
     if not skipped:
         return tuple(tasks)
-    made = []
-    for task in tasks:
-        needs = dict.fromkeys(task.needs)
-        pending = [need for need in needs if need in skipped]  # the skipped tasks that are still to be looked past
-        seen = set(pending)
-        while pending:
-            beyond = skipped[pending.pop()]
-            needs |= dict.fromkeys(need for need in beyond if need not in skipped)
-            new = [need for need in beyond if need in skipped and need not in seen]
-            pending += new
-            seen.update(new)
-        made.append(replace(task, needs=tuple(needs)))
-    return tuple(made)
+    return tuple(replace(task, needs=_needs_past_skipped(task, skipped)) for task in tasks)
+
+
+def _needs_past_skipped(task: Task, skipped: Needs) -> tuple[str, ...]:
+    """Return the task's dependencies, followed by the tasks that it reaches through chains of `skipped` tasks."""
+    needs = dict.fromkeys(task.needs)  # an ordered set
+    pending = [need for need in needs if need in skipped]  # skipped tasks whose dependencies are yet to be added
+    seen = set(pending)
+    while pending:
+        indirect_needs = skipped[pending.pop()]
+        needs |= dict.fromkeys(need for need in indirect_needs if need not in skipped)
+        also_skipped = [need for need in indirect_needs if need in skipped and need not in seen]
+        pending += also_skipped
+        seen.update(also_skipped)
+    return tuple(needs)
 
 
 def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
@@ -142,6 +149,16 @@ def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
 
     Tasks, or the matrix jobs of one task, that share networks or volumes must run on the same agent.
     """
+    groups = _connected_tasks(tasks)
+    # A task that is alone in its group still needs an id if it becomes several jobs that share a network or volume.
+    with_jobs = (task for task in tasks if task.matrix is not None or task.is_template)
+    with_sharing_jobs = {task.name for task in with_jobs if _networks_and_volumes_of(task)}
+    together = [names for names in groups if len(names) > 1 or with_sharing_jobs.intersection(names)]
+    return {name: f"g{number}" for number, names in enumerate(together, 1) for name in names}
+
+
+def _connected_tasks(tasks: Sequence[Task]) -> list[list[str]]:
+    """Partition the tasks' names, so that tasks that share a network or volume, even indirectly, are in one list."""
     # Union-find: each task is merged with the first task that uses the same network or volume.
     parent = {task.name: task.name for task in tasks}
 
@@ -159,11 +176,7 @@ def colocation_groups(tasks: Sequence[Task]) -> dict[str, str]:
     members: dict[str, list[str]] = {}
     for task in tasks:
         members.setdefault(root(task.name), []).append(task.name)
-    # A single task forms a group too if it stands for several jobs, or copies of a template, that share something.
-    with_jobs = (task for task in tasks if task.matrix is not None or task.is_template)
-    with_sharing_jobs = {task.name for task in with_jobs if _networks_and_volumes_of(task)}
-    together = [names for names in members.values() if len(names) > 1 or with_sharing_jobs.intersection(names)]
-    return {name: f"g{number}" for number, names in enumerate(together, 1) for name in names}
+    return list(members.values())
 
 
 def _networks_and_volumes_of(task: Task) -> set[tuple[str, str]]:

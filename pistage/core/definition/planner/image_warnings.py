@@ -1,4 +1,9 @@
-"""Warnings about steps that would run in a different container than their author expects."""
+"""Warnings about steps that would run in a different container than their author expects.
+
+The checks compare a task as it is written in the file (`group`) with the planned `task`. Each written step corresponds
+to one child of `task.body`. That child is a step, or a group of steps if the written step calls an action with `dep`.
+A "context" is a container.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +31,12 @@ def check_image_is_used(group: TaskSource, task: Task, image: str | None, report
     if first.dep is None or first.node.get("image"):
         return
     images = {context.id: context.image for context in task.contexts}
-    of_action = {step.context for step in _steps_in(task.body.children[0]) if images[step.context] != image}
+    action_steps = _steps_in(task.body.children[0])
+    # The action's containers whose image is not the one that the author wrote.
+    action_contexts = {step.context for step in action_steps if images[step.context] != image}
     for source, step in zip(group.steps, task.body.children, strict=True):
         is_plain_step = source.dep is None and not source.node.get("from")
-        if is_plain_step and isinstance(step, Step) and step.context in of_action:
+        if is_plain_step and isinstance(step, Step) and step.context in action_contexts:
             message = (
                 f"this step runs in the image of the action before it, {shortened(images[step.context])}:"
                 f" {shortened(image)} applies only to a first step without an image"
@@ -51,12 +58,15 @@ def check_clone_is_seen(group: TaskSource, task: Task, report: DocumentReport) -
     contexts = {context.id: context for context in task.contexts}
     written_and_planned = zip(group.steps, task.body.children, strict=True)
     for (source, node), (next_source, next_node) in pairwise(written_and_planned):
-        if source.dep is not None and source.dep.text == _CLONE:
-            clone_contexts = {step.context for step in _steps_in(node)}
-            has_mounts = any(contexts[one].mounts for one in clone_contexts)
-            if not has_mounts and clone_contexts.isdisjoint(step.context for step in _steps_in(next_node)):
-                message = "this step starts a container of its own, without the files that were cloned before it"
-                report.warn(next_source.node, "own-workspace", message, "write 'workspace: shared' in the task")
+        if source.dep is None or source.dep.text != _CLONE:
+            continue
+        clone_contexts = {step.context for step in _steps_in(node)}
+        may_clone_into_volume = any(contexts[one].mounts for one in clone_contexts)
+        if may_clone_into_volume:
+            continue
+        if clone_contexts.isdisjoint(step.context for step in _steps_in(next_node)):
+            message = "this step starts a container of its own, without the files that were cloned before it"
+            report.warn(next_source.node, "own-workspace", message, "write 'workspace: shared' in the task")
 
 
 def _steps_in(node: Node) -> Iterable[Step]:

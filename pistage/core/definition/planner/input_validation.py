@@ -4,7 +4,8 @@ A file without `inputs` accepts any parameters. Errors are reported where the va
 counts as unknown, so that one mistake causes only one diagnostic.
 
 `given` is a scope with the parameters as they were supplied. `admitted` is the scope after validation, with converted
-values and defaults. `whose` is a phrase for messages, such as " of the action 'Deploy'".
+values and defaults. `whose` is a phrase for messages, such as " of the action 'Deploy'". A "fault" is a validation
+error, and `fault.at` is the path to the invalid value, starting with the input's name. `fuel` limits the total work.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
         near = declared[name].place if name in declared else inputs.place
         _report_fault(report, SourcePosition(line=near.line, column=near.column, path=_path(_GIVEN, fault)), fault)
 
-    needed = [] if renderer.is_strict else [one for one in declared.values() if one.is_required]
+    is_lint = not renderer.is_strict
+    needed = [one for one in declared.values() if one.is_required] if is_lint else []
     renderer.needed.update(dict.fromkeys(one.name for one in needed))
     given = _with_sample_dates(needed, given, renderer)
     given = _with_times(inputs, given, renderer)
@@ -59,6 +61,7 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
             inputs, given, on_fault, why, f"store it with pistage secret set NAME, and pass {_STORED}"
         )
     options = {name: _text_options(one) for name, one in declared.items()}
+    # The inputs that accept any text at all, without a pattern or a list of options.
     open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
     return _with_hidden_secrets(inputs, replace(admitted, options=options, open_names=open_names))
 
@@ -276,22 +279,31 @@ def _admitted(
             entry = replace(was_given, value=values[name]) if was_given else ScopedParameter(values[name], origin)
             entry = _with_narrowed_taint(entry, one)
         elif was_given is None:
-            if not one.is_required and inputs.is_sound:
+            if not one.is_required and inputs.is_sound:  # "sound" means that the declarations have no errors
                 continue  # an optional input without a default has no entry
             entry = ScopedParameter("", origin, is_unknown=True)
-        elif isinstance(was_given.value, RuntimeString):
-            label = f"the input '{shortened(name)}'{whose}"
-            entry = replace(was_given, value=as_input(was_given.value, label, one.declared))
-        elif name in late:  # the name of a stored secret
-            entry = was_given
-        else:  # invalid, or not validated
-            entry = replace(was_given, is_unknown=True)
+        else:
+            entry = _unvalidated_entry(name, was_given, one, whose)
         entries[name] = entry if one.domain.is_free_text else replace(entry, input_text="")
     return replace(given, entries=entries, declared=frozenset(inputs.entries))
 
 
+def _unvalidated_entry(name: str, entry: ScopedParameter, declared: Input, whose: str) -> ScopedParameter:
+    """Return the scope's entry for a supplied value that has not passed validation, or cannot be validated yet."""
+    if isinstance(entry.value, RuntimeString):
+        label = f"the input '{shortened(name)}'{whose}"
+        return replace(entry, value=as_input(entry.value, label, declared.declared))
+    if _is_known_only_later(entry.value):  # the name of a stored secret
+        return entry
+    return replace(entry, is_unknown=True)
+
+
 def _with_narrowed_taint(entry: ScopedParameter, declared: Input) -> ScopedParameter:
-    """Update `foreign`, the untrusted parts of a valid value, with what the input's declaration guarantees."""
+    """Update `entry.foreign`, which lists the untrusted parts of a value, now that the value has passed validation.
+
+    The default, or one of the declared options, was written by the pipeline's author, so it is trusted. A value that
+    had to match a pattern or a type remains untrusted, but is marked as restricted.
+    """
     domain = declared.domain.items or declared.domain  # for a list, that of its items
     is_chosen_by_author = entry.value == declared.default or domain.options
     if is_chosen_by_author:
@@ -319,7 +331,7 @@ def _valid_values(
         return {}
     try:
         fuel.burn(FUEL_PER_CHAR * min(_chars_to_match(inputs, known), limits.INPUTS_BYTES_MAX))
-    except TemplateError:
+    except TemplateError:  # the fuel is used up: report that, and validate none of the values
         message = "matching these values against the patterns of inputs would take too long"
         on_fault(InputFault((), "inputs-too-large", message, "use shorter or fewer strings"))
         coming = coming | known.keys()

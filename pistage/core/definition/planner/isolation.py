@@ -43,7 +43,8 @@ def with_isolation_checked(
 
     `declared_in` maps each declared volume and network to the chain of actions that declared it.
     """
-    # Each variant of a task (see `core.plans.variants`) is checked as a task of its own, under a temporary name.
+    # A matrix task may have variants, which are separate plans for its jobs (see `core.plans.variants`). Check each
+    # variant as a task of its own, under a temporary name, and then put the results back into the original tasks.
     jobs = {_job_name(task.name, index): job for task in tasks for index, job in _jobs_of(task)}
     renamed_jobs = [replace(job, name=name) for name, job in jobs.items()]
     renamed_uses = (replace(use, task=_job_name(use.task, use.variant)) for use in uses)
@@ -72,7 +73,24 @@ def _checked(
     tasks: Sequence[Task], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
 ) -> tuple[Task, ...]:
     """Withhold each action's secrets from the steps of its calls that are not isolated. `tasks` have no variants."""
-    # Why a step is not isolated, keyed by task, then by (step, action). A step's id is its number as a string.
+    reasons = _reasons_by_task(tasks, uses, declared_in)
+    checked = []
+    for task in tasks:
+        if task.name in reasons:
+            checked.append(replace(task, body=with_steps(task.body, partial(_unbound, reasons[task.name]))))
+        else:
+            checked.append(task)
+    return tuple(checked)
+
+
+def _reasons_by_task(
+    tasks: Sequence[Task], uses: Sequence[ActionUse], declared_in: Mapping[Storage, tuple[str, ...]]
+) -> dict[str, dict[tuple[str, str], str]]:
+    """Return why steps are not isolated, keyed by task name and then by (step id, action).
+
+    An example is {"release": {("2", "Deploy"): "Deploy shares its container with a step of its caller"}}. A step's id
+    is its number as a string.
+    """
     shared: dict[str, dict[tuple[str, str], str]] = {}
     steps = (step for task in tasks for step in task.steps())
     requesting_actions = {secret.action for step in steps for secret in step.secrets}
@@ -85,10 +103,7 @@ def _checked(
             if what:
                 reason = f"{shortened(action, 40)} {what}"
                 shared.setdefault(use.task, {}).update({(str(number), action): reason for number in use.steps})
-    return tuple(
-        replace(task, body=with_steps(task.body, partial(_unbound, shared[task.name]))) if task.name in shared else task
-        for task in tasks
-    )
+    return shared
 
 
 def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
@@ -166,9 +181,15 @@ class _Others:
             return "shares the variables in $PISTAGE_ENV with a step of its caller"
         if use.task in self._tasks_with_outside_cache and any(step.cache or step.tools for step in steps):
             return "shares the caches of its task with a step of its caller"
-        shared_storage = self._storage.intersection(self._storage_in(use.task, contexts))
-        kind, name = min(shared_storage, default=("", ""))  # `min` always names the same one
-        return f"shares the {kind} '{shortened(name, 40)}' with its caller" if kind else ""
+        return self._describe_shared_storage(use.task, contexts)
+
+    def _describe_shared_storage(self, task: str, contexts: set[str]) -> str:
+        """Describe a volume or network that the containers `contexts` share with outside steps, or return ""."""
+        shared_storage = self._storage.intersection(self._storage_in(task, contexts))
+        if not shared_storage:
+            return ""
+        kind, name = min(shared_storage)  # `min` keeps the message deterministic
+        return f"shares the {kind} '{shortened(name, 40)}' with its caller"
 
     def _storage_in(self, task: str, contexts: set[str]) -> Iterator[Storage]:
         """Yield the volumes and networks that a task's containers `contexts` can reach, also through its services."""

@@ -32,10 +32,15 @@ class JoinedPipelines(Mutable):
     with_changed: set[str] = field(default_factory=set)  # the tasks that have the key `changed`
     with_approve: set[str] = field(default_factory=set)  # the tasks that have the key `approve`
     action_uses: list[ActionUse] = field(default_factory=list)
+    # For each volume and network, the chain of actions that declared it.
     declared_in: dict[Storage, tuple[str, ...]] = field(default_factory=dict)
 
     def add(self, site: CallSite, parts: PlanParts, expander: Expander | None = None) -> list[Task]:
-        """Add one pipeline, except for its calls. Return its tasks with their names in the run."""
+        """Add the pipeline that is called at `site`, and return its tasks with their names in the run.
+
+        `parts` is the planned pipeline. The pipelines that it calls in turn are not added. `expander` is the object
+        that expanded the pipeline's actions, if there is one.
+        """
         rename = partial(member_name, site.call.name)
         volumes = parts.used_volumes
         networks = parts.used_networks
@@ -45,8 +50,10 @@ class JoinedPipelines(Mutable):
         self.paths |= {rename(name): one for name, one in parts.paths.items()}
         self.with_changed.update(map(rename, parts.with_changed))
         self.with_approve.update(map(rename, parts.with_approve))
-        self.action_uses += (replace(one, task=rename(one.task)) for one in (expander.action_uses if expander else ()))
-        if not site.call.name:
+        if expander:
+            self.action_uses += (replace(use, task=rename(use.task)) for use in expander.action_uses)
+        is_root_pipeline = not site.call.name
+        if is_root_pipeline:
             return list(parts.tasks)
         return [_member(site, one, volumes, networks) for one in parts.tasks]
 
@@ -70,9 +77,11 @@ class JoinedPipelines(Mutable):
 
 
 def _member(site: CallSite, task: Task, volumes: Sequence[Volume], networks: Sequence[Network]) -> Task:
+    """Convert a task of a called pipeline into a task of the run, which inherits the call's dependencies and files."""
     call = site.call
     task = renamed(task, partial(member_name, call.name), partial(written_in, call.name))
-    files = () if task.only_publishes or not task.contexts else call.files
+    can_receive_files = not task.only_publishes and bool(task.contexts)  # a context is a container
+    files = call.files if can_receive_files else ()
     return replace(
         with_private_storage(task, call.name, volumes, networks),
         variants=tuple(_member(site, one, volumes, networks) for one in task.variants),
@@ -88,7 +97,9 @@ def with_sources_needed(task: Task) -> Task:
     """Make a called task also need the tasks of its callers whose outputs or artifacts it receives."""
     if task.called_by is None:
         return task
-    late = [one for job in (task, *task.variants) for one in job.late]
-    paths = [path for one in late for path in paths_read_by(one.text)]
-    read = [path[1] for path in paths if path[0] == NEEDS]  # a path is like ("needs", TASK, "outputs", NAME)
-    return replace(task, needs=tuple(dict.fromkeys((*task.needs, *read, *(one.task for one in task.files)))))
+    runtime_expressions = [expression for job in (task, *task.variants) for expression in job.late]
+    paths = [path for expression in runtime_expressions for path in paths_read_by(expression.text)]
+    # The expression `.needs.build.outputs.version` has the path ("needs", "build", "outputs", "version").
+    output_sources = [path[1] for path in paths if path[0] == NEEDS]
+    artifact_sources = [received.task for received in task.files]
+    return replace(task, needs=tuple(dict.fromkeys((*task.needs, *output_sources, *artifact_sources))))

@@ -98,6 +98,16 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
 
     Return it with the label of the selected matrix job (`3.12`), or with None for the whole task.
     """
+    task = _task_named_by(plan, name)
+    label = None if name == task.name or task.has_todo else name.removeprefix(f"{task.name}:")
+    problem = _problem_of_choice(task, label)
+    if problem:
+        raise PistageError(Code.INVALID, f"--only: task {task.name!r}: {problem}", hint="pistage plan shows the tasks")
+    return task, label
+
+
+def _task_named_by(plan: Plan, name: str) -> Task:
+    """Return the task for `name`, which is TASK or TASK:LABEL. Raise PistageError `invalid` if there is none."""
     # A task with a `todo` accepts any label, because the `todo` has replaced all of its matrix jobs.
     takes_labels = {one.name for one in plan.tasks if one.matrix or one.has_todo}
     candidates = {name, *(one for one in takes_labels if name.startswith(f"{one}:"))}
@@ -108,22 +118,25 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
         more = ", …" if len(plan.tasks) > 20 else ""
         hint = f"the tasks are {', '.join(one.name for one in plan.tasks[:20])}{more}"
         raise PistageError(Code.INVALID, f"--only: there is no task {name[:100]!r}", hint=hint)
-    label = None if name == task.name or task.has_todo else name.removeprefix(f"{task.name}:")
-    # The first problem is reported: the task is skipped, the label is unknown, or all selected jobs are skipped.
-    problem = f"it is skipped: {displayed(task.skip_reason)}" if task.skip_reason else None
+    return task
+
+
+def _problem_of_choice(task: Task, label: str | None) -> str | None:
+    """Return why nothing would run for a task, or for its matrix job `label`. Return None if something would."""
+    if task.skip_reason:
+        return f"it is skipped: {displayed(task.skip_reason)}"
     jobs = task.variants  # the plans of the selected jobs, if they have their own; a label narrows them below
     # The labels of a matrix that is computed during the run cannot be checked yet.
     has_late_matrix = any(one.kind is LateKind.MATRIX for one in task.late)
     if label is not None and task.matrix and not has_late_matrix:
-        legs, _ = legs_of(task.matrix, {})
+        legs, _ = legs_of(task.matrix, {})  # a leg is a matrix job
         variant_of = variant_finder(task)
-        problem = problem or problem_of_labels([label], legs)
+        if problem := problem_of_labels([label], legs):
+            return problem
         jobs = tuple(task_of_job(task, variant_of(leg.values)) for leg in legs if leg.label == label)
     if jobs and all(one.skip_reason for one in jobs):
-        problem = problem or f"it is skipped: {displayed(jobs[0].skip_reason)}"
-    if problem:
-        raise PistageError(Code.INVALID, f"--only: task {task.name!r}: {problem}", hint="pistage plan shows the tasks")
-    return task, label
+        return f"it is skipped: {displayed(jobs[0].skip_reason)}"
+    return None
 
 
 def with_known_logins(task: Task, known: Container[str]) -> Task:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from itertools import accumulate
 from math import prod
+from typing import NamedTuple
 
 from pistage.core import limits
 from pistage.core.definition.document.findings import DocumentReport
@@ -20,6 +21,8 @@ from pistage.core.plans.runtime_expressions import LateKind, Matrix
 from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.core.values.parameters import loads
 
+_TRIED_COMBINATIONS_MAX = 2 * limits.RUN_TASKS_MAX  # beyond this many in a run, trying their values takes too long
+
 
 def check_legs(
     tasks: Sequence[Task], places: Mapping[str, SourcePosition], report: DocumentReport, *, tries_values: bool
@@ -28,22 +31,19 @@ def check_legs(
 
     With `tries_values`, also try each matrix job's values in the task's templates, and warn if any would fail.
     """
-    matrices = []
-    for task in tasks:
-        if task.skip_reason is None and task.matrix:
-            late = _late_lists(task)
-            if late is not None:
-                matrices.append((task, task.matrix, late))
-    # An upper bound is cheap to compute. An exact count visits every combination, so the bound is also its cost.
-    bounds = [_legs_at_most(matrix, late) for _, matrix, late in matrices]
+    matrices = _countable_matrices(tasks)
+    # An upper bound on a matrix's jobs is cheap to compute, whereas an exact count has to visit every combination.
+    # The sum of the bounds therefore also measures how much work the exact counts below take.
+    bounds = [_legs_at_most(one.matrix, one.late_lists) for one in matrices]
     surely_fits = max(bounds, default=0) <= limits.LEGS_MAX and len(tasks) + sum(bounds) <= limits.RUN_TASKS_MAX
     if surely_fits and not tries_values:
         return
     total = len(tasks)
-    for (task, matrix, late), cost_so_far in zip(matrices, accumulate(bounds), strict=True):
+    for countable, cost_so_far in zip(matrices, accumulate(bounds), strict=True):
+        task = countable.task
         at = places.get(task.name, SourcePosition())
         name = shortened(task.name, 40)
-        _, count = legs_of(matrix, late)
+        _, count = legs_of(countable.matrix, countable.late_lists)
         is_in_total = count <= limits.LEGS_MAX and _runs_in_any_case(task)
         if is_in_total:
             total += count
@@ -54,10 +54,27 @@ def check_legs(
             message = f"with the {count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
             report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
             return
-        elif tries_values and cost_so_far <= 2 * limits.RUN_TASKS_MAX:
+        elif tries_values and cost_so_far <= _TRIED_COMBINATIONS_MAX:
             _try_values(task, at, report)
         if cost_so_far > COMBINATIONS_MAX:  # counting would take too long; the run reports the rest
             return
+
+
+class _CountableMatrix(NamedTuple):
+    task: Task
+    matrix: Matrix
+    late_lists: dict[str, list[str]]  # see `_late_lists`
+
+
+def _countable_matrices(tasks: Sequence[Task]) -> list[_CountableMatrix]:
+    """Return the matrices whose jobs can be counted before the run, except those of skipped tasks."""
+    matrices = []
+    for task in tasks:
+        if task.skip_reason is None and task.matrix:
+            late_lists = _late_lists(task)
+            if late_lists is not None:
+                matrices.append(_CountableMatrix(task, task.matrix, late_lists))
+    return matrices
 
 
 def _late_lists(task: Task) -> dict[str, list[str]] | None:
@@ -75,7 +92,8 @@ def _late_lists(task: Task) -> dict[str, list[str]] | None:
 
 
 def _legs_at_most(matrix: Matrix, late: Mapping[str, Sequence[str]]) -> int:
-    combinations = prod(len(late.get(name) or loads(text)) for name, text in matrix.lists) + len(loads(matrix.include))
+    lengths = (len(late.get(name) or loads(text)) for name, text in matrix.lists)  # a plan stores each list as JSON
+    combinations = prod(lengths) + len(loads(matrix.include))
     return combinations * (matrix.split_jobs or 1)
 
 

@@ -90,14 +90,19 @@ class RuntimeEvaluator(Mutable, kw_only=False):
 
         A template that is a single expression keeps that expression's type, such as a number or a list.
         """
-        given: dict[str, Any] = loads(late.given)
-        inner = {name: self.value(one) for name, one in late.late.items()}
-        if late.is_structure:
+        given: dict[str, Any] = loads(late.given)  # the parameters that were known during planning
+        inner = {name: self.value(one) for name, one in late.late.items()}  # the nested runtime expressions
+        if late.is_structure:  # the "template" is a JSON list or mapping, with nested expressions among its values
             value: Value = with_leaves(loads(late.template), inner)
         else:
             value = self._rendered(late.template, {**self._values_in(late.call), **given, **inner})
+        return self._converted(value, given)
+
+    def _converted(self, value: Value, given: Mapping[str, Any]) -> Value:
+        """Apply the checks and conversions that `as_input`, `as_when` and the like have recorded in `given`."""
         if _INPUT in given:
-            value = self._as_input_value(value, *given[_INPUT])
+            label, declared = given[_INPUT]
+            value = self._as_input_value(value, label, declared)
         if _WHEN in given and isinstance(value, str) and value.strip() in {When.FAILURE, When.ALWAYS}:
             raise TemplateError(f"'when: {value.strip()}' has to be known before the run starts")
         if _BOOLEAN in given:
@@ -105,7 +110,10 @@ class RuntimeEvaluator(Mutable, kw_only=False):
         return setting_of(value, self.fuel) if _SETTING in given else value
 
     def _values_in(self, call: str | None) -> Mapping[str, Value]:
-        """Return `values` with the tasks in `.needs` named as in the pipeline of `call`."""
+        """Return `values` with the tasks in `.needs` named as in the pipeline of `call`.
+
+        For example, a template in the pipeline of the call `ci` reads the run's task `ci/test` as `.needs.test`.
+        """
         needs = self.values.get(NEEDS) if call else None
         if not call or not isinstance(needs, Mapping):
             return self.values

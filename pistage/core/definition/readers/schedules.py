@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from pistage.core import limits
 from pistage.core.cron import (
@@ -50,6 +50,7 @@ ODD_STEP: Final = "odd-step"
 DROPS_TIMES: Final = "drops-times"
 _SKIPS: Final = "skips a time if the previous run has not ended"
 _CANCELS: Final = "cancels the runs of all missed times except the last"
+_YEAR_1970_MS: Final = 0
 _YEAR_2200_MS: Final = 7_258_118_400_000  # cron expressions do not fire after this
 _TIMES_SAMPLED: Final = 20
 _EXPECTED = "a crontab, a mapping with 'cron', or a list of them"
@@ -214,22 +215,7 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
     overlap = choice_field(report, node.get("overlap"), "schedule.overlap", Overlap)
     catch_up, limit, window_ms = _catch_up(report, node.get("catch_up"))
     jitter_ms = _ms_field(report, node.get("jitter"), "schedule.jitter", JITTER_MAX_MS) or 0
-    with_node = map_field(report, node.get("with"), "schedule.with")
-    parameters = {} if with_node is None else {name: value_of(value) for name, value in with_node.entries.items()}
-    if with_node is not None and (problem := problem_of_stored(parameters)) is not None:
-        report.error(with_node, "bad-number", f"in schedule.with, {problem}", "put it in quotes")
-    if with_node is not None and reads_schedule(with_node):
-        message = "schedule.with is used literally: the template in it is not rendered"
-        report.warn(
-            with_node, "literal-template", message, "move it to the pipeline's 'with', or to an input's default"
-        )
-    if with_node is not None and len(dumps(parameters)) > limits.SCHEDULE_WITH_BYTES_MAX:
-        report.error(
-            with_node,
-            "too-large",
-            f"schedule.with has more than {limits.SCHEDULE_WITH_BYTES_MAX} bytes of JSON",
-            "let the run fetch its data itself",
-        )
+    parameters = _parameters(report, node.get("with"))
     is_enabled = boolean_field(report, node.get("enabled"), "schedule.enabled", default=True)
     is_once = boolean_field(report, node.get("once"), "schedule.once")
     return _timed(
@@ -252,6 +238,29 @@ def _mapped(report: DocumentReport, node: MapNode, has_group: bool) -> Schedule 
     )
 
 
+def _parameters(report: DocumentReport, node: Node | None) -> dict[str, Any]:
+    """Read a schedule's `with`, the parameters of its runs."""
+    with_node = map_field(report, node, "schedule.with")
+    if with_node is None:
+        return {}
+    parameters = {name: value_of(value) for name, value in with_node.entries.items()}
+    if (problem := problem_of_stored(parameters)) is not None:
+        report.error(with_node, "bad-number", f"in schedule.with, {problem}", "put it in quotes")
+    if reads_schedule(with_node):
+        message = "schedule.with is used literally: the template in it is not rendered"
+        report.warn(
+            with_node, "literal-template", message, "move it to the pipeline's 'with', or to an input's default"
+        )
+    if len(dumps(parameters)) > limits.SCHEDULE_WITH_BYTES_MAX:
+        report.error(
+            with_node,
+            "too-large",
+            f"schedule.with has more than {limits.SCHEDULE_WITH_BYTES_MAX} bytes of JSON",
+            "let the run fetch its data itself",
+        )
+    return parameters
+
+
 def _timed(
     report: DocumentReport, cron: Node | None, timezone: Node | None, label: str, made: Callable[[str, str], Schedule]
 ) -> Schedule | None:
@@ -267,7 +276,7 @@ def _timed(
     is_cron = _is_valid(report, cron, "bad-cron", parse_cron, written)
     if not is_cron or not is_zone:
         return None
-    if next_after(parse_cron(written), zone_named(zone), 0) is None:
+    if next_after(parse_cron(written), zone_named(zone), _YEAR_1970_MS) is None:
         report.error(cron, "bad-cron", f"the crontab '{written}' matches no date", "check its year field")
     for warning in cron_step_warnings(parse_cron(written)):
         report.warn(cron, ODD_STEP, warning.message, warning.hint)
@@ -297,18 +306,20 @@ def _catch_up(report: DocumentReport, node: Node | None) -> tuple[CatchUp, int, 
             message = "'limit' has no effect: without 'mode', only the last missed time runs"
             report.warn(node.keys["limit"], "no-effect", message, "add mode: all")
         default_limit, default_ms = default_bounds(mode)
-        bounds = (limit or default_limit, default_ms if window_ms is None else window_ms)
-        if mode is CatchUp.ALL and bounds == default_bounds(CatchUp.NONE):
-            # Add 1 ms, or `Schedule.catch_up_bounds` would mistake these bounds for old defaults and replace them.
-            return mode, bounds[0], bounds[1] + 1
-        return mode, *bounds
+        runs_max = limit or default_limit
+        age_max_ms = default_ms if window_ms is None else window_ms
+        if mode is CatchUp.ALL and (runs_max, age_max_ms) == default_bounds(CatchUp.NONE):
+            # Release 0.3.0 stored exactly these bounds as the defaults of `all`, so `Schedule.catch_up_bounds` replaces
+            # them. Here the user has asked for them, so add 1 ms to keep them from being replaced.
+            age_max_ms += 1
+        return mode, runs_max, age_max_ms
     mode = choice_field(report, node, "schedule.catch_up", CatchUp) or CatchUp.NONE
     return mode, *default_bounds(mode)
 
 
 def _shortest_gap_ms(schedule: Schedule) -> int:
     """Return the shortest interval between the first times of a schedule, or 0 if it has only one time."""
-    times = times_between(parse_cron(schedule.cron), zone_named("UTC"), 0, _YEAR_2200_MS, _TIMES_SAMPLED)
+    times = times_between(parse_cron(schedule.cron), zone_named("UTC"), _YEAR_1970_MS, _YEAR_2200_MS, _TIMES_SAMPLED)
     return min((later - earlier for earlier, later in pairwise(times)), default=0)
 
 

@@ -28,7 +28,10 @@ class SecretForm(StrEnum):
 
 
 class OptionalSecret(StepSecret):
-    """A request with `optional: true`. Planning removes it or makes it an ordinary one, so no stored plan has it."""
+    """A secret that a step requests with `optional: true`.
+
+    Planning either removes it or turns it into an ordinary `StepSecret`, so this class appears in no stored plan.
+    """
 
 
 #: Accepts a valid name, or any string with `{{` or `{%`, which is a template. The audience's schema does the same.

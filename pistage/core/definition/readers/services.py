@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import posixpath
 import re
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from pistage.core import limits
@@ -216,8 +217,13 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
     if len(link_items) > _LINKS_MAX:
         report.error(node, "bad-volume", f"a service has at most {_LINKS_MAX} ./PATH volumes", "mount their directory")
         return mounts, ()
+    return mounts, _links(report, link_items.values(), mounts)
+
+
+def _links(report: DocumentReport, items: Iterable[ScalarNode], mounts: Sequence[Mount]) -> tuple[WorkspaceLink, ...]:
+    """Read the volumes that give a service a path of the checkout, such as `./seed:/seed`."""
     links: list[WorkspaceLink] = []
-    for item in link_items.values():
+    for item in items:
         found = _LINK.fullmatch(item.text)
         if found is None or ".." in found[1].split("/"):  # the source must not leave the checkout
             message = f"'{shortened(item.text)}' is not ./PATH:/target, with a PATH inside of the checkout"
@@ -233,7 +239,7 @@ def _volumes(report: DocumentReport, node: Node | None) -> tuple[tuple[Mount, ..
                 message = f"{shortened(target)} is '/', or overlaps with the target of another volume"
                 report.error(item, "repeated-target", message, "give each volume a directory of its own")
             links.append(WorkspaceLink(source=posixpath.normpath(source), target=target))
-    return mounts, tuple(links)
+    return tuple(links)
 
 
 def _overlap(one: str, other: str) -> bool:

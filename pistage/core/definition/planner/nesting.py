@@ -33,6 +33,14 @@ def check_nested_group(
     if own.workspace is Workspace.SHARED and far.workspace is not Workspace.SHARED:
         message = f"the containers of the action '{name}' share their files, and those of this task do not"
         report.error(at, "own-workspace", message, "write 'workspace: shared' in the task or the pipeline")
+    _check_keys_that_caller_must_repeat(group, task, report, at, name)
+    _check_keys_that_need_own_task(group, report, at, name)
+
+
+def _check_keys_that_caller_must_repeat(
+    group: TaskSource, task: TaskBuilder, report: DocumentReport, at: SourcePosition, name: str
+) -> None:
+    """Report the keys of the action `name` that work only if the calling `task` has them too."""
     for output in group.outputs:
         if output.name not in task.outputs:
             message = f"the action '{name}' produces the output '{output.name}', which this task does not declare"
@@ -46,6 +54,10 @@ def check_nested_group(
     if group.reuse is not None and not task.has_reuse:
         message = f"the action '{name}' has 'reuse', which has no effect when it is called from a task"
         report.warn(at, "no-effect", message, f"write 'reuse' in the calling task, or {USE_CALL}")
+
+
+def _check_keys_that_need_own_task(group: TaskSource, report: DocumentReport, at: SourcePosition, name: str) -> None:
+    """Report the keys of the action `name` that apply to a whole task, and so cannot work for inlined steps."""
     if group.concurrency is not None:
         message = f"a task of the action '{name}' has 'concurrency', which has no effect on a step"
         report.error(at, "no-effect", message, "use 'call' instead of 'dep', or move 'concurrency' to the calling task")
@@ -57,8 +69,9 @@ def check_nested_group(
         report.error(at, "nested-files", message, USE_CALL)
     if group.wait is not None:
         message = f"the action '{name}' has 'wait', which has no effect on a step"
-        is_delay = group.steps and not (has_key(group.wait, "runs") or has_key(group.wait, "every"))
-        add_finding = report.warn if is_delay else report.error  # the steps still work without a mere delay
+        # A wait for other runs or for a probe is essential. A plain delay before some steps is not, so it only warns.
+        waits_for_condition = has_key(group.wait, "runs") or has_key(group.wait, "every")
+        add_finding = report.warn if group.steps and not waits_for_condition else report.error
         add_finding(at, "nested-wait", message, "use 'call' instead of 'dep'")
     if group.split is not None:
         message = f"the action '{name}' has 'split', which has no effect when it is called from a task"

@@ -1,7 +1,10 @@
 """Decides which optional secrets a run requests.
 
-Deciding this in the plan keeps one rule for everything later: a task gets each secret that it requests, or fails. The
-scopes of caches, image layers and reused results depend on that rule.
+Each optional secret is "settled" while the run is planned. If the secret is available to the task, it becomes an
+ordinary required secret. Otherwise it becomes an empty environment variable.
+
+After planning, one rule therefore holds: a task gets each secret that it requests, or fails. Caches, image layers and
+reused results rely on that rule to decide who may share them.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from pistage.core.repositories.ref_rules import is_among
 from pistage.core.values.nodes import NOT_IN_THE_DOCUMENT
 from pistage.value import asdict, replace
 
-_User = TypeVar("_User", Step, Service)
+_User = TypeVar("_User", Step, Service)  # anything that uses secrets
 
 
 def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport) -> Plan:
@@ -29,13 +32,14 @@ def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport
 
     @cache
     def is_offered(name: str, environment: str | None) -> bool:
+        """Return whether a task that deploys to `environment` may get the secret. The cache also avoids repeated
+        warnings.
+        """
         rules = actions.secret_rules(name) if isinstance(actions, Catalogue) and actions.secret_rules else []
         if any(_is_for(rule, plan.git, environment) for rule in rules):
             return True
         if plan.git is not None and plan.git.event is GitEvent.LOCAL:
-            lacks = "this machine has no" if plan.git.remote is None else "a remote run does not get the optional"
-            message = f"{lacks} secret '{name}', so the steps that name it run with an empty value"
-            report.warn(NOT_IN_THE_DOCUMENT, "empty-secret", message, "to skip them instead, remove 'optional'")
+            _warn_of_empty_secret(name, plan.git, report)
         return False
 
     def settled(user: _User, environment: str | None) -> _User:
@@ -44,6 +48,7 @@ def settle_optional_secrets(plan: Plan, actions: Actions, report: DocumentReport
         if not optional:
             return user
         empty = {one.variable: "" for one in optional if not is_offered(one.name, environment)}
+        # Copying an `OptionalSecret` into a plain `StepSecret` makes it required.
         kept = tuple(StepSecret(**asdict(one)) for one in user.secrets if one.variable not in empty)
         return replace(user, secrets=kept, env={**user.env, **empty})
 
@@ -63,6 +68,13 @@ def has_optional_secrets(plan: Plan) -> bool:
     return any(map(_has_optional, and_variants(plan.tasks)))
 
 
+def _warn_of_empty_secret(name: str, git: GitFacts, report: DocumentReport) -> None:
+    """Warn the user who runs a local working tree that an optional secret will be empty."""
+    lacks = "this machine has no" if git.remote is None else "a remote run does not get the optional"
+    message = f"{lacks} secret '{name}', so the steps that name it run with an empty value"
+    report.warn(NOT_IN_THE_DOCUMENT, "empty-secret", message, "to skip them instead, remove 'optional'")
+
+
 def _has_optional(task: Task) -> bool:
     return any(map(_optional_in, task.steps())) or any(map(_optional_in, task.services))
 
@@ -79,5 +91,6 @@ def _is_for(rule: SecretRule, git: GitFacts | None, environment: str | None) -> 
         return True
     if git is None:
         return False
-    is_of_ref = not (rule.branches or rule.tags) or is_among(git.ref, rule.branches, rule.tags)
+    allows_any_ref = not (rule.branches or rule.tags)
+    is_of_ref = allows_any_ref or is_among(git.ref, rule.branches, rule.tags)
     return git.repository in rule.repositories and is_of_ref

@@ -16,22 +16,38 @@ _LIKE_A_CONDITION: Final = re.compile(r"(?:not |\{\{ ?)?\.[^\W\d][\w.]*\s+(?:[=!
 
 def check_indentation(definition: Definition) -> None:
     """Report a `needs` or `when` that is indented into the preceding `env` or `with`, where it has no effect."""
-    names = {group.name for group in definition.groups}
-    holders = [("env", group.settings.get("env")) for group in definition.groups]
-    for step in (step for group in definition.groups for step in group.steps):
-        holders += [("env", step.settings.get("env")), ("with", step.with_)]
-    for label, holder in holders:
+    task_names = {group.name for group in definition.groups}  # a group is a task as the file declares it
+    for label, holder in _env_and_with_nodes(definition):
+        if not isinstance(holder, MapNode):
+            continue
         for key in ("needs", "when"):
-            if isinstance(holder, MapNode) and _is_own_key(key, holder.get(key), names, is_variable=label == "env"):
-                if any(one.path == str(holder.keys[key].path) for one in definition.report.lint_report.findings):
-                    continue  # `check_values` already reported this unreferenced name
+            is_too_deep = _is_own_key(key, holder.get(key), task_names, is_variable=label == "env")
+            if is_too_deep and not _is_already_reported(definition, holder.keys[key]):
                 message = f"'{key}' is inside '{label}', where it has no effect"
                 hint = f"indent it as far as '{label}'"
                 definition.report.slip(holder.keys[key], "too-deep", message, hint, effect="")
 
 
+def _env_and_with_nodes(definition: Definition) -> list[tuple[str, Node | None]]:
+    """Return a (key, value) pair for the `env` of every task, and for the `env` and `with` of every step."""
+    nodes: list[tuple[str, Node | None]] = [("env", group.settings.get("env")) for group in definition.groups]
+    for group in definition.groups:
+        for step in group.steps:
+            nodes += [("env", step.settings.get("env")), ("with", step.with_)]
+    return nodes
+
+
+def _is_already_reported(definition: Definition, key: Node) -> bool:
+    """Return whether there is a finding about `key`. `check_values` adds one for a name that nothing refers to."""
+    return any(one.path == str(key.path) for one in definition.report.lint_report.findings)
+
+
 def _is_own_key(key: str, value: Node | None, groups: set[str], *, is_variable: bool) -> bool:
-    """Return whether a value looks meant for a task's or step's `needs` or `when`, not for a variable or parameter."""
+    """Return whether an entry of `env` or `with` was probably meant as the `needs` or `when` of a task or step.
+
+    Examples are `needs: build` if a task is called `build`, and `when: .branch == 'main'`. In `env`, a value such as
+    `when: always` counts too.
+    """
     if not isinstance(value, ScalarNode):
         return False
     if key == "needs":
@@ -47,6 +63,7 @@ def check_when_has_needs(definition: Definition, tasks: Sequence[Task]) -> None:
     when_of = {task.name: task.when for task in tasks if not task.needs}
     for group in definition.groups:
         when = when_of.get(group.name)
+        # There is no warning for `when: always` on a task that other tasks need.
         waits_in_vain = when is When.FAILURE or (when is When.ALWAYS and group.name not in needed)
         if group.when is not None and waits_in_vain:
             effect = "never runs" if when is When.FAILURE else "starts immediately, in parallel with the others"

@@ -1,8 +1,12 @@
 """Path filters (`paths`): a task is skipped only if its last run passed with the same definition and the same files.
 
-A task's fingerprint is a hash of its definition, with its patterns. `WHOLE_FILE` takes the place of a task name for the
-filter of the whole pipeline. A task's sources are the tasks from which it gets files or outputs. An earlier result
-holds if neither the task nor its sources have changed since, in their definitions or their files.
+This module uses these terms:
+
+- A task's fingerprint is a hash of its definition, together with its `paths` patterns. A filter on the whole pipeline
+  has a fingerprint too, with `WHOLE_FILE` in place of a task name.
+- A task's sources are the tasks from which it gets files or outputs.
+- An earlier result holds if neither the task nor its sources have changed since, in their definitions or their files.
+- A call is a task with the key `call`, which adds the tasks of another pipeline to the run.
 
 For example, `test` gets an artifact from `build`. If only the files of `test` change, the result of `build` holds, but
 `build` runs anyway, because `test` needs the artifact. If the files of `build` change, neither result holds.
@@ -70,11 +74,7 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
     for name in candidates:
         sources = sorted(flow.all_sources_of([name]))
         if name in paths or any(source in paths for source in sources):
-            # Earlier releases ignored the files of upstream tasks that have no `paths`. Change the digest, so that
-            # results from those releases do not match.
-            unfiltered = (f"files of {one}" for one in sources if one not in paths)
-            covered = [digests[one] for one in (name, *sources)]
-            digest = _hashed(" ".join([*covered, *unfiltered]))
+            digest = _digest_with_sources(name, sources, digests, paths)
             patterns = paths[name].patterns if name in paths else ()
             found.append(Fingerprint(task=name, definitions=(digest,), paths=patterns))
     if WHOLE_FILE in paths:
@@ -83,17 +83,19 @@ def fingerprints_of(plan: Plan, paths: Mapping[str, NameFilter]) -> tuple[Finger
 
 
 def with_changed_tasks(plan: Plan, found: Sequence[Fingerprint], names: Container[str]) -> tuple[Fingerprint, ...]:
-    """Add a fingerprint for each task in `names` that has to run, so that `changed` finds the task's last result.
+    """Return the fingerprints `found`, plus those that the tasks with the key `changed` need.
 
-    `names` are the tasks with the key `changed`, and `found` are the fingerprints that the plan has so far.
+    `names` are the tasks that have this key. Each of them that runs gets a fingerprint, so that later runs can find
+    its result.
 
-    A task whose `unchanged_since` names an earlier commit only waits for the result of that commit. It gets no
-    fingerprint, because it would otherwise replace that result.
+    A task whose `unchanged_since` names an earlier commit does not run, but waits for its result at that commit. It
+    gets no fingerprint, because its new result would replace the result that it waits for.
     """
     assert plan.git is not None, "only the plan of a commit has fingerprints"
     waiting = {task.name for task in plan.tasks if task.unchanged_since not in {"", plan.git.commit}}
     running = (task.name for task in plan.tasks if task.name in names and task.skip_reason is None)
-    every = {name: Fingerprint(task=name, definitions=()) for name in running} | {one.task: one for one in found}
+    every = {name: Fingerprint(task=name, definitions=()) for name in running}
+    every |= {one.task: one for one in found}  # a task that also has `paths` keeps its full fingerprint
     return tuple(replace(one, has_changed=name in names) for name, one in every.items() if name not in waiting)
 
 
@@ -128,20 +130,37 @@ def with_skips(plan: Plan, results: Mapping[str, LastResult], since: Mapping[str
     tests = _tests_by_deployment(flow.tasks)
     skipped = _skipped_tasks(plan, flow, filters, holding, tests)
     reasons = {one.task: skip_reason_of(one, skipped[one.task]) for one in plan.fingerprints if one.task in skipped}
-    # The tests of a skipped deployment must not reuse a result, which may be about a release that is no longer there.
-    fresh = {test for name in tests.keys() & skipped for test in tests[name]}
-    tasks = [_without_reuse(one) if one.name in fresh else one for one in plan.tasks]
+    tasks = _with_fresh_tests(plan.tasks, tests, skipped)
     tasks = [replace(one, skip_reason=reasons[one.name]) if one.name in reasons else one for one in tasks]
-    # A matrix must run all its jobs if another task gets its data, or if it is a deployment or the test of one.
-    needs_all_jobs = flow.all_sources_of(flow.tasks).union(tests.keys(), *tests.values())
-    tasks = [
-        one if one.name in needs_all_jobs else replace(one, unchanged_jobs=unchanged_jobs.get(one.name))
-        for one in tasks
-    ]
+    tasks = _with_unchanged_jobs(tasks, flow, tests, unchanged_jobs)
     marked = (
         replace(one, relies_on=skipped[one.task].run_id) if one.task in skipped else one for one in plan.fingerprints
     )
     return replace(plan, tasks=with_needs_past_skipped(tasks), fingerprints=tuple(marked))
+
+
+def _with_fresh_tests(tasks: Sequence[Task], tests: Mapping[str, set[str]], skipped: Iterable[str]) -> list[Task]:
+    """Turn off result reuse for the tests of skipped deployments.
+
+    An earlier result of such a test may be about a release that is no longer deployed.
+    """
+    fresh = {test for deployment in tests.keys() & skipped for test in tests[deployment]}
+    return [_without_reuse(one) if one.name in fresh else one for one in tasks]
+
+
+def _with_unchanged_jobs(
+    tasks: Sequence[Task], flow: DataFlow, tests: Mapping[str, set[str]], unchanged_jobs: Mapping[str, UnchangedJobs]
+) -> list[Task]:
+    """Let each matrix task skip its unchanged jobs.
+
+    A matrix must still run all its jobs if another task gets its data, if it is a deployment, or if it tests one.
+    """
+    sources = flow.all_sources_of(flow.tasks)
+    needs_all_jobs = sources.union(tests.keys(), *tests.values())
+    return [
+        one if one.name in needs_all_jobs else replace(one, unchanged_jobs=unchanged_jobs.get(one.name))
+        for one in tasks
+    ]
 
 
 def _skipped_tasks(
@@ -196,7 +215,8 @@ def _unneeded(
     """Return the tasks in `passed` whose files and outputs are not needed by any task that will run."""
     # Start with the tasks that have a fingerprint, but no earlier result that holds.
     needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
-    # A task that is not in `passed` may run, so the tasks that give it files are needed too.
+    # A task that is not in `passed` may run, so it needs the tasks that give it files. This matters for each such
+    # source that might be skipped: by a filter of its own, or because another skipped task's outputs select it.
     file_transfers = (
         (flow.tasks[source], flow.tasks[name]) for name in flow.tasks.keys() - passed for source in flow.files[name]
     )
@@ -231,11 +251,12 @@ def _holding(
     results: Mapping[str, LastResult],
     since: Mapping[str, Commit],
 ) -> tuple[dict[str, LastResult], dict[str, UnchangedJobs]]:
-    """Return the earlier results that are still valid for the plan's commit, and those valid only for some jobs.
+    """Find the earlier results that still hold at the plan's commit. Return two mappings, both by task name.
 
-    A `paths` filter can skip a task only if the task has such a result. A result is valid if it is not a failure, and
-    if the task's definition and repository files are unchanged. The same must hold for every task from which the task
-    gets data.
+    The first has the results that hold for the whole task. A `paths` filter can skip only these tasks. A result holds
+    if it is not a failure, and if the definitions and repository files of the task and its sources are unchanged.
+
+    The second has the matrix tasks that passed, and in which only the files of some jobs have changed.
     """
     changes = {commit: ChangedFiles(one) for commit, one in since.items()}
 
@@ -298,6 +319,17 @@ def _of_same_definition(fingerprint: Fingerprint, results: Mapping[str, LastResu
         return None
     is_good = last.has_passed or last.was_not_needed
     return last if is_good and last.definitions >= set(fingerprint.definitions) else None
+
+
+def _digest_with_sources(
+    name: str, sources: Sequence[str], digests: Mapping[str, str], paths: Mapping[str, NameFilter]
+) -> str:
+    """Combine the `digests` of the task `name` and of its `sources` into one digest."""
+    covered = [digests[one] for one in (name, *sources)]
+    # Earlier releases ignored the files of sources that have no `paths`. These markers change the digest, so that
+    # results from those releases do not match.
+    unfiltered = [f"files of {one}" for one in sources if one not in paths]
+    return _hashed(" ".join([*covered, *unfiltered]))
 
 
 def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
@@ -404,8 +436,7 @@ def _files_from(task: Task, tasks: Mapping[str, Task], volumes: Sequence[Volume]
     for volume in volumes_of(task) - {one.name for one in volumes if one.is_external}:
         names.update(_last_with(volume, task, tasks))
     # Leave out the tasks that this task's condition reads, since the condition can check whether they ran.
-    # An expression with an empty `at` belongs to the task itself, not to one of its steps.
-    in_condition = _read_by([one for one in task.late if one.kind is LateKind.WHEN and not one.at])
+    in_condition = _read_by([one for one in _own_expressions(task) if one.kind is LateKind.WHEN])
     if task.when is not When.FAILURE:
         yield from (names - in_condition) & tasks.keys()
 
@@ -438,7 +469,12 @@ def _may_run_without(task: Task, source: Task) -> bool:
 
 def _selectors_of(task: Task) -> set[str]:
     """Return the tasks whose outputs decide whether a task runs, or which matrix jobs it has."""
-    return _read_by([one for one in task.late if one.kind in {LateKind.WHEN, LateKind.MATRIX} and not one.at])
+    return _read_by([one for one in _own_expressions(task) if one.kind in {LateKind.WHEN, LateKind.MATRIX}])
+
+
+def _own_expressions(task: Task) -> Iterator[LateValue]:
+    """Yield the runtime expressions of the task itself. Those of its steps have a location in `at`."""
+    return (one for one in task.late if not one.at)
 
 
 def _read_by(late: Sequence[LateValue]) -> set[str]:

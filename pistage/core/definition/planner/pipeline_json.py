@@ -1,7 +1,11 @@
 """Planner for pipeline JSON, the dialect with `pipelineTasks` in which each step has its own container.
 
-Some short names recur. `given` holds the run's parameters. `own` holds the settings of a task or step, and `far` those
-that it inherits. `late` lists what runtime expressions may read, and is None if a task can have no such expressions.
+Some short names recur:
+
+- `given` holds the run's parameters.
+- `own` holds the settings of a task or step, and `far` holds the settings that it inherits.
+- `late` lists what a task's runtime expressions may read. A runtime expression is a template that is evaluated during
+  the run, such as `{{ .needs.build.outputs.version }}`. `late` is None if there is nothing to read.
 """
 
 from __future__ import annotations
@@ -114,8 +118,9 @@ def plan_pipeline(
         needed_matrices = [need for need in needed_outputs if nodes[need].get("matrix") is not None]
         readable = names_of_group(needed_outputs, needed_matrices, names_in_matrix(node.get("matrix")))
         # If the task has no outputs or matrix values to read, braces in its strings are literal text.
-        has_late = any(needed_outputs.values()) or readable.with_legs or readable.matrix
-        late = readable if has_late else None
+        reads_outputs = any(needed_outputs.values())
+        reads_matrices = bool(readable.with_legs or readable.matrix)  # of the tasks that it needs, or its own
+        late = readable if reads_outputs or reads_matrices else None
         made = planner.task(name, node, needs[name], far, late)
         needed_artifacts = {need: artifacts[need] for need in needs[name]}
         made = planner.with_files(made, node, needed_artifacts, late)
@@ -206,12 +211,7 @@ class _Pipeline(Frozen, kw_only=False):
         matrix, late_lists = self._matrix(node, late)
         node = self._with_late_texts(node, ("agent",), late)
         own = read_settings(node, report, _TASK_SETTINGS).over(far)
-        if self.gets_files:
-            own = replace(own, workspace=workspace_in_call(own.workspace, node, report))
-        has_plugin = any(isinstance(step, MapNode) and step.get("settings") is not None for step in _steps_of(node))
-        if has_plugin and not own.workspace:
-            own = replace(own, workspace=Workspace.SHARED)
-        own = replace(own, workspace=workspace_with_files(own.workspace, _files_of(node), report))
+        own = replace(own, workspace=self._workspace(node, own.workspace))
         builder = TaskBuilder(self.budget, parameter_names=parameter_names(node.get("reuse"), self.given, report))
         builder.add_constraints(own.constraints)
         builder.add_approval(self._approval(node, late), report, node)
@@ -259,6 +259,16 @@ class _Pipeline(Frozen, kw_only=False):
         names = parameter_names(node.get("reuse"), self.given, self.report)
         return with_reuse(task, node.get("reuse"), self.report, parameters=names)
 
+    def _workspace(self, node: MapNode, configured: Workspace | None) -> Workspace | None:
+        """Decide whether a task's containers share a workspace, which plugins and received or stored files need."""
+        workspace = configured
+        if self.gets_files:
+            workspace = workspace_in_call(workspace, node, self.report)
+        has_plugin = any(isinstance(step, MapNode) and step.get("settings") is not None for step in _steps_of(node))
+        if has_plugin and not workspace:
+            workspace = Workspace.SHARED
+        return workspace_with_files(workspace, _files_of(node), self.report)
+
     def _approval(self, node: MapNode, late: RuntimeNames | None) -> Approval | None:
         def render(message: Node) -> Node | None:
             scope = replace(self.given, late=late)
@@ -290,7 +300,8 @@ class _Pipeline(Frozen, kw_only=False):
         entries = {
             key: self.renderer.late_texts(node.entries[key], scope, self.report) for key in keys if node.get(key)
         }
-        node = replace(node, entries={**node.entries, **{key: item for key, item in entries.items() if item}})
+        parsed = {key: item for key, item in entries.items() if item}
+        node = replace(node, entries={**node.entries, **parsed})
         return with_each_service(node, lambda service: self._with_late_texts(service, LATE_IN_SERVICES, late))
 
     def _step(self, item: Node, far: SharedSettings, builder: TaskBuilder, late: RuntimeNames | None) -> Step | None:
@@ -330,7 +341,8 @@ class _Pipeline(Frozen, kw_only=False):
             timeout_s=own.timeout_s,
             when=_when(node, report),
             retries=own.tries or 0,
-            # Without `may_share`, the plan must be readable by the first release, which has only the default.
+            # If `may_share` is false, the plan must be readable by Pistage's first release. That release cannot choose
+            # which kinds of failure are retried.
             retried=own.retried if builder.budget.may_share else RETRIED_DEFAULT,
             may_fail=boolean_field(report, node.get("mayFail"), "mayFail"),
             cache=self._files_reader().of_step(node.get("cache")),
@@ -406,8 +418,9 @@ def _auth(node: Node | None, report: DocumentReport) -> RegistryAuth | None:
     for key, item in node.entries.items():
         name = key.replace("_", "").lower()
         if name not in known:
-            # A "slip" is a probable mistake: a command or guard such as `when`, at any depth, or a misspelling.
-            # It is an error in a new file. Any other unknown key is only a warning.
+            # A "slip" is a probable mistake, and is an error in a new file. Any other unknown key is only a warning.
+            # The key is a slip if it belongs to a step (such as `run` or `when`), if it is a misspelling of a valid
+            # key, or if its value contains a key of a step.
             is_slip = name in WORK | GUARDS or closest_match(name, known) or find_work(report, node.keys[key], item)
             note = report.slip if is_slip else report.warn
             note(

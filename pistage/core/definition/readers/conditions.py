@@ -55,45 +55,28 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
 
     The result is a keyword such as `always`, a decision to run or skip, or a condition that must wait for the run.
     """
-    if isinstance(node, ScalarNode) and node.kind is ScalarKind.TEXT:
+    if node is None:
+        return ConditionResult()
+    if not isinstance(node, ScalarNode):
+        return _report_invalid(node, _HINT, report)
+    if node.kind is ScalarKind.TEXT:
         node = replace(node, text=node.text.strip())  # a YAML block scalar ends with a newline
         _check_its_meaning(node, scope, renderer, report)
-    match node:
-        case None:
-            return ConditionResult()
-        case ScalarNode() if node.kind is ScalarKind.BOOLEAN or (
-            node.text.lower() in {"true", "false"} and node.text not in scope.entries
-        ):
-            return _result_of(is_true(node), node)
-        case ScalarNode() if node.text in _WORDS:
-            return ConditionResult(when=When(node.text))
-        case ScalarNode() if renderer.is_late(node, scope):
-            late = renderer.late_condition(node, scope, report)
-            return ConditionResult(late=as_when(late) if late and is_template(node.text) else late)
-        # A condition in the syntax of another CI tool.
-        case ScalarNode() if (hint := hint_for_condition(node.text)) and node.text not in scope.entries:
-            wrong_kind(report, node, "when", _EXPECTED, hint)
-            return ConditionResult()
-        # A bare word that is no parameter: a misspelled keyword, or a name that can never get a value.
-        case ScalarNode() if (
-            node.text.isidentifier()
-            and node.text not in scope.entries
-            and (_suggestion(node.text) or not _may_be_given_later(scope, renderer))
-        ):
-            wrong_kind(report, node, "when", _EXPECTED, _suggestion(node.text) or _HINT)
-            return ConditionResult()
-        case ScalarNode() if is_template(node.text):
-            value, is_known = renderer.value(node, scope, report, SpecialValues.TEXT)
-            if isinstance(value, str) and value.strip() in _WORDS:
-                return ConditionResult(when=When(value.strip()))
-            if isinstance(value, str) and (hint := _suggestion(value)):
-                wrong_kind(report, replace(node, text=value), "when", _EXPECTED, hint)
-            return _result_of(not is_known or _is_true_condition(value, node, report), node)
-        case ScalarNode() if node.text.strip():
-            return _result_of(_is_true_condition(renderer.condition(node, scope, report), node, report), node)
-        case _:
-            wrong_kind(report, node, "when", _EXPECTED, _HINT)
-            return ConditionResult()
+    if _is_boolean(node, scope):
+        return _result_of(is_true(node), node)
+    if node.text in _WORDS:
+        return ConditionResult(when=When(node.text))
+    if renderer.is_late(node, scope):
+        late = renderer.late_condition(node, scope, report)
+        return ConditionResult(late=as_when(late) if late and is_template(node.text) else late)
+    if hint := _hint_if_mistaken(node.text, scope, renderer):
+        return _report_invalid(node, hint, report)
+    if is_template(node.text):
+        return _evaluate_template(node, scope, renderer, report)
+    if not node.text.strip():
+        return _report_invalid(node, _HINT, report)
+    value = renderer.condition(node, scope, report)
+    return _result_of(_is_true_condition(value, node, report), node)
 
 
 def evaluate_when_list(node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport) -> ConditionResult:
@@ -112,7 +95,11 @@ def evaluate_when_list(node: Node | None, scope: Scope, renderer: Renderer, repo
 def decide_when(
     node: Node | None, scope: Scope, renderer: Renderer, report: DocumentReport, *, may_be_list: bool = False
 ) -> ConditionResult:
-    """Evaluate the `when` of a file, task or step, and note in `renderer` if the Git context may cause a skip."""
+    """Evaluate the `when` of a file, task or step, and record two things in `renderer`.
+
+    `renderer.conditions` collects the conditions of the top-level file for later checks. `renderer.skips_by_git` is set
+    if the Git context, such as `.git.branch`, may cause a skip.
+    """
     node = _with_keyword(node, renderer)
     evaluate = evaluate_when_list if may_be_list else evaluate_when
     result = evaluate(node, scope, renderer, report)
@@ -146,6 +133,45 @@ def evaluate_effects(node: Node | None, scope: Scope, renderer: Renderer, report
     return result.skip_reason is None
 
 
+def _is_boolean(node: ScalarNode, scope: Scope) -> bool:
+    """Return whether `node` is true or false, also in quotes, unless a parameter has that name."""
+    if node.kind is ScalarKind.BOOLEAN:
+        return True
+    return node.text.lower() in {"true", "false"} and node.text not in scope.entries
+
+
+def _hint_if_mistaken(text: str, scope: Scope, renderer: Renderer) -> str:
+    """Return a hint if `text` cannot be a valid `when`, or else "".
+
+    The text may have the syntax of another CI tool. Or it is a bare word that is either a misspelled keyword, or the
+    name of a parameter that can never get a value.
+    """
+    if text in scope.entries:  # the name of a parameter
+        return ""
+    if foreign_hint := hint_for_condition(text):
+        return foreign_hint
+    if not text.isidentifier():
+        return ""
+    if keyword_hint := _suggestion(text):
+        return keyword_hint
+    return "" if _may_be_given_later(scope, renderer) else _HINT
+
+
+def _evaluate_template(node: ScalarNode, scope: Scope, renderer: Renderer, report: DocumentReport) -> ConditionResult:
+    """Evaluate a `when` in braces, which may render to a keyword. A value that is not known yet counts as true."""
+    value, is_known = renderer.value(node, scope, report, SpecialValues.TEXT)
+    if isinstance(value, str) and value.strip() in _WORDS:
+        return ConditionResult(when=When(value.strip()))
+    if isinstance(value, str) and (hint := _suggestion(value)):
+        wrong_kind(report, replace(node, text=value), "when", _EXPECTED, hint)
+    return _result_of(not is_known or _is_true_condition(value, node, report), node)
+
+
+def _report_invalid(node: Node, hint: str, report: DocumentReport) -> ConditionResult:
+    wrong_kind(report, node, "when", _EXPECTED, hint)
+    return ConditionResult()
+
+
 def _with_keyword(node: Node | None, renderer: Renderer) -> Node | None:
     """Rewrite `failure()` of GitHub Actions as `failure`, and `failure() && .x` as `[failure, .x]`."""
     if not isinstance(node, ScalarNode):
@@ -153,15 +179,16 @@ def _with_keyword(node: Node | None, renderer: Renderer) -> Node | None:
     found = _STATUS_FUNCTION.fullmatch(node.text.strip())
     if found is None:
         return node
-    if found[2] is None:
-        return replace(node, text=found[1])
+    keyword, condition = found.groups()
+    if condition is None:
+        return replace(node, text=keyword)
     from pistage.core.definition.templates.expressions import conjuncts_of  # noqa: PLC0415 - Jinja2 takes long to import
 
     # Parse it with `true` in place of the function. The rewrite is valid only if `and` is the outermost operator, which
     # it is not in `failure() && .x || .y`.
-    match renderer.segments_of(f"true and {found[2]}"):
+    match renderer.segments_of(f"true and {condition}"):
         case [Expression() as whole] if len(list(conjuncts_of(whole))) > 1:
-            items = tuple(replace(node, text=text) for text in found.groups())
+            items = (replace(node, text=keyword), replace(node, text=condition))
             return ListNode(items=items, line=node.line, column=node.column, path=node.path)
     return node
 

@@ -52,7 +52,7 @@ class PreviousContainer(Frozen):
     choices: Mapping[str, PreviousContainer] = field(default_factory=dict)
 
 
-#: The result of a build that no other step precedes. The next step is treated as the first one.
+#: What a `build` step leaves behind if no step before it has a container. The next step is treated as the first one.
 NO_CONTAINER = PreviousContainer(context="")
 
 
@@ -161,6 +161,7 @@ def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) 
 
     This happens if a step without an image follows a skipped step whose image template could not be rendered.
     """
+    # `image_field` returns a placeholder in angle brackets for such an image.
     placeholders = {one.id: one.image for one in task.contexts if one.image.startswith("<")}
     if not placeholders:
         return

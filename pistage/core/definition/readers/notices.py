@@ -89,12 +89,9 @@ def notify_field(report: DocumentReport, node: Node | None) -> tuple[Notify, ...
 
 
 def _notify(report: DocumentReport, item: Node) -> Notify | None:
+    """Read one notification target. Return None after an error."""
     if isinstance(item, ScalarNode) and item.kind is ScalarKind.TEXT:
-        if "://" in item.text:
-            url = _url(report, item)
-            return None if url is None else Notify(url=url)
-        name = name_field(report, item, item, "notify")
-        return None if name is None else Notify(to=name)
+        return _notify_of_text(report, item)
     if not isinstance(item, MapNode):
         wrong_kind(
             report,
@@ -104,6 +101,21 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
             "for example, write 'notify: ops', after pistage notification add ops URL",
         )
         return None
+    _check_keys_of_mapping(report, item)
+    return _notify_of_mapping(report, item)
+
+
+def _notify_of_text(report: DocumentReport, item: ScalarNode) -> Notify | None:
+    """Read the short form, which is a URL or the name of a notification channel."""
+    if "://" in item.text:
+        url = _url(report, item)
+        return None if url is None else Notify(url=url)
+    name = name_field(report, item, item, "notify")
+    return None if name is None else Notify(to=name)
+
+
+def _check_keys_of_mapping(report: DocumentReport, item: MapNode) -> None:
+    """Report unknown keys, and the keys that may contain credentials."""
     for key in _OF_RECEIVERS:
         if key in item.entries:
             report.error(
@@ -114,6 +126,9 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
             )
     rest = {key: at for key, at in item.keys.items() if key not in _OF_RECEIVERS}
     check_keys(report, replace(item, keys=rest), NOTIFY)
+
+
+def _notify_of_mapping(report: DocumentReport, item: MapNode) -> Notify | None:
     to = item.get("to")
     url_node = item.get("url")
     if (to is None) == (url_node is None):  # neither or both
@@ -127,6 +142,7 @@ def _notify(report: DocumentReport, item: Node) -> Notify | None:
     body = _body(report, item.get("body"))
     if name is None or url is None:
         return None
+    # The words of `on` fall into three fields: the results of a run (`End`), other events, and approvals.
     on = tuple(end for end in End if _When.ALWAYS in words or _When(end.value) in words)
     events = tuple(event for event in NoticeEvent if _When(event.value) in words)
     return Notify(to=name, url=url, on=on, body=body, on_approval=_When.APPROVAL in words, on_events=events)

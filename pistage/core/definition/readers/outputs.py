@@ -56,6 +56,7 @@ def outputs_field(report: DocumentReport, node: Node | None) -> tuple[Output, ..
 
 
 def _declared(node: Node) -> str:
+    """Return an output's declaration as JSON, the form in which the plan stores it."""
     return "{}" if is_null(node) else dumps(value_of(node))
 
 
@@ -122,8 +123,9 @@ def _value(output: Output, data: bytes | None) -> Value:
 
 
 def _records(domain: InputDomain, items: list[Value], label: str) -> Value:
-    """Validate a list with mappings, which follows the rules of a list in a `matrix`."""
-    _converted(domain, list(map(dumps, items)), label)  # checks the length and size
+    """Validate a list with mappings, such as `[{"os": "linux"}]`, which follows the rules of a list in a `matrix`."""
+    # The rules for inputs allow no mappings in a list. To check the list's length and size, pass each item as JSON.
+    _converted(domain, list(map(dumps, items)), label)
     for number, item in enumerate(items, 1):
         fields = item if isinstance(item, Mapping) else {}
         nulls = [name for name, value in fields.items() if value is None]
@@ -138,6 +140,7 @@ def _records(domain: InputDomain, items: list[Value], label: str) -> Value:
 
 
 def _converted(domain: InputDomain, parsed: object, label: str) -> Value:
+    """Convert a value to the type that `domain` declares. Raise ValueError if it breaks one of the domain's rules."""
     value, faults = convert_input_value(domain, parsed, label)
     if faults:
         raise ValueError("; ".join(fault.message for fault in faults[:3]))

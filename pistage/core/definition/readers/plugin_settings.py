@@ -42,9 +42,13 @@ class PluginSettings(Frozen, kw_only=False):
 def plugin_settings(
     node: Node | None, report: DocumentReport, renderer: Renderer, scope: Scope, *, has_templates: bool = True
 ) -> PluginSettings:
-    """Convert a step's `settings` to environment variables. Null values are skipped."""
+    """Convert a step's `settings` to environment variables. Null values are skipped.
+
+    For example, `{api-url: x, tags: [a, b]}` becomes `PLUGIN_API_URL=x` and `PLUGIN_TAGS=a,b`. Clear `has_templates` if
+    the caller has already processed the templates, as for a JSON pipeline file.
+    """
     mapping = map_field(report, node, "settings", "a mapping of names to values")
-    names: dict[str, str] = {}
+    names: dict[str, str] = {}  # the name of the setting behind each variable
     found: dict[str, str] = {}
     secrets: dict[str, StepSecret] = {}
     entries = mapping.entries if mapping is not None else {}
@@ -57,12 +61,12 @@ def plugin_settings(
             message = f"the settings '{names[variable]}' and '{shortened(name)}' are both {variable}"
             report.error(mapping.keys[name], "repeated-key", message, "keep one of them")
         names[variable] = name
-        named: dict[str, Node] = {}
-        rest = _without_secrets(item, variable, named)
-        for place, node_of_name in named.items():
-            rendered = renderer.node(node_of_name, scope, report) if has_templates else node_of_name
+        secret_names: dict[str, Node] = {}  # filled by `_without_secrets`
+        rest = _without_secrets(item, variable, secret_names)
+        for place, secret_name in secret_names.items():
+            rendered = renderer.node(secret_name, scope, report) if has_templates else secret_name
             secrets |= _secret(report, place, rendered)
-        if variable in named:  # the whole setting is one secret
+        if variable in secret_names:  # the whole setting is one secret
             continue
         value = _packed_value_of(rest)
         is_known = True
@@ -70,7 +74,7 @@ def plugin_settings(
             value, is_known = renderer.value(rest, scope, report, SpecialValues.LATE | SpecialValues.SECRET)
         try:
             if is_known:
-                found[variable] = _text(value, renderer.fuel, has_secrets=bool(named))
+                found[variable] = _text(value, renderer.fuel, has_secrets=bool(secret_names))
         except TemplateError as error:
             report.error(item, error.code, error.message, error.hint)
     return PluginSettings(found, secrets)
@@ -80,7 +84,8 @@ def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
     """Replace each `{from_secret: NAME}` in a plugin setting with a placeholder, and return the new node.
 
     Each secret's name is added to the dict `named`. The dict key identifies where the secret belongs: the setting's
-    environment variable, followed by the secret's position within the setting's value.
+    environment variable, followed by the secret's position within the setting's value. For example, the second item of
+    the list `tokens` has the key "PLUGIN_TOKENS" + INSIDE + "1".
     """
     match node:
         case MapNode() if FROM_SECRET in node.entries:

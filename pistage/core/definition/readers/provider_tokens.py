@@ -52,7 +52,8 @@ def provider_token_schema() -> Schema:
 def provider_token_field(report: DocumentReport, node: Node | None) -> Mapping[str, StepSecret]:
     """Read `provider_token`, keyed by environment variable. A step receives it as a secret that the masters fetch.
 
-    The secret's name is `PROVIDER_TOKEN` followed by the permissions, such as "contents=read,issues=write".
+    The value is either `true`, for a read-only token, or a mapping with `variable` and `permissions`. The secret's name
+    is `PROVIDER_TOKEN` followed by the permissions, such as "contents=read,issues=write".
     """
     if not isinstance(node, MapNode):
         # Older releases ignored this key, so in a stored file or a called action, a wrong value is only a warning.

@@ -131,7 +131,11 @@ def _mapped(report: DocumentReport, node: MapNode) -> RetrySetting:
 
 
 def _limits(limit: int, classes: list[FailureClass] | None) -> dict[FailureClass, int]:
-    """Return the retries for each kind of failure: only the `classes` of `on`, or without `on`, on top of defaults."""
+    """Return the number of retries for each kind of failure.
+
+    `classes` are the kinds that `retry.on` lists, and only these are retried. It is None without `on`. Then `limit`
+    applies to `failure` and `oom`, and the other kinds keep their default retries.
+    """
     if classes is not None:
         return dict.fromkeys(classes, limit)
     return {**Retry().limits, **dict.fromkeys(RETRIED_DEFAULT, limit)}

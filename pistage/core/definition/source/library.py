@@ -86,7 +86,7 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
         message = "'tasks' cannot be combined with 'uses', its older name"
         report.slip(root.keys["tasks"], "two-dialects", message, "move all tasks under 'tasks', and remove 'uses'")
     keys = [key for key in (*_YAML_KEYS, *_JSON_KEYS) if key in root.entries]
-    present = [key for key in keys if root.get(key) is not None]
+    present = [key for key in keys if root.get(key) is not None]  # `get` returns None for a null value
     if not present:  # if all of these keys are null, the first one still decides the format
         present = keys[:1]
     if len(present) > 1:
@@ -116,7 +116,7 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
     if note_resource(root, report):
         return
     explanations = {key: explain_unknown_key(key, DEFINITION, homes=HOMES) for key in root.keys if key not in LEAF.keys}
-    # `called` is Pistage's name for another tool's key.
+    # Look for another tool's key that is meant to hold the work. `called` is Pistage's name for it: "tasks" for `jobs`.
     suspects = [key for key, one in explanations.items() if key in UNSUPPORTED_KEYS or one.called in _WORK_KEYS]
     if suspects:
         # Report only one key, preferably one that holds tasks or steps.
@@ -169,14 +169,20 @@ class Library(Mutable, kw_only=False):
     def is_root_accepted(self) -> bool:
         """Return whether the root file is the latest version of a registered action, and an admin accepted it."""
         if isinstance(self.actions, Catalogue) and not self.actions.knows_acceptance:
-            return False  # the lookup could only say no, and would print warnings if it failed
+            # This catalogue has no accepted actions. Skip the lookup, which may print warnings for an unknown name.
+            return False
         if self._is_root_accepted is None:
-            try:
-                own = None if self.actions is None or self.is_of_repository else self.actions(self.root_name)
-            except LookupError:  # the caller's lookup may know only the actions that the file calls
-                own = None
+            own = self._action_named_like_root()
             self._is_root_accepted = own is not None and own.is_accepted and own.text == self.root_text
         return self._is_root_accepted
+
+    def _action_named_like_root(self) -> ActionText | None:
+        if self.actions is None or self.is_of_repository:
+            return None
+        try:
+            return self.actions(self.root_name)
+        except LookupError:  # the caller's lookup may know only the actions that the file calls
+            return None
 
     def is_file(self, dep: str) -> bool:
         """Return whether a step's `dep` key calls a file of a repository, rather than a registered action.
@@ -221,7 +227,8 @@ class Library(Mutable, kw_only=False):
             report.error(dep, "file-in-action", message, "register that file as an action too")
             return None
         if name in chain:
-            self._refuse_cycle(dep, report, (*chain[chain.index(name) :], name))
+            cycle_start = chain.index(name)
+            self._refuse_cycle(dep, report, (*chain[cycle_start:], name))
             return None
         if len(chain) >= limits.DEP_DEPTH_MAX:
             report.error(
@@ -315,7 +322,10 @@ class Library(Mutable, kw_only=False):
         if found is None:
             message = f"'{remote.name}' is not read: only a server reads other repositories, when it plans a run"
             hint = "to check that file, run pistage lint in its repository"
-            (report.error if self.is_strict else report.warn)(dep, "unknown-file", message, hint)
+            if self.is_strict:
+                report.error(dep, "unknown-file", message, hint)
+            else:
+                report.warn(dep, "unknown-file", message, hint)
         else:
             reason = found if isinstance(found, str) else f"it has no pipeline file '{shortened(remote.path)}'"
             report.error(dep, "unknown-file", f"{place} cannot be called: {reason}")
@@ -364,18 +374,22 @@ class Library(Mutable, kw_only=False):
             report.error(dep, "unknown-action", message, hint)
             return
         via = f" (needed by {_chained(chain)})" if chain else ""
-        near = suggest_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
-        advice = hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")
-        if self.is_of_repository and name.endswith(ENDINGS):
-            advice = f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"
-        if near:
-            advice = f"did you mean '{shortened(near, 40)}'?"
+        advice = self._advice_for_missing(name)
         if self.is_strict:
             hint = advice or "register it with pistage action put FILE, or correct the name"
             report.error(dep, "unknown-action", f"there is no action '{shortened(name)}'{via}", hint)
         else:
             hint = advice or "register it before the run"
             report.warn(dep, "unknown-action", f"the action '{shortened(name)}' was not found{via}", hint)
+
+    def _advice_for_missing(self, name: str) -> str:
+        """Return the most specific hint for an action that was not found, or "" if there is none."""
+        near = suggest_action(self.actions, name) if len(self.missing) <= _COMPARED_MAX else None
+        if near:
+            return f"did you mean '{shortened(near, 40)}'?"
+        if self.is_of_repository and name.endswith(ENDINGS):
+            return f"for a file write dep: ./{shortened(name.removeprefix(f'{DIRECTORY}/'))}"
+        return hint_for_action(name) or (self.actions.advice if isinstance(self.actions, Catalogue) else "")
 
     def _refuse_cycle(self, dep: ScalarNode, report: DocumentReport, chain: tuple[str, ...]) -> None:
         report.error(

@@ -44,11 +44,13 @@ def read_document(
 ) -> Document | None:
     """Parse a pipeline file, and report repairs as warnings. Report an error and return None if it cannot be parsed.
 
+    `action` names the called action or file that `text` belongs to. It is None for the file that the user submitted.
     With `may_be_foreign`, another tool's pipeline is returned even if it uses YAML features that Pistage rejects.
     """
     report = lint_report.for_document(action)
     try:
         written = _text_in(text, bytes_max)
+        # If a file of a commit could not be read, its text is replaced by the marker `UNREADABLE` and the reason.
         if written.startswith(UNREADABLE):
             raise UnreadableError("unreadable", shortened(written.removeprefix(UNREADABLE), 200), "", SourcePosition())
         try:
@@ -59,11 +61,9 @@ def read_document(
                 foreign = _foreign(written, report)
                 if foreign:
                     return foreign
-            known = file_of_another_tool(written) if action is None else None
-            if known is None:
-                raise
-            what, hint = known
-            raise UnreadableError("not-a-definition", f"this is {what}, not a pipeline file", hint, error.at) from None
+            if action is None:
+                _refuse_other_file_type(written, error.at)
+            raise
     except UnreadableError as error:
         report.error(error.at, error.code, error.message, error.hint)
         return None
@@ -71,6 +71,14 @@ def read_document(
     for warning in read.remarks:
         report.warn(warning.place, warning.code, warning.message, warning.hint)
     return document
+
+
+def _refuse_other_file_type(text: str, at: SourcePosition) -> None:
+    """Raise UnreadableError if `text` is recognized as another type of file, such as a Dockerfile."""
+    known = file_of_another_tool(text)
+    if known is not None:
+        what, hint = known
+        raise UnreadableError("not-a-definition", f"this is {what}, not a pipeline file", hint, at) from None
 
 
 def _foreign(text: str, report: DocumentReport) -> Document | None:

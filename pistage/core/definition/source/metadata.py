@@ -29,7 +29,8 @@ _EDITOR_LINE = re.compile(r"\A# yaml-language-server:.*\n")
 
 def declared_inputs(text: str | bytes) -> Inputs | None:
     """Return the inputs that a file declares, or None. Raise PistageError `invalid` if the declaration is invalid."""
-    return _read(text)[1]
+    _root, inputs = _read(text)
+    return inputs
 
 
 def inputs_schema(text: str | bytes) -> dict[str, object]:
@@ -88,8 +89,8 @@ def name_and_notify(text: str | bytes) -> tuple[str | None, tuple[Notify, ...]]:
         report = ignored.for_document()
         name = name_field(report, document.root.get("name"), document.root)
         notify = notify_field(report, document.root.get("notify"))
-    # Omit `on_events`, which older masters cannot read, so that a partly upgraded cluster can still record the failed
-    # run.
+    # The result is used to record a failed run for a file that has errors. Older masters cannot read the field
+    # `on_events`, so omit it. The run can then be recorded even while the cluster is only partly upgraded.
     return name, without_events(notify)
 
 

@@ -89,8 +89,8 @@ def name_and_notify(text: str | bytes) -> tuple[str | None, tuple[Notify, ...]]:
         report = ignored.for_document()
         name = name_field(report, document.root.get("name"), document.root)
         notify = notify_field(report, document.root.get("notify"))
-    # The result is used to record a failed run for a file that has errors. Older masters cannot read the field
-    # `on_events`, so omit it. The run can then be recorded even while the cluster is only partly upgraded.
+    # Older masters cannot read the field `on_events`, so omit it. If the file has errors, its failed run can then be
+    # recorded even while the cluster is only partly upgraded.
     return name, without_events(notify)
 
 

@@ -87,7 +87,8 @@ def mounts_schema() -> Schema:
 
 def mount_schema() -> Schema:
     """Return the schema of a mount written as a mapping, which needs `target`, and either `name` or `source`."""
-    return schemas.mapping(VOLUME, "target") | {"if": {"required": ["name"]}, "else": {"required": ["source"]}}
+    name_or_source: Schema = {"if": {"required": ["name"]}, "else": {"required": ["source"]}}
+    return schemas.mapping(VOLUME, "target") | name_or_source
 
 
 def network_schema() -> Schema:
@@ -309,7 +310,7 @@ def is_path(report: DocumentReport, at: SourcePosition, path: str, label: str) -
 
 
 def attachments_field(report: DocumentReport, node: Node | None, *, declares: bool = False) -> tuple[Attachment, ...]:
-    """Read the networks that a step joins, written as names or as mappings with a name and aliases.
+    """Read the networks that a step joins ("attachments"), written as names or as mappings with a name and aliases.
 
     Pass `declares=True` for the top of a file, where `networks` can also hold declarations, which are skipped.
     """
@@ -349,7 +350,8 @@ def _attachment(report: DocumentReport, item: Node) -> Attachment | None:
 def _position_of(item: MapNode) -> SourcePosition:
     """Return where to report an invalid value in `item`, which is normally `item` itself.
 
-    The templates of a step that does not run are not validated: they are marked `is_skipped`, and a report at such a
-    node is dropped. If `item` contains one, return that node, so that the report about `item` is dropped too.
+    In a step that does not run, values with templates are not validated. Their nodes are marked `is_skipped`, and the
+    report drops any error at a marked node. If `item` contains a marked node, return that node instead of `item`, so
+    that errors about `item` are dropped too.
     """
     return next((one for one in walk_nodes(item) if isinstance(one, ScalarNode) and one.is_skipped), item)

@@ -1,4 +1,7 @@
-"""The reader of `tools`. Names and versions cannot select a channel, a URL or a file."""
+"""The reader of `tools`, which lists the conda-forge packages that a step needs, as in `tools: {node: 22, jq: '*'}`.
+
+The patterns for names and versions are strict, so that a pipeline cannot select another channel, a URL or a file.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,8 @@ TOOLS_SCHEMA: Final = schemas.map_of({"type": ["string", "number"]}, names=_NAME
 
 def tools_field(report: DocumentReport, node: Node, label: str) -> ToolSet | None:
     """Read `tools`. A version keeps its spelling, so 3.10 is not 3.1."""
-    # Earlier releases ignored the key, so a file may have a note or an anchor there.
+    # Earlier releases ignored `tools`, so an old file may keep a note or a YAML anchor under that key. A value of the
+    # wrong shape is therefore only a warning.
     if not isinstance(node, MapNode) or not all(isinstance(one, ScalarNode) for one in node.entries.values()):
         if not (isinstance(node, ScalarNode) and node.is_unknown):
             message = f"'{label}' is not a mapping of names to versions and is ignored"
@@ -37,14 +41,18 @@ def tools_field(report: DocumentReport, node: Node, label: str) -> ToolSet | Non
         return None
     if not report.forgives_slips:
         return _read(report, node, label)
-    # In a stored file or an action, errors become warnings, and any error makes the whole key ignored.
+    # A stored file or an action was already accepted, and must keep working. Its errors are therefore reported as
+    # warnings, and the whole key is ignored if there are any.
     with report.of_former_note() as lenient:
         tools = _read(lenient, node, label)
         return None if lenient.lint_report.errors else tools
 
 
 def check_requirements(step: Step, report: DocumentReport, at: Node) -> None:
-    """Reject a script whose `requirements` would be installed for another interpreter than the one that runs it."""
+    """Reject a script that has `requirements` and also gets its interpreter, such as Python, from `tools`.
+
+    The requirements would be installed for the image's interpreter, but the script would run with the other one.
+    """
     installer = step.program.installer if step.program and step.program.requirements else None
     for name, _ in step.tools:
         if installer and package_of(name) == _INTERPRETERS[installer]:
@@ -53,7 +61,10 @@ def check_requirements(step: Step, report: DocumentReport, at: Node) -> None:
 
 
 def with_default_for_tools(contexts: Iterable[Context], steps: Iterable[Step]) -> tuple[Context, ...]:
-    """Give Debian to each container that needs tools and got Alpine only by default, because tools need glibc."""
+    """Switch each container ("context") that needs tools from the default Alpine image to Debian, which has glibc.
+
+    An image that the pipeline chose itself is kept.
+    """
     with_tools = {step.context for step in steps if step.tools and step.skip_reason is None}
 
     def adapted(context: Context) -> Context:

@@ -1,4 +1,8 @@
-"""Reader for `wait`, which delays a task until other runs have succeeded, a time has come, or a probe succeeds."""
+"""Reader for `wait`, which delays a task until other runs have succeeded, a time has come, or a probe succeeds.
+
+A probe is the task itself, which is run again `every` so often. A run's "logical date" is the date and time for which
+the run was scheduled.
+"""
 
 from __future__ import annotations
 
@@ -61,12 +65,18 @@ def wait_field(report: DocumentReport, node: Node, logical: ScheduledTime) -> Wa
         hint = "chain several waits with 'needs'" if kinds else "for a plain delay, write wait: 10m"
         report.error(node, "bad-wait", "'wait' takes exactly one of 'runs', 'until' and 'every'", hint)
         return None
-    if has_key(node, "date") and kinds != ["runs"]:
-        report.error(node.keys["date"], "bad-wait", f"wait.date has no effect with '{kinds[0]}'", "remove it")
-    if kinds == ["until"]:
+    [kind] = kinds
+    if has_key(node, "date") and kind != "runs":
+        report.error(node.keys["date"], "bad-wait", f"wait.date has no effect with '{kind}'", "remove it")
+    if kind == "until":
         return _for_time(report, node, logical)
+    return _for_runs_or_probe(report, node, kind)
+
+
+def _for_runs_or_probe(report: DocumentReport, node: MapNode, kind: str) -> Wait | None:
+    """Read a wait whose `kind` is "runs" or "every". Both need a timeout."""
     if not has_key(node, "timeout"):
-        report.error(node, "bad-wait", f"wait.{kinds[0]} requires a 'timeout'", "add one, such as timeout: 4h")
+        report.error(node, "bad-wait", f"wait.{kind} requires a 'timeout'", "add one, such as timeout: 4h")
     timeout_s = _seconds(report, node.get("timeout"), "wait.timeout")
     runs = _pipelines(report, node.get("runs"))
     every_s = _seconds(report, node.get("every"), "wait.every")
@@ -124,11 +134,15 @@ def _for_time(report: DocumentReport, node: MapNode, logical: ScheduledTime) -> 
 
 
 def _instant(text: str, logical: ScheduledTime) -> int | None:
-    """Convert a time to ms UTC. A time of day means its first occurrence from the logical time on."""
+    """Convert a time to milliseconds since the epoch, or return None if it is invalid.
+
+    A time of day means its first occurrence at or after the run's logical time. For a run that is scheduled for 22:00,
+    `06:00` is the next morning.
+    """
     try:
         time_of_day = re.fullmatch(r"([0-9]{1,2}):([0-9]{2})(?::([0-9]{2}))?", text)  # 6:00 or 06:00:30
         if time_of_day:
-            hour, minute, second = time_of_day.groups("0")
+            hour, minute, second = time_of_day.groups(default="0")
             start = datetime.fromisoformat(logical.at).replace(tzinfo=None)
             moment = datetime.combine(start, time(int(hour), int(minute), int(second)))
             if moment < start:

@@ -1,4 +1,7 @@
-"""The `changed` key: a condition on the files that a push or pull request changes, whatever earlier runs did."""
+"""The `changed` key, which runs a task or a file only if a push or pull request changes certain files.
+
+The key `paths` is different: it compares the files with those of the last run that passed.
+"""
 
 from __future__ import annotations
 
@@ -56,6 +59,7 @@ class PushMatcher:
     def __init__(self, commit: Commit) -> None:
         self._commit = commit
         self._pushed = ChangedFiles(replace(commit, changed=commit.pushed.paths))
+        # The files that were changed by earlier pushes for which no run was started.
         self._missed = ChangedFiles(replace(commit, changed=commit.pushed.missed))
 
     def matches(self, files: NameFilter | None) -> bool | None:
@@ -76,12 +80,16 @@ class PushMatcher:
         return f"the {subject} changes no file that matches {files}"
 
     def guarded(self, task: Task, files: NameFilter) -> Task:
-        """Prevent a task that `changed` skips from hiding a failure, or a change that it has never run on.
+        """Check that it is safe to skip `task`, whose `changed` filter `files` does not match this push.
 
-        A skip is unsafe if an earlier push that started no run may have changed a matching file, or if the task did not
-        pass in its last run on the branch. The task then gets a `refusal` instead of its `skip_reason`. The leader
-        skips it if it has meanwhile passed at the commit `unchanged_since` or at the run's commit, and otherwise fails
-        it. Its steps never run.
+        Skipping is unsafe in two cases:
+
+        - An earlier push that started no run may have changed a matching file. The task has never run on that change.
+        - The task did not pass in its last run on the branch. Skipping it would hide that failure.
+
+        The task then gets a `refusal`, which is a failure message, instead of its `skip_reason`. Its steps still never
+        run. The leader skips the task if it has meanwhile passed at the commit `unchanged_since` or at the run's
+        commit. Otherwise the leader fails the task.
         """
         may_have_missed_change = self._missed.matches(files) is not False  # None means unknown
         unpassed_commit = self._commit.pushed.unpassed.get(task.name, "")
@@ -109,20 +117,21 @@ def changed_schema(*, is_by_event: bool = False) -> Schema:
 
 def changed_field(report: DocumentReport, node: Node | None) -> ChangeCondition | None:
     """Read a task's `changed`. Return None if it is absent or invalid."""
-    unless = None
     # Ignore the key in a stored file or an action. These have no commit, and an earlier release may have stored them
     # with any value for the key.
     if report.forgives_slips:
         if node is not None and report.is_of_action:
             report.warn(node, "no-effect", "'changed' has no effect in an action", "move it to the calling task")
         return None
+    patterns = node  # in the short form, `changed: [db/**]`
+    unless = None
     if isinstance(node, MapNode):
         check_keys(report, node, CHANGED)
         if node.get("files") is None:
             report.error(node, "no-files", "changed has no 'files'", "write changed: [db/**]")
         unless = node.get("unless")
-        node = node.get("files")
-    files = paths_field(report, node, "changed")
+        patterns = node.get("files")
+    files = paths_field(report, patterns, "changed")
     return None if files is None else ChangeCondition(files=files, unless=unless)
 
 

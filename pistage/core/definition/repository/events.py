@@ -1,4 +1,7 @@
-"""Reader for a pipeline file's `on` triggers (push, tag, pull request, manual), and matching of events against them."""
+"""Reader for a pipeline file's `on` triggers (push, tag, pull request, manual), and matching of events against them.
+
+A "slip" is a probable mistake. `report.slip` reports an error for a new file, but only a warning for a stored one.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +138,8 @@ class Events(Frozen):
         changed_filters = [self.changed[one] for one in events if one in self.changed]
         matcher = PushMatcher(commit)
         unmatched = [files for files in changed_filters if matcher.matches(files) is False]
-        if not events or len(unmatched) < len(events):
+        every_event_is_filtered_out = len(unmatched) == len(events)
+        if not events or not every_event_is_filtered_out:
             return None
         return matcher.reason_to_skip(unmatched[0])
 
@@ -165,7 +169,8 @@ def parts_of_on(root: MapNode) -> tuple[Node | None, Node | None]:
     to run after a failure. A file that consists of a single step can use both.
     """
     node = root.get("on")
-    has_steps_or_tasks = root.get("uses") is not None or tasks_key_of(root) == "tasks"  # so it is no single step
+    # Only a file that is a single step can have failure hooks here, and only in a mapping.
+    has_steps_or_tasks = root.get("uses") is not None or tasks_key_of(root) == "tasks"
     if has_steps_or_tasks or not isinstance(node, MapNode):
         return _flattened(node), None
     other_keys = node.entries.keys() - ON.keys  # `ON` declares the failure hooks
@@ -210,18 +215,27 @@ def _flattened(on: Node | None) -> Node | None:
     if not isinstance(on, MapNode):
         return on
     for event, equivalents in _NESTED.items():
-        inner = on.get(event)
-        if not isinstance(inner, MapNode) or not inner.entries:
-            continue
-        if any(key not in equivalents for key in inner.entries):
-            continue
-        others = on.without(event)
-        moved = {equivalents[key]: node for key, node in inner.entries.items()}
-        would_overwrite = any(key in others.entries for key in moved)
-        if not would_overwrite and not any(map(is_null, moved.values())):
-            keys = {**others.keys, **dict.fromkeys(moved, on.keys[event])}
-            on = replace(on, entries={**others.entries, **moved}, keys=keys)
+        on = _with_event_flattened(on, event, equivalents)
     return on
+
+
+def _with_event_flattened(on: MapNode, event: str, equivalents: Mapping[str, str]) -> MapNode:
+    """Move the nested filters of one event up into `on`, or return `on` unchanged if that would not be exact.
+
+    `equivalents` maps each nested key to its key in `on`, as in `{"branches": "push", "tags": "tag"}`.
+    """
+    inner = on.get(event)
+    if not isinstance(inner, MapNode) or not inner.entries:
+        return on
+    if any(key not in equivalents for key in inner.entries):
+        return on
+    others = on.without(event)
+    moved = {equivalents[key]: node for key, node in inner.entries.items()}
+    would_overwrite = any(key in others.entries for key in moved)
+    if would_overwrite or any(map(is_null, moved.values())):
+        return on
+    keys = {**others.keys, **dict.fromkeys(moved, on.keys[event])}  # errors about a moved key point at the event's key
+    return replace(on, entries={**others.entries, **moved}, keys=keys)
 
 
 def _name_of(git: GitFacts) -> str:

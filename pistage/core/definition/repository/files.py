@@ -32,8 +32,8 @@ def dep_for(path: str) -> str:
 
     For example, `.pistage/build.yml` becomes `./build.yml`.
     """
-    inside = path.removeprefix(f"{DIRECTORY}/")
-    return f"../{path}" if inside == path else f"./{inside}"
+    prefix = f"{DIRECTORY}/"
+    return f"./{path.removeprefix(prefix)}" if path.startswith(prefix) else f"../{path}"
 
 
 def path_of(dep: str) -> str:

@@ -24,7 +24,14 @@ _Rule = tuple[str, str, str]
 
 _NOT: Final = "!"
 _SEPARATORS: Final = re.compile(r"[,;\s]+")
-_RARE: Final = "\ue000"  # a character that no pattern contains
+_RARE: Final = "\ue000"  # a character that no pattern contains, so that only a wildcard can match it
+#: The samples that `_samples_of` makes of a pattern: the text for each `*`, and the number of directories for `**`.
+_SAMPLE_SHAPES: Final = (
+    (_RARE, 1),  # short names, one directory deep
+    (_RARE * 20, 8),  # long names, deeply nested
+    ("", 0),  # each wildcard matches as little as it can
+    (_RARE, 0),  # short names, not nested
+)
 _HAS_VARIABLE: Final = "has a variable, which is not expanded"
 _WRITE_NAME: Final = "write the name itself"
 #: The rules for branch and tag names, which apply to every event.
@@ -147,7 +154,8 @@ def _check_patterns(report: DocumentReport, node: Node, names: NameFilter, key: 
             if found := re.fullmatch(expression, plain):
                 parts = [one for one in _SEPARATORS.split(item.text) if one not in {"", "-"}]
                 # The empty argument fills `{0}`, so that `{1}` is the first group.
-                problem, fix = (one.format("", *found.groups(), key=key, parts=parts) for one in (message, hint))
+                problem = message.format("", *found.groups(), key=key, parts=parts)
+                fix = hint.format("", *found.groups(), key=key, parts=parts)
                 report.warn(item, NEVER_MATCHES, f"'{shortened(item.text)}' in {label} {problem}", fix)
                 break
 
@@ -167,12 +175,7 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
         if pattern.startswith(_NOT):
             later.append((pattern, expression_of(pattern.removeprefix(_NOT), is_whole=key != "paths")))
             continue
-        # A path without `*` is taken for a directory if a later pattern excludes something below it, as in
-        # [docs, '!docs/old']. Its samples are then files in that directory.
-        is_plain_path = key == "paths" and "*" not in pattern
-        is_directory = is_plain_path and any(one.startswith(f"{_NOT}{pattern}/") for one, _ in later)
-        samples = _samples_of(f"{pattern}/**" if is_directory else pattern)
-        if not later or not _excludes_all([rule for _, rule in later], samples):
+        if not _is_fully_excluded(pattern, later, is_path=key == "paths"):
             matches_anything = True
         elif item is not None:
             message = f"everything that '{shortened(pattern)}' in on.{key} matches is excluded by a later pattern"
@@ -181,8 +184,16 @@ def _check_exclusions(report: DocumentReport, node: Node, names: NameFilter, key
             report.warn(node, NEVER_MATCHES, f"on.{key} excludes everything", "exclude less, or add what should match")
 
 
-def _excludes_all(rules: list[re.Pattern[str]], samples: Iterator[str]) -> bool:
-    return all(any(rule.fullmatch(sample) for rule in rules) for sample in samples)
+def _is_fully_excluded(pattern: str, exclusions: Sequence[tuple[str, re.Pattern[str]]], *, is_path: bool) -> bool:
+    """Return whether every sample of `pattern` is excluded. Each exclusion is a `!` pattern and its compiled form."""
+    if not exclusions:
+        return False
+    # A path without `*` is taken for a directory if a later pattern excludes something below it, as in
+    # [docs, '!docs/old']. Its samples are then files in that directory.
+    is_plain_path = is_path and "*" not in pattern
+    is_directory = is_plain_path and any(text.startswith(f"{_NOT}{pattern}/") for text, _ in exclusions)
+    samples = _samples_of(f"{pattern}/**" if is_directory else pattern)
+    return all(any(rule.fullmatch(sample) for _, rule in exclusions) for sample in samples)
 
 
 def _samples_of(pattern: str) -> Iterator[str]:
@@ -192,16 +203,15 @@ def _samples_of(pattern: str) -> Iterator[str]:
     to exclude every match.
     """
     members = {one: _members_of(one) for one in dict.fromkeys(CHARACTER_CLASS.findall(pattern))}
-    # Each sample has a text for `*`, and a number of directories for `**`. `_RARE` stands for an arbitrary character,
-    # which only a wildcard in an exclusion can match. `pick` makes each sample use another member of a character class.
-    for pick, (star, depth) in enumerate(((_RARE, 1), (_RARE * 20, 8), ("", 0), (_RARE, 0))):
-        text = _with_members(pattern, members, pick)
+    for pick, (star, depth) in enumerate(_SAMPLE_SHAPES):
+        text = _with_members(pattern, members, pick)  # each sample uses another member of a character class
         parts: list[str] = []
         for part in text.split("/"):
             parts += ["*"] * depth if part == "**" else [part]
         if depth == 0 and text.endswith("**"):  # a final `**` matches at least one name
             parts.append("*")
-        yield "/".join(part.replace("*", star).replace("?", _RARE) or _RARE for part in parts)
+        names = (part.replace("*", star).replace("?", _RARE) for part in parts)
+        yield "/".join(name or _RARE for name in names)  # a name cannot be empty
 
 
 def _members_of(character_class: str) -> list[str]:
@@ -213,12 +223,15 @@ def _members_of(character_class: str) -> list[str]:
 def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str:
     """Replace each character class in a pattern, such as `[a-z]`, with one of its characters.
 
-    `pick` selects the character, from 0 for the first to 3 for the last.
+    `pick` is the index of a sample. The samples are spread evenly over the class: for `[a-z]`, the four samples get
+    "a", "i", "q" and "z".
     """
 
     def chosen(found: re.Match[str]) -> str:
         characters = members[found[0]]
-        return characters[(len(characters) - 1) * pick // 3]
+        last_index = len(characters) - 1
+        last_pick = len(_SAMPLE_SHAPES) - 1
+        return characters[last_index * pick // last_pick]
 
     return CHARACTER_CLASS.sub(chosen, pattern)
 

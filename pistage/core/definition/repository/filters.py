@@ -52,7 +52,8 @@ class NameFilter(Frozen, kw_only=False):
 
         A path that ends in a slash is a submodule, in which any file may have changed.
         """
-        if reached_submodules(self.patterns, [path[:-1] for path in paths if path.endswith("/")]):
+        submodules = [path.removesuffix("/") for path in paths if path.endswith("/")]
+        if reached_submodules(self.patterns, submodules):
             return True
         passes = expression_of_list(self.patterns).fullmatch
         return any(passes(path.removesuffix("/")) for path in paths)
@@ -72,14 +73,16 @@ class ChangedFiles:
     """
 
     def __init__(self, commit: Commit | None) -> None:
-        has_changes = commit is not None and commit.git.event not in {GitEvent.TAG, GitEvent.SCHEDULE}
-        self._paths = commit.changed if commit is not None and has_changes else None  # None if they are unknown
+        self._paths = _changed_paths_of(commit)
         self._work_per_pattern_char = _COMPILING_CHARS + sum(len(path) + _PATH_CHARS for path in self._paths or ())
         self._work_left = _MATCHING_MAX
 
     def reason_to_skip(self, paths: NameFilter | None) -> str | None:
         """Return the reason to skip a task or file with the filter `paths`, or None if it should run."""
-        return f"no changed file fits {paths}" if paths is not None and self.matches(paths) is False else None
+        if paths is None:
+            return None
+        is_known_not_to_match = self.matches(paths) is False
+        return f"no changed file fits {paths}" if is_known_not_to_match else None
 
     def matches(self, paths: NameFilter) -> bool | None:
         """Return whether a changed file passes the filter, or None if that is unknown."""
@@ -130,6 +133,13 @@ def pattern_nodes(node: Node) -> list[Node]:
         else:
             found.append(one)
     return found + waiting
+
+
+def _changed_paths_of(commit: Commit | None) -> Sequence[str] | None:
+    """Return the paths that the commit's event changed, or None if they are unknown, as for a tag or a schedule."""
+    if commit is None or commit.git.event in {GitEvent.TAG, GitEvent.SCHEDULE}:
+        return None
+    return commit.changed
 
 
 def _filter(report: DocumentReport, node: Node, label: str, clean: Callable[[str], str]) -> NameFilter | None:

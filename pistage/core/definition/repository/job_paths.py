@@ -1,4 +1,8 @@
-"""The patterns that each matrix job gets from a `paths` or `reuse.paths` with matrix values, and their checks."""
+"""Fills matrix values into the patterns of `paths` and `reuse.paths`, and checks the results.
+
+For example, with the matrix `name: [api, web]`, the pattern `src/{{ .matrix.name }}` gives one job `src/api` and the
+other `src/web`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.core.values.parameters import loads
 
 Patterns = tuple[str, ...]
-_ALL: Final = (("**",),)
+_ALL: Final = (("**",),)  # one list, whose only pattern selects every file
 
 
 def patterns_of_jobs(task: Task, patterns: Patterns) -> tuple[Patterns, ...]:
@@ -53,10 +57,12 @@ def check_job_paths(task: Task, patterns: Patterns, label: str, at: SourcePositi
 
 
 def _is_dynamic(task: Task) -> bool:
+    """Return whether a list of the task's matrix is computed during the run."""
     return any(one.kind is LateKind.MATRIX for one in task.late)
 
 
 def _known_jobs(task: Task) -> list[Mapping[str, str]]:
+    """Return the matrix values of each job, or [] if the task has no jobs that are known before the run."""
     if task.matrix is None or task.skip_reason is not None or _is_dynamic(task):
         return []
     jobs, _ = legs_of(task.matrix, {})
@@ -67,7 +73,10 @@ def _lists_of(patterns: Patterns, jobs: Sequence[Mapping[str, str]]) -> tuple[Pa
     if len(jobs) * len(patterns) > limits.JOB_PATTERNS_MAX:
         problem = f"is repeated for each job, which gives more than {limits.JOB_PATTERNS_MAX:,} patterns"
         raise PathPatternError(problem, "list directories instead of single files")
-    return tuple(dict.fromkeys(tuple(pattern_for_job(one, texts) for one in patterns) for texts in jobs))
+    lists = []
+    for matrix_values in jobs:
+        lists.append(tuple(pattern_for_job(one, matrix_values) for one in patterns))
+    return tuple(dict.fromkeys(lists))  # without duplicates
 
 
 def _matrix_names_of(task: Task) -> set[str]:

@@ -100,11 +100,29 @@ def with_reuse(
         return task
     name = shortened(task.name, 40)
     if actions_with_effects:
-        # A schedule or an action that an earlier release accepted keeps working, without `reuse`.
+        # `slip` is an error for a new file, but only a warning for a stored schedule or action. One that an earlier
+        # release accepted therefore keeps working, without `reuse`.
         reason, hint = obstacle_of_action(shortened(actions_with_effects[0], 40))
         message = f"the task '{name}' cannot be reused: {reason}"
         report.slip(node, "not-reusable", message, hint, effect="; it always runs")
         return task
+    _check_reusable(task, name, parameters, node, report)
+    paths = node.get("paths") if isinstance(node, MapNode) else None
+    if paths is not None:
+        _check_files(task, reuse, paths, report)
+        if knows_matrix:
+            check_job_paths(task, reuse.paths, "reuse.paths", paths, report)
+    # A pattern with a matrix value differs for each job. `late` lists it, so that it is filled in during the run.
+    patterns = reuse.paths if task.skip_reason is None else ()
+    per_job = (one for one in dict.fromkeys(patterns) if has_matrix_values([one]))
+    late = (LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job)
+    return replace(task, reuse=reuse, late=(*task.late, *late))
+
+
+def _check_reusable(
+    task: Task, name: str, parameters: frozenset[str] | None, node: Node, report: DocumentReport
+) -> None:
+    """Report features that rule out reuse, and variables that the steps read but would not get with `reuse`."""
     for obstacle in obstacles_of(task):
         report.error(node, "not-reusable", f"the task '{name}' cannot be reused: {obstacle.reason}", obstacle.hint)
     for variable in dict.fromkeys(one for step in task.steps() for one in absent_variables(step)):
@@ -114,15 +132,6 @@ def with_reuse(
         for variable in absent_parameters(task, parameters):
             message = f"the task '{name}' reads {shortened(variable)}, which is not in its reuse.parameters"
             report.error(node, "not-reusable", message, "add the parameter's name to the list")
-    paths = node.get("paths") if isinstance(node, MapNode) else None
-    if paths is not None:
-        _check_files(task, reuse, paths, report)
-        if knows_matrix:
-            check_job_paths(task, reuse.paths, "reuse.paths", paths, report)
-    patterns = reuse.paths if task.skip_reason is None else ()
-    per_job = (one for one in dict.fromkeys(patterns) if has_matrix_values([one]))
-    late = (LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job)
-    return replace(task, reuse=reuse, late=(*task.late, *late))
 
 
 def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> None:
@@ -134,7 +143,8 @@ def _check_files(task: Task, reuse: Reuse, at: Node, report: DocumentReport) -> 
     passes = expression_of_list([MATRIX_VALUE.sub("*", one) for one in reuse.paths]).fullmatch
     for path in _files_of_cache_keys(task):
         name = path.removeprefix("/workspace/")
-        is_in_workspace = name != path and name[0] != "~"  # `/workspace/~/x` stands for the home directory
+        # A file in the home directory, such as `~/x`, arrives here joined to the working directory: `/workspace/~/x`.
+        is_in_workspace = path.startswith("/workspace/") and not name.startswith("~")
         if is_in_workspace and not passes(name):
             message = f"'{shortened(name)}' selects a cache, but the task does not get it"
             report.warn(at, "not-in-paths", message, "add it to reuse.paths")
@@ -160,5 +170,6 @@ def _files_of_cache_keys(task: Task) -> list[str]:
     for step in task.steps():
         if step.cache:
             paths += [posixpath.join(step.workdir, file) for file in step.cache.files]
-    literal = [path for path in paths if root_of(path) == path and not is_template(path)]
+    without_wildcards = (path for path in paths if root_of(path) == path)  # `root_of` cuts at the first wildcard
+    literal = [path for path in without_wildcards if not is_template(path)]
     return list(dict.fromkeys(map(posixpath.normpath, literal)))

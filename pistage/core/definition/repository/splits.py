@@ -65,12 +65,14 @@ def split_schema() -> Schema:
 def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentReport, *, is_run: bool) -> Task:
     """Return `task` as a matrix with the jobs that the key `split` in `node` asks for.
 
-    `matrix` is the task's own matrix, or one without lists. `is_run` is false in lint, where a file that is not in a
-    repository may still be meant for one.
+    `matrix` is the task's own matrix, or an empty one if the task has none. `is_run` is false in lint. A missing
+    checkout is then tolerated, because the file may be meant for a repository although it is checked outside of one.
     """
     if node is None:
         return task
-    if task.checkout is None and (is_run or report.forgives_slips):
+    # `forgives_slips` is true for a stored file or a called action, where `slip` reports a warning instead of an error.
+    needs_checkout = is_run or report.forgives_slips
+    if task.checkout is None and needs_checkout:
         hint = "put the file in .pistage/ of a repository, and do not write 'checkout: false'"
         report.slip(node, "bad-split", "'split' divides the files of a checkout, and the task has none", hint)
         return task
@@ -83,7 +85,22 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
     files = task_paths_field(report, node.get("files"), "split.files")
     jobs = count_field(report, node.get("jobs"), "split.jobs", limits.SPLIT_JOBS_MAX, 1)
     unit = choice_field(report, node.get("by"), "split.by", _Unit)
-    choice_field(report, node.get("retry"), "split.retry", _Repeated)
+    choice_field(report, node.get("retry"), "split.retry", _Repeated)  # only validated, since the key has no effect
+    _check_conflicts(task, matrix, node, report)
+    if files is None or jobs is None:
+        return task
+    late = _late_values_of(files.patterns)
+    names_relative = any(RELATIVE_SPLIT_VARIABLE in text for step in task.steps() for text in texts_in(step))
+    return replace(
+        task,
+        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY, names_relative=names_relative),
+        matrix=replace(matrix, split_jobs=jobs),
+        late=() if task.skip_reason else (*task.late, *late),
+    )
+
+
+def _check_conflicts(task: Task, matrix: Matrix, node: Node, report: DocumentReport) -> None:
+    """Report other settings of the task that do not work with `split`."""
     if task.deploys is not None:
         report.error(node, "bad-split", "a task with 'deploys' cannot have 'split'", "run the tests in another task")
     matrix_mappings = (dict(matrix.lists), *loads(matrix.include))  # their keys are the names of matrix values
@@ -93,15 +110,14 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
         if posixpath.normpath(step.workdir) != "/workspace" and any(map(_NAMES_SPLIT.search, texts_in(step))):
             message = f"step {step.id} has a 'workdir', but the paths in ${SPLIT_VARIABLE} start at the workspace"
             report.warn(node, "split-workdir", message, f"read ${RELATIVE_SPLIT_VARIABLE} instead")
-    if files is None or jobs is None:
-        return task
-    per_job = [one for one in dict.fromkeys(files.patterns) if has_matrix_values([one])]
+
+
+def _late_values_of(patterns: tuple[str, ...]) -> list[LateValue]:
+    """Return the values that are filled in for each job during the run.
+
+    They are the patterns that contain a matrix value, and the job's share of the files.
+    """
+    per_job = [one for one in dict.fromkeys(patterns) if has_matrix_values([one])]
     late = [LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job]
     late.append(LateValue(kind=LateKind.SHARE, text=LateText(template="")))
-    names_relative = any(RELATIVE_SPLIT_VARIABLE in text for step in task.steps() for text in texts_in(step))
-    return replace(
-        task,
-        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY, names_relative=names_relative),
-        matrix=replace(matrix, split_jobs=jobs),
-        late=() if task.skip_reason else (*task.late, *late),
-    )
+    return late

@@ -30,8 +30,11 @@ def has_trigger(content: bytes) -> bool:
 
 def may_have_lost_events(content: bytes) -> bool:
     """Check whether a file mentions an event but has no top-level `on`, as after a typo or wrong indentation."""
+    mentions_event = b"push" in content or b"pull_request" in content
+    if not mentions_event:
+        return False
     with suppress(StopError):
-        document = read_document(content, LintReport()) if b"push" in content or b"pull_request" in content else None
+        document = read_document(content, LintReport())
         return document is not None and document.root.get("on") is None
     return False
 
@@ -52,7 +55,8 @@ def reason_for_no_run(commit: Commit) -> str | None:
     with suppress(StopError):
         document = read_document(commit.files[commit.git.file], lint_report)
         if document is not None:
-            events = events_field(lint_report.for_document(), parts_of_on(document.root)[0])
+            triggers, _failure_hooks = parts_of_on(document.root)
+            events = events_field(lint_report.for_document(), triggers)
             if not lint_report.errors:
                 return "it has no 'on'" if events is None else events.reason_to_skip(commit)
     return None

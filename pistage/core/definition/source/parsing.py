@@ -332,11 +332,7 @@ def _group(name: str, tasks: MapNode, report: DocumentReport) -> TaskSource | No
             return _calling_group(name, node, report)
         case MapNode():
             if node.get("call") is not None:
-                message = "'call' has no effect in a task with steps"
-                hint = "give the call a task of its own"
-                # Earlier releases ignored the key, so it is a mistake only if it seems to hold work of its own.
-                add_finding = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
-                add_finding(node.keys["call"], "misplaced-key", message, hint)
+                _report_ignored_call(node, report)
             return _group_from_mapping(name, node, tasks.keys[name], report)
         case _:
             hint = "give it a list of steps: '- run: …' or '- dep: …'"
@@ -346,6 +342,16 @@ def _group(name: str, tasks: MapNode, report: DocumentReport) -> TaskSource | No
                 message = f"a task must be a list of steps or a mapping with 'steps', not {describe_node(node)}"
                 report.error(node, "wrong-kind", message, hint)
             return None
+
+
+def _report_ignored_call(node: MapNode, report: DocumentReport) -> None:
+    """Report the key `call` in a task that also has steps or a command."""
+    message = "'call' has no effect in a task with steps"
+    hint = "give the call a task of its own"
+    # Earlier releases ignored the key, so old files may use it for a note. It is therefore only a warning, unless its
+    # value contains a command or a guard such as `when`.
+    add_finding = report.slip if find_work(report, node.keys["call"], node.entries["call"]) else report.warn
+    add_finding(node.keys["call"], "misplaced-key", message, hint)
 
 
 def _calling_group(name: str, node: MapNode, report: DocumentReport) -> TaskSource | None:
@@ -479,6 +485,12 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
     check_keys(report, node, STEP)
     if todos := _blocking_todos(node, report, has_work=any(node.get(key) is not None for key in COMMANDS)):
         return todos[0]
+    _check_keys_that_need_run(node, report)
+    return _step(node, report)
+
+
+def _check_keys_that_need_run(node: MapNode, report: DocumentReport) -> None:
+    """Report `shell` or `compat` in a step that has no `run`."""
     keys_of_run = [key for key in ("shell", "compat") if node.get(key)]
     if keys_of_run and node.get("run") is None:
         key = keys_of_run[0]
@@ -486,7 +498,6 @@ def _listed_step(node: Node, report: DocumentReport) -> StepSource | str | None:
         add_finding(
             node.keys[key], "no-effect", f"'{key}' applies only to 'run', which this step does not have", "remove it"
         )
-    return _step(node, report)
 
 
 def _step(node: MapNode, report: DocumentReport) -> StepSource | None:
@@ -519,6 +530,7 @@ def _on(node: Node | None, report: DocumentReport) -> MapNode | None:
 
 
 def _check_texts(node: MapNode, report: DocumentReport) -> bool:
+    """Check the types of a step's `image` and `run`. Return whether both are valid or absent."""
     image = node.get("image")
     run = node.get("run")
     is_image_fine = image is None or text_field(report, image, "image") is not None
@@ -570,14 +582,24 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
     if not present and _command_keys(node):
         return check_script(node, report)  # a build, or a plugin image with its own entrypoint
     if not present:
-        unknown = [key for key in node.keys if key not in STEP.keys and node.get(key) is not None]
-        our_names = (explain_unknown_key(key, STEP, homes=HOMES).called for key in unknown)  # for other tools' keys
-        if not report.forgives_slips and any(name in COMMANDS for name in our_names):
-            return False  # the command is under another tool's key, which was already reported
+        _report_missing_command(node, report)
+        return False
+    return _check_conflicting_commands(node, present, report) and check_script(node, report)
+
+
+def _report_missing_command(node: MapNode, report: DocumentReport) -> None:
+    """Report a step without a command, unless it has one under another CI tool's key, which is already an error."""
+    unknown = [key for key in node.keys if key not in STEP.keys and node.get(key) is not None]
+    pistage_equivalents = (explain_unknown_key(key, STEP, homes=HOMES).called for key in unknown)
+    is_already_reported = not report.forgives_slips and any(name in COMMANDS for name in pistage_equivalents)
+    if not is_already_reported:
         report.error(
             node, "no-run", "a step needs 'run' or 'dep'", "write 'run: …' with a command, or 'dep: …' with an action"
         )
-        return False
+
+
+def _check_conflicting_commands(node: MapNode, present: list[str], report: DocumentReport) -> bool:
+    """Report a step whose command keys, `present`, exclude each other. Return whether the step can still be planned."""
     if "dep" in present and len(present) > 1:
         others = " and ".join(f"'{key}'" for key in present[1:])
         message = f"a step with 'dep' does not run its {others}"
@@ -599,8 +621,9 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
             "'script' is code for its language's interpreter; remove one of them",
         )
         return False
-    return check_script(node, report)
+    return True
 
 
 def _settings(node: MapNode) -> MapNode:
+    """Return `node` with only the keys that are in `SETTINGS`."""
     return node.without(*(node.entries.keys() - SETTINGS))

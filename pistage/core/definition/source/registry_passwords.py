@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import force_setattr
 
@@ -29,6 +29,7 @@ _PLAIN: Final = re.compile(
 _LINE_END: Final = re.compile(r"\r\n|\r|\n")
 #: Matches a quoted scalar in YAML or JSON source.
 _QUOTED: Final = re.compile(r'"(?:[^"\\]|\\.)*"' + r"|'(?:[^']|'')*'", re.DOTALL)
+#: Matches the `|` or `>` that starts a YAML block scalar, with the rest of its line.
 _HEAD_OF_BLOCK: Final = re.compile(r"[|>][^\r\n]*")
 
 
@@ -54,17 +55,7 @@ def without_passwords(text: str, name_of: Callable[[str], str]) -> str:
     passwords = sorted(_passwords_in(root), key=lambda node: (node.line, node.column))
     if not passwords:
         return text
-    bom_length = len(text) - len(text.removeprefix("\ufeff"))
-    line_starts = [bom_length, *(found.end() for found in _LINE_END.finditer(text))]
-    parts = []
-    end = 0
-    for node in passwords:
-        start = line_starts[node.line - 1] + node.column - 1
-        name = name_of(node.text)
-        parts += [text[end:start], f'"{name}"']
-        end = _end_of(node, text, start)
-        force_setattr(node, "text", name)  # safe, because this tree is not shared
-    changed = "".join([*parts, text[end:]])
+    changed = _replace_passwords(text, passwords, name_of)
     # `root` now has the new names too, so the rewritten source must parse to the same values.
     try:
         read = read_tree(changed).root
@@ -88,6 +79,33 @@ def with_masked_passwords(text: str) -> str:
     return ""
 
 
+def _replace_passwords(text: str, passwords: list[ScalarNode], name_of: Callable[[str], str]) -> str:
+    """Return `text` with a quoted secret name in place of each password, and store that name in the password's node.
+
+    `passwords` must be in the order of the source.
+    """
+    bom_length = len(text) - len(text.removeprefix("\ufeff"))
+    line_starts = [bom_length, *(found.end() for found in _LINE_END.finditer(text))]
+    parts = []
+    end = 0
+    for node in passwords:
+        start = line_starts[node.line - 1] + node.column - 1  # lines and columns count from 1
+        name = name_of(node.text)
+        parts += [text[end:start], f'"{name}"']
+        end = _end_of(node, text, start)
+        force_setattr(node, "text", name)  # safe, because this tree is not shared
+    return "".join([*parts, text[end:]])
+
+
+class _PendingNode(NamedTuple):
+    """A node that `_passwords_in` has yet to visit."""
+
+    key: str  # "" for the root and for the items of a list
+    node: Node
+    is_in_auth_config: bool = False  # its key is directly in an `authConfig` mapping
+    is_below_note: bool = False  # it is somewhere below an `x-` key
+
+
 def _passwords_in(root: Node) -> list[ScalarNode]:
     """Return the nodes that hold registry passwords, without duplicates.
 
@@ -95,19 +113,18 @@ def _passwords_in(root: Node) -> list[ScalarNode]:
     author's `x-` keys do not count.
     """
     passwords: dict[int, ScalarNode] = {}  # keyed by identity, since an alias shares its anchor's node
-    others: set[int] = set()
-    # Each item is a key, its node, whether the key is directly in an `authConfig`, and whether it is below an `x-` key.
-    pending = [("", root, False, False)]
+    others: set[int] = set()  # the identities of the scalars that are used as something other than a password
+    pending = [_PendingNode("", root)]
     while pending:
-        key, node, is_login, is_note = pending.pop()
-        is_note = is_note or re.match(NOTE, key) is not None
+        key, node, is_in_auth_config, is_below_note = pending.pop()
+        is_note = is_below_note or re.match(NOTE, key) is not None
         match node:
             case MapNode():
-                is_inner = _KEY.fullmatch(key) is not None
-                pending += [(name, one, is_inner, is_note) for name, one in node.entries.items()]
+                is_auth_config = _KEY.fullmatch(key) is not None
+                pending += [_PendingNode(name, one, is_auth_config, is_note) for name, one in node.entries.items()]
             case ListNode():
-                pending += [("", one, False, is_note) for one in node.items]
-            case ScalarNode() if is_login and _SECRET_KEY.fullmatch(key.lstrip("_")):
+                pending += [_PendingNode("", one, is_below_note=is_note) for one in node.items]
+            case ScalarNode() if is_in_auth_config and _SECRET_KEY.fullmatch(key.lstrip("_")):
                 if node.text and not is_null(node) and not node.text.startswith(KEPT_PASSWORD):
                     passwords[id(node)] = node
             case ScalarNode() if not is_note:

@@ -15,8 +15,9 @@ from pistage.core.values.text import INVISIBLE, describe_character
 _QUOTED: Final = re.compile(r"^.*?(?P<value>\{\{[^{}]*\|\s*q\s*\}\})", re.MULTILINE)
 # Sh can run simple scripts written for these shells.
 _LIKE_SHELL: Final = frozenset({"bash", "ksh", "zsh", "mksh", "busybox"})
-#: A line continues the previous command if it starts with an option or operator, or if that command is incomplete.
+#: Matches the start of a line that continues the previous command: an option, an operator or a template.
 _GOES_ON: Final = re.compile(r"[-|&<>;]|\d>|\{\{")
+#: Matches the end of a line whose command is incomplete, such as `\`, `&&` or `then`.
 _IS_OPEN: Final = re.compile(r"(?:[\\|&,;(]|\bthen|\bdo|\belse|=)$")
 #: A shell operator between spaces: `&&`, `||`, `|`, `>` or `>>`.
 _OPERATOR: Final = re.compile(r"(?<=\s)(?:&&|\|\|?|>>?)(?=\s)")
@@ -35,8 +36,9 @@ def check_shell_text(run: Node, lines: Sequence[str], report: DocumentReport, *,
 
     Mistakes are warnings, but a script written for another interpreter is an error.
     """
-    # If the step chooses its shell (`has_shell`), a first line such as `#!/bin/bash` is no mistake.
-    if not has_shell or interpreter_of(lines[0].lstrip()) not in _LIKE_SHELL:
+    # If the step chooses its shell (`has_shell`), a first line such as `#!/bin/bash` is expected.
+    is_shebang_expected = has_shell and interpreter_of(lines[0].lstrip()) in _LIKE_SHELL
+    if not is_shebang_expected:
         _check_interpreter(run, lines[0], report)
     _check_quotes(run, lines, report)
     if found := _INTO_DIRECTORY.search("\n".join(lines)):
@@ -59,12 +61,21 @@ def check_command(command: Node, report: DocumentReport) -> None:
 def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
     """Warn if a missing `|` makes YAML join several lines into one, or treat the text after ` #` as a comment."""
     pairs = zip(run.rows, run.rows[1:], strict=False)
-    if any(not _IS_OPEN.search(row) and not _GOES_ON.match(following) for row, following in pairs):
+    if not all(_are_one_command(row, following) for row, following in pairs):
         message = f"YAML joins these {len(run.rows)} lines into one command: {shortened(run.text)}"
         report.warn(run, "joined-lines", message, "write 'run: |' and the commands below it")
-    if run.has_comment and (run.text.count('"') % 2 or run.text.count("'") % 2):
+    if run.has_comment and _has_open_quote(run.text):
         message = "YAML treats the text after ' #' as a comment, which leaves a quote in this command unclosed"
         report.warn(run, "cut-command", message, "write 'run: |' and the command below it")
+
+
+def _are_one_command(row: str, following: str) -> bool:
+    """Return whether two consecutive lines seem to be parts of one command, so that joining them is intended."""
+    return bool(_IS_OPEN.search(row) or _GOES_ON.match(following))
+
+
+def _has_open_quote(text: str) -> bool:
+    return text.count('"') % 2 == 1 or text.count("'") % 2 == 1
 
 
 def _check_characters(run: Node, text: str, report: DocumentReport) -> None:
@@ -86,7 +97,7 @@ def _check_quotes(run: Node, lines: Sequence[str], report: DocumentReport) -> No
     for quoted in _QUOTED.finditer("\n".join(lines)):
         line_start = quoted[0].removesuffix(quoted["value"])
         _, _, before = line_start.rpartition("$(")  # quoting restarts inside `$(`
-        if before.count('"') % 2 or before.count("'") % 2:
+        if _has_open_quote(before):
             value = quoted["value"]
             message = (
                 f"'{shortened(value, 60)}' is inside quotes, but adds quotes of its own: the shell would run its text"

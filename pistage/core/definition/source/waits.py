@@ -19,24 +19,35 @@ def wait_before_steps(task: MapNode, report: DocumentReport) -> Node | None:
     if (node := task.get("wait")) is None:
         return None
     at = task.keys["wait"]
-    hint = "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
-    time = node.get("until") if isinstance(node, MapNode) else node
-    has_time = isinstance(time, ScalarNode) and (time.text[:1].isdigit() or has_template(time))
     trial = LintReport().for_document()  # collects the errors of a trial parse, without reporting them
     is_invalid = wait_field(trial, node, SAMPLE_TIME) is None
-    looks_like_wait = has_time or has_key(node, "runs") or has_key(node, "every")
-    if is_invalid and not looks_like_wait:
-        problem = "'wait' has no duration, time, 'runs' or 'every'"
-        if find_work(report, at, node):
-            report.slip(at, "bad-wait", problem, hint)
-        else:
-            report.warn(at, "unknown-key", f"{problem} and is ignored", hint)
+    if is_invalid and not _looks_like_wait(node):
+        _report_note(at, node, report)
         return None
     is_faulty = _excludes_wait(task) or (trial.lint_report.errors and not has_template(node))
-    if report.forgives_slips and is_faulty:  # only a release that ignored the key can have stored the file
+    # `forgives_slips` is true for a file that the server has already stored. If its `wait` is faulty, an old release
+    # must have accepted the file, so keep ignoring the key. In a new file, the planner reports the fault later.
+    if report.forgives_slips and is_faulty:
         report.slip(at, "bad-wait", "'wait' is invalid, or cannot be in this task", "pistage lint gives the reason")
         return None
     return node
+
+
+def _looks_like_wait(node: Node) -> bool:
+    """Return whether a value of `wait` is meant as a wait, even if it is invalid, such as `10 minutez`."""
+    time = node.get("until") if isinstance(node, MapNode) else node
+    has_time = isinstance(time, ScalarNode) and (time.text[:1].isdigit() or has_template(time))
+    return has_time or has_key(node, "runs") or has_key(node, "every")
+
+
+def _report_note(at: ScalarNode, node: Node, report: DocumentReport) -> None:
+    """Report a `wait` that is only a note. It is a probable mistake if a command or a guard is nested in it."""
+    hint = "for a delay, write wait: 10m; to keep it as a note, start its name with 'x-'"
+    problem = "'wait' has no duration, time, 'runs' or 'every'"
+    if find_work(report, at, node):
+        report.slip(at, "bad-wait", problem, hint)
+    else:
+        report.warn(at, "unknown-key", f"{problem} and is ignored", hint)
 
 
 def _excludes_wait(task: MapNode) -> bool:

@@ -70,7 +70,7 @@ def payload_of(message: ChatMessage, chat: NoticeFormat) -> Mapping[str, object]
     for line in filter(None, (_harmless(one, _LINE_CHARS_MAX) for one in message.lines)):
         if _units(line) < room:
             lines.append(line)
-            room -= _units(line) + 1
+            room -= _units(line) + 1  # the line and its newline
     return _CHATS[chat].payload(ChatMessage(headline=harmless.headline, lines=tuple(lines), url=url))
 
 

@@ -41,7 +41,7 @@ def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Co
     """Yield the problems in the condition `text`, whose parsed expression is `tree`."""
     if isinstance(tree, nodes.Const) and _LIKE_A_CONDITION.search(str(tree.value)):
         yield ConditionProblem("everything is quoted twice, and a string is always true", "remove one pair of quotes")
-    if any(text[one.end() : other.start()].isspace() for one, other in pairwise(_QUOTED.finditer(text))):
+    if _has_adjacent_strings(text):
         yield ConditionProblem("two strings have nothing between them, so they are joined", "put a comma between them")
     # `a or b or c` is parsed as `(a or b) or c`. The walk meets the outer node first and checks the whole chain there,
     # so the ids of the inner nodes are noted in order to skip them.
@@ -56,6 +56,11 @@ def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Co
         # `versions` maps each matrix dimension that has a value such as 3.10 to that value.
         if isinstance(node, nodes.Compare) and scope.late is not None and scope.late.versions:
             yield from _of_version(node, scope.late.versions)
+
+
+def _has_adjacent_strings(text: str) -> bool:
+    """Return whether only whitespace separates two quoted strings, as in `['main' 'master']`."""
+    return any(text[one.end() : other.start()].isspace() for one, other in pairwise(_QUOTED.finditer(text)))
 
 
 def _of_version(node: nodes.Compare, versions: Mapping[str, str]) -> Iterator[ConditionProblem]:
@@ -112,7 +117,8 @@ def _of_comparison(left: nodes.Node, right: nodes.Operand, scope: Scope) -> Iter
         yield ConditionProblem(f"a string is compared to a list, which {effect}", hint, is_slip=is_negated)
     items = _compared_items(right.expr, is_membership=is_membership)
     texts = [one.value for one in items if isinstance(one, nodes.Const) and isinstance(one.value, str)]
-    if is_membership and len(items) == len(texts) == 1 and "," in texts[0]:  # `.branch in ['main, master']`
+    is_single_string = len(items) == 1 and len(texts) == 1
+    if is_membership and is_single_string and "," in texts[0]:  # `.branch in ['main, master']`
         yield ConditionProblem("the list has a single string, with a comma in it", hint, is_slip=False)
     yield from _of_fact(left, texts, scope)
     for text in texts:
@@ -161,7 +167,8 @@ def _options_of(name: str, scope: Scope) -> tuple[str, ...]:
     Return () if the options no longer apply, because a `with` key has set the parameter to some other value.
     """
     options = scope.options.get(name, ())
-    return options if scope.values.get(name) in (None, *options) else ()
+    value = scope.values.get(name)
+    return options if value is None or value in options else ()
 
 
 def _parts_of(node: nodes.Node, kind: type[nodes.BinExpr]) -> Iterator[nodes.Node]:
@@ -177,7 +184,10 @@ def _parts_of(node: nodes.Node, kind: type[nodes.BinExpr]) -> Iterator[nodes.Nod
 
 
 def _is_compared_value(node: nodes.Node) -> bool:
-    """Return whether `node` is a truthy literal that is probably meant for a comparison, unlike `true` or 'always'."""
+    """Return whether `node` is a literal such as 'master' or 3, which its author probably meant to compare with.
+
+    Literals that make sense on their own in a condition do not count: `true`, 'always' and the like, and falsy values.
+    """
     if not isinstance(node, nodes.Const) or not node.value:
         return False
     return node.value is not True and node.value not in set(When)

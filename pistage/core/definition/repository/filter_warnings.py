@@ -223,8 +223,8 @@ def _members_of(character_class: str) -> list[str]:
 def _with_members(pattern: str, members: dict[str, list[str]], pick: int) -> str:
     """Replace each character class in a pattern, such as `[a-z]`, with one of its characters.
 
-    `pick` is the index of a sample. The samples are spread evenly over the class: for `[a-z]`, the four samples get
-    "a", "i", "q" and "z".
+    `pick` is the index of a sample. The samples are spread evenly over the class: for `[a-z]`, the first sample
+    gets "a", the last gets "z", and the others get letters in between.
     """
 
     def chosen(found: re.Match[str]) -> str:

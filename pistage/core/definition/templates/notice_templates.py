@@ -19,6 +19,7 @@ from pistage.errors import Code, PistageError, closest_match
 FUEL_BYTES: Final = 4 * limits.MIB  # CPU budget for one body: about a tenth of a second
 #: While a body is too large, its strings are cut to each of these lengths in turn, and its lists to a tenth of that.
 _LENGTHS: Final = (limits.NOTICE_BODY_BYTES_MAX, 200, 64)  # 64 leaves ids and commit hashes intact
+_CHARS_PER_ITEM: Final = 10  # strings of 200 characters go with lists of 20 items
 
 
 def rendered_body(template: str, content: Mapping[str, Any]) -> bytes:
@@ -31,7 +32,7 @@ def rendered_body(template: str, content: Mapping[str, Any]) -> bytes:
         fuel = Fuel(FUEL_BYTES)
         try:
             names = {name: given_value(_cut(value, length)) for name, value in content.items()}
-            cut_tasks = content["tasks"][length // 10 :]
+            cut_tasks = content["tasks"][length // _CHARS_PER_ITEM :]  # those that `_cut` has removed
             names["tasks_left_out"] = given_value(content["tasks_left_out"] + len(cut_tasks))
             body = "".join(_pieces(parse_template(template, fuel).segments, names, fuel)).encode("utf-8", "replace")
         except TemplateError as error:
@@ -48,22 +49,32 @@ def unknown_field_in(template: str, sample: Mapping[str, object]) -> str | None:
     `sample` is a notification that has all possible fields.
     """
     expressions = list(expressions_in(parse_template(template).segments))
+    # An expression is guarded if it allows for a missing value, as with `| default(…)` or `is defined`.
     guarded = {path for one in expressions if one.guarded for path in _paths_of(one)}
     paths = (path for one in expressions for path in _paths_of(one))
     for path in paths:
         if path in guarded:
             continue
-        known: Any = sample
-        for count, name in enumerate(path):
-            if isinstance(known, list) or known == {}:  # any task index and any parameter name is valid
-                known = known[0] if known else ""
-            elif isinstance(known, dict) and name in known:
-                known = known[name]
-            else:
-                names = list(known) if isinstance(known, dict) else []
-                near = closest_match(name, names)
-                suggestion = f"; did you mean {near!r}?" if near else ""
-                return f"uses '{'.'.join(path[: count + 1])[:80]}', which no notification has{suggestion}"
+        if warning := _warning_if_unknown(path, sample):
+            return warning
+    return None
+
+
+def _warning_if_unknown(path: Sequence[str], sample: Mapping[str, object]) -> str | None:
+    """Follow a path such as ("run", "name") through `sample`. Return a warning for the first name that is missing."""
+    known: Any = sample
+    for count, name in enumerate(path):
+        if isinstance(known, list):  # any index is valid, and the first item stands for all
+            known = known[0] if known else ""
+        elif known == {}:  # an empty mapping, such as the parameters, accepts any name and holds strings
+            known = ""
+        elif isinstance(known, dict) and name in known:
+            known = known[name]
+        else:
+            names = list(known) if isinstance(known, dict) else []
+            near = closest_match(name, names)
+            suggestion = f"; did you mean {near!r}?" if near else ""
+            return f"uses '{'.'.join(path[: count + 1])[:80]}', which no notification has{suggestion}"
     return None
 
 
@@ -74,7 +85,7 @@ def _pieces(segments: Sequence[Segment], names: Mapping[str, Value], fuel: Fuel)
         elif isinstance(segment, Expression):
             yield text_of(_value_of(segment, names, fuel), fuel)
         else:
-            for test, body in segment.branches:
+            for test, body in segment.branches:  # an `{% if %}` block, whose `else` branch has no test
                 if test is None or is_truthy(_value_of(test, names, fuel)):
                     yield from _pieces(body, names, fuel)
                     break
@@ -107,9 +118,13 @@ def _with_field(value: Any, path: Sequence[str]) -> Any:
     """
     if not path:
         return "" if value is None else value
-    fields = {str(number): one for number, one in enumerate(value)} if isinstance(value, list) else value
-    fields = fields if isinstance(fields, Mapping) else {}
-    return {**fields, path[0]: _with_field(fields.get(path[0]), path[1:])}
+    fields: Mapping[str, Any] = {}
+    if isinstance(value, list):
+        fields = {str(number): one for number, one in enumerate(value)}
+    elif isinstance(value, Mapping):
+        fields = value
+    name, *rest = path
+    return {**fields, name: _with_field(fields.get(name), rest)}
 
 
 def _paths_of(expression: Expression) -> Iterator[tuple[str, ...]]:
@@ -126,6 +141,6 @@ def _cut(value: object, length: int) -> object:
         case Mapping():
             return {key: one if key == "url" else _cut(one, length) for key, one in value.items()}
         case list():
-            return [_cut(one, length) for one in value[: length // 10]]
+            return [_cut(one, length) for one in value[: length // _CHARS_PER_ITEM]]
         case _:
             return value

@@ -26,7 +26,7 @@ def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> f
             "use a list",
         )
         return frozenset(scope.entries)
-    seen: dict[str, str] = {}
+    seen: dict[str, str] = {}  # the first parameter that uses each environment variable
     unusable = set()
     for name in scope.entries:
         variable = variable_of(name)
@@ -34,8 +34,8 @@ def check_names(scope: Scope, report: DocumentReport, node: MapNode | None) -> f
         if problem := _problem_of_parameter(name):
             report.error(at, "bad-parameter", problem, "a parameter's name is one short line")
             unusable.add(name)
-        elif variable in seen and name.isascii() and seen[variable].isascii():  # non-ASCII names may collide
-            # If only the other name was given to the run, the user has probably misspelled this one.
+        elif variable in seen and name.isascii() and seen[variable].isascii():  # non-ASCII names may share a variable
+            # If the run was given `my-name` and the file has `my_name`, the user probably meant to give `my_name`.
             other = scope.entries[seen[variable]]
             is_misspelled = other.origin == GIVEN_TO_RUN and scope.entries[name].origin != GIVEN_TO_RUN
             report.error(

@@ -8,7 +8,7 @@ A template has one of four results:
 - An "unknown" placeholder, after an error or for a value that lint cannot know. Planning continues with it.
 
 "Free text" is a string that an outsider chooses, such as a commit message or an unrestricted input. It is rejected
-wherever it could become code.
+wherever it could become code. "Lint" checks a file without starting a run, so parameters may still lack their values.
 """
 
 from __future__ import annotations
@@ -612,20 +612,22 @@ class Renderer(Mutable, kw_only=False, dict=True):
         if late := scope.late_names_in(names):
             if SpecialValues.LATE in may_have:
                 return self._late_text(node, template, late, scope, report)
-            # A template that reads only matrix values is no error if it can be rendered later, once for each job.
-            if not self.matrix.defer(late, scope):
-                report.error(node, "late-value", *_too_late(template, late, scope))
-            return _unknown(node)
+            return self._refuse_late_values(node, template, late, scope, report)
         if secret := scope.secret_names_in(names):
             if SpecialValues.SECRET in may_have:
                 text = self._secret_text(node, template, secret, scope, report)
                 return replace(node, text=text or "", is_unknown=text is None)
-            name = shortened(sorted(secret)[0], 40)
-            message = f"the parameter '{name}' is secret, but anyone who can see a run could read it here"
-            hint = f"read ${variable_of(name)} in the step, or use it in 'env', 'with' or 'settings'"
-            report.error(node, "secret-value", message, hint)
-            return _unknown(node)
+            return _refuse_secrets(node, secret, report)
         return None
+
+    def _refuse_late_values(
+        self, node: ScalarNode, template: Template, late: frozenset[str], scope: Scope, report: DocumentReport
+    ) -> ScalarNode:
+        """Handle a template that reads the runtime values `late` in a key that allows none. Return a placeholder."""
+        # A template that reads only matrix values is no error if it can be rendered later, once for each job.
+        if not self.matrix.defer(late, scope):
+            report.error(node, "late-value", *_too_late(template, late, scope))
+        return _unknown(node)
 
     def _problems_of_built_ins(self, template: Template, names: frozenset[str], scope: Scope) -> list[tuple[str, str]]:
         """Return a message and a hint for each invalid use of `.git`, `.schedule` or `.after` in `template`."""
@@ -668,12 +670,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         used = [name for name in sorted(template.names | template.optional) if name in scope.entries]
         if problems or any(scope.entries[name].is_unknown for name in used):
             return unknown
-        values = {name: scope.entries[name].value for name in used}
-        late_parameters = {name: value.late for name, value in values.items() if isinstance(value, RuntimeString)}
-        known_parameters = {name: value for name, value in values.items() if name not in late_parameters}
-        if GIT in known_parameters and has_git_context(scope):
-            known_parameters[GIT] = git_fields_read_by(template.segments, known_parameters[GIT])
-        return replace(node, text=runtime_string(node.text, late_parameters, known_parameters))
+        return _with_captured_parameters(node, template, used, scope)
 
     def _secret_text(
         self, node: ScalarNode, template: Template, secret: frozenset[str], scope: Scope, report: DocumentReport
@@ -736,12 +733,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
                 message = f"'{shortened(node.text, 60)}' uses a variable of another CI tool"
                 report.warn(node, "foreign-name", message, other_tool_hint)
             return unknown
-        if not missing:
-            subject = reason
-        elif len(missing) == 1:
-            subject = f"the parameter '{missing[0]}' has no value"
-        else:
-            subject = f"the parameters {_listed(missing)} have no values"
+        subject = _describe_missing(missing) if missing else reason
         known = f"; the known parameters are {_listed(sorted(scope.entries))}" if scope.entries else ""
         hint = _hint_with_guesses(missing, scope) if other_tool_hint is None else other_tool_hint
         note = report.error if self.is_strict else report.warn
@@ -776,6 +768,31 @@ def _unknown(node: ScalarNode) -> ScalarNode:
     the template as `<…>`.
     """
     return replace(node, text=f"<{shortened(node.text, 40)}>", is_unknown=True)
+
+
+def _refuse_secrets(node: ScalarNode, secret: frozenset[str], report: DocumentReport) -> ScalarNode:
+    """Report a template that reads the parameters `secret` in a key that allows no secrets. Return a placeholder."""
+    name = shortened(sorted(secret)[0], 40)
+    message = f"the parameter '{name}' is secret, but anyone who can see a run could read it here"
+    hint = f"read ${variable_of(name)} in the step, or use it in 'env', 'with' or 'settings'"
+    report.error(node, "secret-value", message, hint)
+    return _unknown(node)
+
+
+def _with_captured_parameters(node: ScalarNode, template: Template, used: Sequence[str], scope: Scope) -> ScalarNode:
+    """Return `node` with a `RuntimeString` that stores its template and the current values of the parameters `used`."""
+    values = {name: scope.entries[name].value for name in used}
+    late_parameters = {name: value.late for name, value in values.items() if isinstance(value, RuntimeString)}
+    known_parameters = {name: value for name, value in values.items() if name not in late_parameters}
+    if GIT in known_parameters and has_git_context(scope):  # store only the fields of `.git` that the template reads
+        known_parameters[GIT] = git_fields_read_by(template.segments, known_parameters[GIT])
+    return replace(node, text=runtime_string(node.text, late_parameters, known_parameters))
+
+
+def _describe_missing(missing: Sequence[str]) -> str:
+    if len(missing) == 1:
+        return f"the parameter '{missing[0]}' has no value"
+    return f"the parameters {_listed(missing)} have no values"
 
 
 def _too_late(template: Template, late: frozenset[str], scope: Scope) -> tuple[str, str]:

@@ -116,13 +116,14 @@ def how_scripts_read(template: Template) -> str:
 
     The hint is for the first such value in `template`. Templates must not insert these values into a script's code.
     """
-    path = next(paths_in(template.segments), ())
-    if len(path) > 1 and path[0] == MATRIX:
-        return f"a script reads ${matrix_variable_of(path[1])}"
-    if len(path) > 3 and path[2] == "outputs" and re.fullmatch(r"\w+", path[3]):
-        variable = path[3].upper()  # the output's name, from `.needs.TASK.outputs.NAME`
-        # For example: for a script write env: {TAG: '{{ .needs.build.outputs.tag }}'}, and read $TAG
-        return f"for a script write env: {{{variable}: '{{{{ .{'.'.join(path)} }}}}'}}, and read ${variable}"
+    path: tuple[str, ...] = next(paths_in(template.segments), ())
+    match path:
+        case (root, name, *_) if root == MATRIX:  # .matrix.NAME
+            return f"a script reads ${matrix_variable_of(name)}"
+        case (_, _, "outputs", name, *_) if re.fullmatch(r"\w+", name):  # .needs.TASK.outputs.NAME
+            variable = name.upper()
+            # For example: for a script write env: {TAG: '{{ .needs.build.outputs.tag }}'}, and read $TAG
+            return f"for a script write env: {{{variable}: '{{{{ .{'.'.join(path)} }}}}'}}, and read ${variable}"
     return "a script reads them from its environment"
 
 
@@ -135,10 +136,12 @@ def paths_read_by(late: LateText) -> Iterator[tuple[str, ...]]:
     """
     if not late.is_structure:  # a structure has templates only in its inner values
         for path in paths_in(parse_template(late.template, Fuel()).segments):
-            is_of_call_item = path[0] == MATRIX and late.reads_item  # not the task's own matrix, so it is left out
+            if path[0] == MATRIX and late.reads_item:
+                continue  # this `.matrix` belongs to the task that calls the pipeline, not to this task
             if path[0] == NEEDS and late.call and len(path) > 1:
-                yield NEEDS, member_name(late.call, path[1]), *path[2:]
-            elif not is_of_call_item:
+                _, task, *below_task = path
+                yield NEEDS, member_name(late.call, task), *below_task
+            else:
                 yield path
     for inner in late.late.values():
         yield from paths_read_by(inner)
@@ -182,26 +185,35 @@ def _problems_of_need(path: tuple[str, ...], names: RuntimeNames) -> Iterator[tu
     elif is_result and task in names.needs:
         return  # valid
     elif task in names.with_legs:
-        if attribute != "legs":
-            name = shortened(task, 40)
-            yield (
-                f"each matrix job of '{name}' has outputs of its own",
-                f"write .needs.{name}.legs, a list with all of them",
-            )
+        yield from _problems_of_needed_matrix(task, attribute)
     elif attribute == "runs" and task in names.with_runs:
-        yield from _problems_of_awaited(below_task[2:], spelled)
+        yield from _problems_of_awaited(below_pipeline=below_task[2:], spelled=spelled)
     elif attribute == "legs" and task in names.may_have_legs:
         return  # cannot be checked yet
     elif not is_result and not is_output:
         yield names_no_output
     elif task not in names.needs:
-        known = ", ".join(shortened(name, 40) for name in list(names.needs)[:20]) or "nothing"
-        yield (
-            f"this task's 'needs' does not list '{shortened(task, 40)}'",
-            f"it needs {known}: add the task to 'needs'",
-        )
+        yield _problem_of_unlisted(task, names.needs)
     elif task not in names.unknown_calls:  # only `.needs.TASK.outputs.NAME` is left
-        yield from _problems_of_output(task, below_task[1], names.needs[task])
+        yield from _problems_of_output(task, output=below_task[1], declared=names.needs[task])
+
+
+def _problems_of_needed_matrix(task: str, attribute: str | None) -> Iterator[tuple[str, str]]:
+    """Check the `attribute` in `.needs.TASK.ATTRIBUTE` for a task with a matrix, whose jobs are called "legs"."""
+    if attribute != "legs":
+        name = shortened(task, 40)
+        yield (
+            f"each matrix job of '{name}' has outputs of its own",
+            f"write .needs.{name}.legs, a list with all of them",
+        )
+
+
+def _problem_of_unlisted(task: str, needs: Iterable[str]) -> tuple[str, str]:
+    known = ", ".join(shortened(name, 40) for name in list(needs)[:20]) or "nothing"
+    return (
+        f"this task's 'needs' does not list '{shortened(task, 40)}'",
+        f"it needs {known}: add the task to 'needs'",
+    )
 
 
 def _problems_of_awaited(below_pipeline: tuple[str, ...], spelled: str) -> Iterator[tuple[str, str]]:

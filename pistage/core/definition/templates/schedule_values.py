@@ -45,8 +45,11 @@ def schedule_parameter(
         weekday = _WEEKDAYS[date.fromisoformat(time.date).weekday()]
         return ScopedParameter({**time.values, "weekday": weekday, "is_latest": is_latest}, _ORIGIN)
     text = time.date if is_date and name == "at" else time.values[name]
-    text = shifted(text, days) if text and days else text
-    return ScopedParameter(text[: len("YYYY-MM-DD")] if is_date else text, _ORIGIN)
+    if text and days:
+        text = shifted(text, days)
+    if is_date:
+        text = text[: len("YYYY-MM-DD")]
+    return ScopedParameter(text, _ORIGIN)
 
 
 def has_time(scope: Scope) -> bool:
@@ -74,7 +77,10 @@ def name_alone_in(node: Node | None) -> str:
 def days_added_in(node: Node | None) -> int:
     """Return the day offset in a lone `.schedule` template: -1 for `{{ .schedule.date - 1 }}`."""
     found = _ALONE.fullmatch(node.text) if isinstance(node, ScalarNode) else None
-    return int(found[2] + found[3]) if found and found[2] else 0
+    if found is None:
+        return 0
+    _field, sign, digits = found.groups()
+    return int(sign + digits) if sign else 0
 
 
 def problems_of_schedule(segments: Sequence[Segment]) -> Iterator[tuple[str, str]]:

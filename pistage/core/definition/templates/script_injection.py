@@ -35,6 +35,7 @@ class ScriptChecks(Mutable, kw_only=False):
         """Return the untrusted strings that the templates in `node` would insert into a parameter's value.
 
         `node` defines the parameter. The script injection check uses the result if a script later reads that parameter.
+        `is_strict` is true when a run is being planned, and false in lint.
         """
         lines = _scalars_in(node)
         if not is_strict:  # in lint, inputs have no values yet
@@ -44,7 +45,8 @@ class ScriptChecks(Mutable, kw_only=False):
         _, found = self._traced(lines, scope, report)
         if isinstance(node, ScalarNode):
             return tuple(found)
-        # The offsets refer to the joined lines, and so are unknown within a list or a mapping.
+        # The offsets refer to the joined lines, so they say nothing about a list or a mapping. `printed=None` marks
+        # the position of a string as unknown.
         return tuple(replace(one, printed=None) for one in found)
 
     def warn(self, node: Node, scope: Scope, report: DocumentReport, words_before: Sequence[str] | None) -> None:
@@ -141,7 +143,8 @@ def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tupl
     A script is code throughout. In a command, only an argument such as the one after `sh -c` is code.
 
     Each result is a pair (prefix, lines). The check prepends the prefix to the lines before analyzing their quoting.
-    The prefix is empty for shell code. For another language, the prefix makes the check treat the quoting as unknown.
+    The prefix is empty for shell code. For code in another language, such as the argument of `python -c`, the prefix is
+    shell syntax that makes the check treat the quoting as unknown.
     """
     if words_before is None or not isinstance(node, ListNode):
         yield "", _scalars_in(node)
@@ -152,6 +155,7 @@ def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tupl
         # template, it is probably a script.
         literal_start, _, _ = word.text.partition("{{")
         is_script_for_image = not words and " " in literal_start
+        # `script_for` judges by the preceding words, and returns None if they do not make this word code.
         prefix = "" if is_script_for_image else script_for(words[-20:])
         if prefix is not None:
             yield prefix, [word]

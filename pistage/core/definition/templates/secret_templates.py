@@ -57,7 +57,8 @@ def _selected_text(value: Value, fuel: Fuel) -> str:
         return value
     if secrets_inside(value):
         return SecretStructure(value)
-    return runtime_structure(value) or text_of(value, fuel)  # the first is None if all of the value is known
+    # `runtime_structure` returns None unless a part of the value must be evaluated during the run.
+    return runtime_structure(value) or text_of(value, fuel)
 
 
 def _is_known(leaf: Value) -> bool:

@@ -70,10 +70,9 @@ class SecretStructure(SecretText):
 
 
 def secrets_inside(value: Value) -> dict[str, SecretText]:
-    """Find the secrets nested in a list or mapping, and return them keyed by a string that encodes their position in
-    it.
+    """Return the non-empty secrets in a list or mapping, at any depth. `value` may also be a single secret.
 
-    `value` may also be a single secret.
+    Each key is the secret's position. For example, "/0/1" is the second item of the first item.
     """
     return {place: leaf for place, leaf in leaves_of(value) if isinstance(leaf, SecretText) and leaf}
 

@@ -93,12 +93,14 @@ def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedT
 
     A string has that control if it was inserted at the start of the image name, or into the registry or namespace part.
     """
-    publisher_end = max(image.rfind("/"), 0)
+    # In "ghcr.io/shop/app:1", the publisher is everything before the last slash. Without a slash, it is empty.
+    publisher, _, _ = image.rpartition("/")
     for one in texts:
         if not one.text or not one.printed or one.is_restricted:
             continue
-        at = one.at + max(one.printed.find(one.text), 0)
-        if at <= publisher_end:
+        # If a filter has changed the string so that it is not found, assume that it starts where `printed` starts.
+        offset_in_printed = max(one.printed.find(one.text), 0)
+        if one.at + offset_in_printed <= len(publisher):
             yield one
 
 
@@ -109,8 +111,12 @@ def code_in(script: str, texts: Sequence[TaintedText]) -> Iterator[tuple[Tainted
     reader = ShellReader(script)
     for one in sorted(texts, key=lambda one: one.at):
         printed = one.printed or ""
+        # `place` describes the shell's quoting at this position. `place.syntax` matches the characters that are special
+        # there, and `place.unquoted` matches those that are special once the enclosing quotes are closed.
         place = reader.place_at(one.at, len(printed))
-        if (one.is_quoted and place.trusts_quoting) or not place.syntax.search(printed):
+        if one.is_quoted and place.trusts_quoting:  # the filter `q` has made the string safe
+            continue
+        if not place.syntax.search(printed):
             continue
         # If a filter or JSON encoding changed the value, it may have added quotes that close the script's own. Then
         # treat every metacharacter as code.

@@ -14,10 +14,11 @@ class _Row(Protocol):
 
 
 def first_failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step | None:
-    """Return the step to show for a failed attempt. That is `failed_step_of`, unless another one failed before it.
+    """Return the step to show to users as the cause of a failed attempt. `steps` has the steps' results by step id.
 
-    The two differ only after a timeout. If one step fails while a background step never ends, the task times out. The
-    earlier failure is then the cause, and the timeout only a consequence.
+    This is normally the result of `failed_step_of`. After a timeout, a step that failed earlier is preferred. For
+    example, a step may fail while a background step never ends, so that the task times out. The earlier failure is then
+    the cause, and the timeout only a consequence.
     """
     decided = failed_step_of(task, attempt, steps)
     if decided is None or attempt["failure"] != FailureClass.TIMEOUT:
@@ -28,10 +29,10 @@ def first_failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -
 
 
 def failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step | None:
-    """Return the first step that ended like the failed attempt, or None if the task failed outside its steps.
+    """Return the first step that failed with the same failure class and exit code as the attempt.
 
-    A step with `may_fail` counts only if the task's timeout has stopped it. The state machine stores this step, so the
-    result must not change between releases.
+    Return None if the task failed outside its steps. A step with `may_fail` counts only if the task's timeout has
+    stopped it. The state machine stores this step, so the result must not change between releases.
     """
     ended = (State.FAILED, attempt["failure"], attempt["exit_code"])
     times = {  # when each step with the attempt's outcome finished, by step id
@@ -44,6 +45,7 @@ def failed_step_of(task: Task, attempt: _Row, steps: Mapping[str, _Row]) -> Step
         return min(decisive, key=lambda step: times[step.id])
     if attempt["failure"] != FailureClass.TIMEOUT:
         return None
+    # Only steps with `may_fail` have timed out. The one that ended last is the one that the task's timeout stopped.
     stopped = [step for step in task.steps() if step.id in times]
     return max(stopped, key=lambda step: times[step.id], default=None)
 

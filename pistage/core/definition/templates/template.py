@@ -35,7 +35,11 @@ _BRANCHES_MAX = 16  # the nesting depth of `if`
 
 
 class Branching(Frozen, kw_only=False):
-    """An `if` block of a template. The first branch with a true condition is rendered; None means `else`."""
+    """An `if` block of a template.
+
+    Each branch is a condition and a body. The first branch with a true condition is rendered. The `else` branch has
+    None as its condition.
+    """
 
     branches: list[tuple[Expression | None, list[Segment]]]
 
@@ -204,7 +208,8 @@ class _Parser(Mutable, kw_only=False):
             if found is None:
                 break
             at = found.end()
-        excerpt = self.text[start - 2 : start + 30].split("\n")[0]
+        opening = start - len("{{")  # `{%` has the same length
+        excerpt = self.text[opening : start + 30].split("\n")[0]
         raise TemplateError(f"the template that starts with '{excerpt}' does not end with '{closer}'", RAW_HINT)
 
     def _raw(self, start: int, strips_following: bool) -> tuple[int, bool]:
@@ -225,7 +230,8 @@ class _Parser(Mutable, kw_only=False):
                     raise TemplateError(
                         f"'{{% if %}}' is nested deeper than {_BRANCHES_MAX} levels", "use {% elif … %}"
                     )
-                branching = Branching([(self._expression(rest, "{% if %}"), [])])
+                first_condition = self._expression(rest, "{% if %}")
+                branching = Branching(branches=[(first_condition, [])])  # the following segments fill the empty body
                 self._target.append(branching)
                 self._open.append(branching)
             case "elif" | "else":

@@ -60,17 +60,19 @@ def input_texts_in(segments: Sequence[Segment], scope: Scope) -> Iterator[str]:
     These values are the run's free-text inputs, and the task outputs into which a step could have copied such an input.
     Values that the template only compares are ignored.
     """
-    for path in paths_printed_in(segments):
-        entry = scope.entries.get(path[0])
+    for path in paths_printed_in(segments):  # `{{ .a.b }}` has the path ("a", "b")
+        name = path[0]
+        entry = scope.entries.get(name)
         if entry is not None:
-            if entry.input_text:
+            if entry.input_text:  # the name of the free-text input that this parameter is, or is derived from
                 yield entry.input_text
-        elif path[0] in scope.text_inputs:
-            yield path[0]
-        elif path[0] == NEEDS and scope.has_given_text:
-            # Every step gets the inputs as variables, and may copy them into an output that takes free text.
-            # `closed` lists the outputs whose declaration rules out free text.
-            is_restricted = scope.late and path[1:] in scope.late.closed
+        elif name in scope.text_inputs:
+            yield name
+        elif name == NEEDS and scope.has_given_text:
+            # The template reads an output of another task. Every step gets the inputs as variables, and may have copied
+            # one into that output. `closed` lists the outputs whose declaration rules out free text.
+            path_below_needs = path[1:]
+            is_restricted = scope.late and path_below_needs in scope.late.closed
             if not is_restricted:
                 yield ".".join(path)
 

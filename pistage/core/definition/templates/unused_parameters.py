@@ -27,7 +27,7 @@ from pistage.value import Frozen, replace
 
 _VARIABLE = re.compile(rf"{PARAMETER_PREFIX}[A-Z0-9_]+")
 _COMPARED_MAX: Final = 20  # unknown names that get a suggestion; each is compared with up to 1,000 names
-_WORDS: Final = frozenset(When)
+_WORDS: Final = frozenset(When)  # the fixed values of `when`, such as `failure`, which are not expressions
 
 #: `DocumentReport.error`, `slip` or `warn`.
 Note = Callable[[SourcePosition, str, str, str], None]
@@ -63,6 +63,7 @@ def used_in(node: MapNode, renderer: Renderer) -> UsedParameters:
     for outer_key, key, text in _texts_below(node):
         variables.update(_VARIABLE.findall(text))
         if is_template(text):
+            # Braces in a step's `script` belong to the script's language. A parameter named `script` is ordinary text.
             is_code = key == "script" and outer_key != "with"
             if not is_code:
                 names |= renderer.names_in(text)

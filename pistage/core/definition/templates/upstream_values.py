@@ -1,6 +1,8 @@
 """The template value `.after`, which describes the run that an `after` trigger follows.
 
-Its text is untrusted; see `untrusted_inputs`. A parameter named `after` hides the value.
+An `after` trigger starts a "downstream" run when a run of another pipeline, the "upstream" run, has finished. The
+upstream run chooses the text in `.after`, so that text is untrusted; see `untrusted_inputs`. An ordinary parameter
+named `after` takes the place of the built-in value.
 """
 
 from __future__ import annotations
@@ -45,21 +47,29 @@ def problems_of_upstream(segments: Sequence[Segment]) -> Iterator[tuple[str, str
     """Yield a message and a hint for each field of `.after` that a template reads but that does not exist."""
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - imports Jinja2, which plain text does not need
 
-    for path in (path for one in expressions_in(segments) for path in paths_of({AFTER}, one.tree)):
-        if len(path) > 1 and path[1] not in _NAMES:
-            yield f"there is no '{shortened('.' + '.'.join(path))}'", f".{AFTER} has {', '.join(_NAMES)}"
+    for expression in expressions_in(segments):
+        for path in paths_of({AFTER}, expression.tree):  # such as ("after", "state")
+            if len(path) > 1 and path[1] not in _NAMES:
+                as_written = "." + ".".join(path)
+                yield f"there is no '{shortened(as_written)}'", f".{AFTER} has {', '.join(_NAMES)}"
 
 
 def public_parameters(scope: Scope, tasks: Iterable[Task], secrets: Iterable[str]) -> dict[str, str]:
-    """Return what downstream runs read as `.after.with`: no secrets, registry passwords or long values."""
+    """Return this run's parameters as text, for downstream runs to read as `.after.with`.
+
+    A parameter is left out if it is secret, is too long, or contains one of `secrets` or a registry password.
+    """
     # These three names are omitted if they hold the built-in value, but not if an ordinary parameter has the name.
     built_in = {GIT: has_git_context(scope), SCHEDULE: has_time(scope), AFTER: has_upstream(scope)}
-    passwords = {one for task in tasks for one in task.credentials()}.union(filter(None, secrets))
+    passwords = {password for task in tasks for password in task.credentials()}
+    passwords.update(filter(None, secrets))
     found = {}
     for name in sorted(scope.values.keys() - scope.secret_names_in(scope.entries)):
-        if not built_in.get(name):
-            with suppress(TemplateError):  # too large
-                text = text_of(scope.values[name], Fuel())
-                if len(text) <= limits.UPSTREAM_PARAMETER_CHARS_MAX and not any(one in text for one in passwords):
-                    found[name] = str(text)
+        if built_in.get(name):
+            continue
+        with suppress(TemplateError):  # the value is too large to be rendered
+            text = text_of(scope.values[name], Fuel())
+            is_short = len(text) <= limits.UPSTREAM_PARAMETER_CHARS_MAX
+            if is_short and not any(password in text for password in passwords):
+                found[name] = str(text)  # a plain string, even if `text` is of a subclass
     return found

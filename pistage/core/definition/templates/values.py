@@ -153,14 +153,11 @@ def json_of(value: Value, fuel: Fuel) -> str:
             fuel.spend(len(value))
             return json.dumps(value, ensure_ascii=False)
         case Mapping():
-            return (
-                "{"
-                + ", ".join(f"{json.dumps(k, ensure_ascii=False)}: {json_of(v, fuel)}" for k, v in value.items())
-                + "}"
-            )
+            members = (f"{json.dumps(key, ensure_ascii=False)}: {json_of(item, fuel)}" for key, item in value.items())
+            return "{" + ", ".join(members) + "}"
         case Sequence():
             return "[" + ", ".join(json_of(item, fuel) for item in value) + "]"
-        case Number() if not has_exact_json(value):
+        case Number() if not has_exact_json(value):  # JSON does not allow this spelling, as with `.5` or `.inf`
             return json.dumps(value.value if isfinite(value.value) else value.text)
         case _:
             return text_of(value, fuel)
@@ -169,7 +166,7 @@ def json_of(value: Value, fuel: Fuel) -> str:
 def is_truthy(value: Value) -> bool:
     """Return whether a value counts as true in a condition.
 
-    False, null, 0 and empty values do not. Neither does the string `false`, which is how programs pass a boolean.
+    False, null, 0 and empty values count as false. So does the string `false`, which is how programs pass a boolean.
     """
     match value:
         case MissingParameter():

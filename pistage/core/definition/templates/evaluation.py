@@ -92,12 +92,9 @@ def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
         case Mapping():
             return owner.get(name, missing)
         case str() | None:
-            pass
+            pass  # an error; this case keeps a string from matching `Sequence` below
         case bool() | Boolean() if _spelled(tree) == "git.pull_request" and not is_truthy(owner):
-            # Lets one condition work for both pushes and pull requests.
-            if name in {"is_fork", "is_draft"}:
-                return False
-            return [] if name == "labels" else ""
+            return _field_of_absent_pull_request(name)
         case Sequence():
             index = key.value if isinstance(key, Number) else key
             if isinstance(index, bool) or not isinstance(index, int):
@@ -108,7 +105,19 @@ def _item(tree: nodes.Expr, owner: Value, key: Value) -> Value:
     )
 
 
+def _field_of_absent_pull_request(name: str) -> Value:
+    """Return an empty value for a field of `.git.pull_request` in a run that has no pull request.
+
+    `.git.pull_request` is false in such a run. Its fields can still be read, so that a condition such as
+    `not .git.pull_request.is_draft` works for pushes too.
+    """
+    if name in {"is_fork", "is_draft"}:
+        return False
+    return [] if name == "labels" else ""
+
+
 def _spelled(tree: nodes.Node) -> str:
+    """Return a reference as text, such as "git.branch". Any other expression is shown as "(…)"."""
     match tree:
         case nodes.Name():
             return tree.name
@@ -140,6 +149,7 @@ def _filtered(tree: nodes.Filter, names: Mapping[str, Value], fuel: Fuel) -> Val
 
 
 def _default(value: Value, instead: Value = "", is_for_false: Value = False) -> Value:
+    """Implement the filter `default`. As in Jinja2, a true second argument also replaces false and empty values."""
     if isinstance(value, MissingParameter) or value is None:
         return instead
     return instead if is_truthy(is_for_false) and not is_truthy(value) else value
@@ -228,14 +238,7 @@ def _comparable(value: Value, other: Value, fuel: Fuel) -> Value:
     match value:
         case str() as text:
             fuel.spend(len(text))
-            as_boolean = boolean_in(text) if isinstance(other, bool | Boolean) else None
-            if as_boolean is not None:
-                return as_boolean
-            kind = kind_of(text)
-            is_other_plain_number = isinstance(other, int | float) and not isinstance(other, bool | Number)
-            return (
-                Number(text).value if is_other_plain_number and kind in (ScalarKind.INTEGER, ScalarKind.FLOAT) else text
-            )
+            return _comparable_text(text, other)
         case bool() | Boolean():
             if isinstance(other, str) and boolean_in(other) is None:
                 return text_of(value, fuel)
@@ -246,18 +249,31 @@ def _comparable(value: Value, other: Value, fuel: Fuel) -> Value:
             return value
 
 
+def _comparable_text(text: str, other: Value) -> Value:
+    """Convert a string such as "true" or "3" for its comparison with a boolean or with a literal number."""
+    as_boolean = boolean_in(text) if isinstance(other, bool | Boolean) else None
+    if as_boolean is not None:
+        return as_boolean
+    is_numeric = kind_of(text) in (ScalarKind.INTEGER, ScalarKind.FLOAT)
+    is_other_plain_number = isinstance(other, int | float) and not isinstance(other, bool | Number)
+    if is_numeric and is_other_plain_number:
+        return Number(text).value
+    return text
+
+
 def _sum(tree: nodes.Add | nodes.Sub, names: Mapping[str, Value], fuel: Fuel) -> Value:
+    """Evaluate `+` or `-`. Both work on numbers, and move a date by a number of days. `+` also joins strings."""
     left = evaluate(tree.left, names, fuel)
     right = evaluate(tree.right, names, fuel)
     if isinstance(tree, nodes.Add):
-        for day, days in ((left, right), (right, left)):
+        for day, days in ((left, right), (right, left)):  # the date may be on either side
             if is_date(day) and isinstance(days, Number | int | float):
                 return shifted(str(day), days)
         if isinstance(left, str) or isinstance(right, str):
             return _joined(left, right, fuel)
         return _number(left, "+") + _number(right, "+")
     if is_date(left):
-        return shifted(str(left), _present(right), -1)
+        return shifted(str(left), _present(right), sign=-1)
     return _number(left, "-") - _number(right, "-")
 
 
@@ -271,7 +287,7 @@ def _joined(left: Value, right: Value, fuel: Fuel) -> str:
 def _number(value: Value, sign: str) -> int | float:
     match _present(value):
         case bool():
-            pass
+            pass  # an error; this case keeps a boolean from matching `int` below
         case Number() as number:
             return number.value
         case (int() | float()) as number:

@@ -104,19 +104,9 @@ def paths_of(names: Collection[str], tree: nodes.Node) -> Iterator[tuple[str, ..
     waiting = [tree]
     while waiting:
         node = waiting.pop()
-        # The tree of `a.b.c` is ((a).b).c, so descend to the name, and collect the keys from last to first.
-        path = []
-        inner = node
-        while isinstance(inner, nodes.Getattr | nodes.Getitem):
-            if isinstance(inner, nodes.Getattr):
-                path.append(inner.attr)
-            elif isinstance(inner.arg, nodes.Const):
-                path.append(str(inner.arg.value))
-            else:  # a computed key, as in `a[b]`, so search both sides separately
-                break
-            inner = inner.node
-        if isinstance(inner, nodes.Name) and inner.name in names:
-            yield (inner.name, *reversed(path))
+        base, keys = _base_and_keys(node)
+        if isinstance(base, nodes.Name) and base.name in names:
+            yield (base.name, *keys)
         else:
             waiting += node.iter_child_nodes()
 
@@ -137,12 +127,29 @@ def walk(tree: nodes.Node) -> Iterator[nodes.Node]:
         pending += node.iter_child_nodes()
 
 
+def _base_and_keys(tree: nodes.Node) -> tuple[nodes.Node, list[str]]:
+    """Split off the constant keys at the end of an expression. `a.b['c']` gives the node of `a`, and ["b", "c"]."""
+    # The tree of `a.b.c` is ((a).b).c, so the keys are found from last to first.
+    keys: list[str] = []
+    base = tree
+    while isinstance(base, nodes.Getattr | nodes.Getitem):
+        if isinstance(base, nodes.Getattr):
+            keys.append(base.attr)
+        elif isinstance(base.arg, nodes.Const):
+            keys.append(str(base.arg.value))
+        else:  # a computed key, as in `a[b]`
+            break
+        base = base.node
+    keys.reverse()
+    return base, keys
+
+
 def _plain_name(parts: list[str]) -> Expression:
     """Parse `.a.b` without Jinja2, which takes twenty times as long. Most templates are of this form."""
     tree: nodes.Expr = nodes.Name(parts[0], "load")
     for part in parts[1:]:
         tree = nodes.Getattr(tree, part, "load")
-    return Expression(tree, frozenset(parts[:1]), frozenset())  # it reads one parameter, and guards none
+    return Expression(tree, names=frozenset({parts[0]}), guarded=frozenset())
 
 
 def _without_dots(source: str) -> str:
@@ -152,9 +159,9 @@ def _without_dots(source: str) -> str:
     dot that follows an operand selects a field, and stays.
     """
     pieces: list[str] = []
-    is_operand_before = False
-    depth = 0
-    count = 0
+    is_operand_before = False  # whether the previous token ends an operand, as `a`, `1` and `)` do
+    depth = 0  # of brackets
+    count = 0  # of tokens
     for found in _TOKEN.finditer(source):
         kind = found.lastgroup
         token = found.group()
@@ -170,9 +177,13 @@ def _without_dots(source: str) -> str:
         next_char = source[found.end() : found.end() + 1]
         is_root_dot = token == "." and not is_operand_before and next_char.isidentifier()
         pieces.append("" if is_root_dot else _SIGNS.get(token, token))
-        is_name = kind == "word" and token not in _OPERATORS
-        is_operand_before = is_name or kind in ("text", "number") or token in (")", "]", "}")
+        is_operand_before = _ends_operand(kind, token)
     return "".join(pieces)
+
+
+def _ends_operand(kind: str | None, token: str) -> bool:
+    is_name = kind == "word" and token not in _OPERATORS
+    return is_name or kind in ("text", "number") or token in (")", "]", "}")
 
 
 def _check_token(kind: str | None, token: str, count: int, depth: int, source: str) -> None:

@@ -1,6 +1,7 @@
 """The filters and tests available in templates.
 
 Rendering has a size budget ("fuel"). Each filter charges its output to that budget before producing the output.
+`fuel.spend` charges for a string and also limits its length. `fuel.burn` charges for other work.
 """
 
 from __future__ import annotations
@@ -24,6 +25,15 @@ from pistage.core.definition.templates.values import (
 from pistage.core.values.scalars import ScalarKind, kind_of
 
 Filter = Callable[..., Value]
+
+# The fuel that the filter `matches` costs. Compiling a pattern has a fixed cost, a cost for each character, and a much
+# higher cost for each Unicode class such as `\pL`.
+_COMPILE_FUEL = 2_000
+_COMPILE_FUEL_PER_CHAR = 100
+_COMPILE_FUEL_PER_UNICODE_CLASS = 20_000
+# Each instruction of the compiled pattern has a fixed cost, and a cost that grows with the searched text.
+_FUEL_PER_INSTRUCTION = 30
+_SEARCHED_BYTES_PER_FUEL = 4
 
 
 def _sized(fuel: Fuel, value: Value, name: str) -> str | Sequence[Value] | Mapping[str, Value]:
@@ -82,19 +92,22 @@ def _split(fuel: Fuel, value: Value, separator: Value = None) -> Value:
 
 
 def _matches(fuel: Fuel, value: Value, pattern: Value) -> Value:
-    """Search `value` for a regular expression, at a charge that follows RE2's worst case.
+    """Search `value` for a regular expression.
 
-    Parsing is slow for Unicode classes. A search may visit every instruction of the program for each byte.
+    The charge assumes the worst case of the RE2 engine, in which every instruction of the compiled pattern runs for
+    each byte of the text.
     """
     text = text_of(value, fuel)
     source = text_of(pattern, fuel)
-    fuel.burn(2_000 + 100 * len(source) + 20_000 * source.lower().count("\\p"))
+    unicode_classes = source.lower().count("\\p")
+    fuel.burn(_COMPILE_FUEL + _COMPILE_FUEL_PER_CHAR * len(source) + _COMPILE_FUEL_PER_UNICODE_CLASS * unicode_classes)
     try:
         compiled = InputPattern(source)
     except PatternError as error:
-        fuel.burn(limits.INPUT_PATTERN_MEMORY_BYTES_MAX)
+        fuel.burn(limits.INPUT_PATTERN_MEMORY_BYTES_MAX)  # a failed compilation may have used up its whole memory limit
         raise TemplateError(f"the pattern of the filter 'matches' {error.message}", error.hint) from None
-    fuel.burn(compiled.instructions * (30 + len(text.encode()) // 4))
+    search_fuel = len(text.encode()) // _SEARCHED_BYTES_PER_FUEL
+    fuel.burn(compiled.instructions * (_FUEL_PER_INSTRUCTION + search_fuel))
     return compiled.matches(text)
 
 
@@ -139,8 +152,8 @@ def _on_text(change: Callable[[str], str], growth: int = 3) -> Filter:
 
 #: `default` is implemented in `evaluation`, because it is the only filter that accepts a missing parameter.
 FILTERS: Mapping[str, Filter] = {
-    "q": _on_text(shlex.quote, 5),  # each ' becomes the five characters '"'"'
-    "quote": _on_text(shlex.quote, 5),
+    "q": _on_text(shlex.quote, growth=5),  # each ' becomes the five characters '"'"'
+    "quote": _on_text(shlex.quote, growth=5),
     "upper": _on_text(str.upper),
     "lower": _on_text(str.lower),
     "capitalize": _on_text(str.capitalize),

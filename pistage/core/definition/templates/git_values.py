@@ -71,13 +71,17 @@ def _problem_of_path(path: tuple[str, ...]) -> tuple[str, str] | None:
         if isinstance(known, dict) and name in known:
             known = known[name]
             continue
-        names = list(known) if isinstance(known, dict) else []
-        above = "." + ".".join(path[:depth])
-        near = closest_match(name, names)
-        listed = f"{above} has {', '.join(names)}" if names else f"{above} has no fields"
-        spelled = shortened("." + ".".join(path))
-        return f"there is no '{spelled}'", f"did you mean {above}.{near}?" if near else listed
+        return _unknown_field_problem(path, depth, list(known) if isinstance(known, dict) else [])
     return None
+
+
+def _unknown_field_problem(path: tuple[str, ...], depth: int, names: list[str]) -> tuple[str, str]:
+    """Return the message and the hint for the unknown field `path[depth]`. `names` are the valid fields there."""
+    above = "." + ".".join(path[:depth])
+    near = closest_match(path[depth], names)
+    listed = f"{above} has {', '.join(names)}" if names else f"{above} has no fields"
+    spelled = shortened("." + ".".join(path))
+    return f"there is no '{spelled}'", f"did you mean {above}.{near}?" if near else listed
 
 
 def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
@@ -89,24 +93,35 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     from pistage.core.definition.templates.expressions import paths_of  # noqa: PLC0415 - see `unknown_git_fields`
 
     trees = [one.tree for one in expressions_in(segments)]
-    # Each path has up to two names below `.git`, such as ("pull_request", "title"). The path () is all of `.git`.
-    paths = [path[1:3] for tree in trees for path in paths_of({GIT}, tree)]
-    if () in paths or not isinstance(facts, dict):
+    paths = [_git_field_of(path) for tree in trees for path in paths_of({GIT}, tree)]
+    reads_all_of_git = () in paths
+    if reads_all_of_git or not isinstance(facts, dict):
         return facts
     names_read = {path[0] for path in paths}
     read = {name: value for name, value in facts.items() if name in names_read}
     # Of a pull request, also drop the unread fields that an edit can change. All fields are kept if the template uses
     # the whole value, as `{{ .git.pull_request }}` does. A mere test, `{% if .git.pull_request %}`, does not count.
-    printed = {id(one.tree) for one in printed_in(segments)}  # every other expression is the condition of an `if`
-    tested = [path[1:] for tree in trees for path in _tested_by(tree, is_tested=id(tree) not in printed)]
-    bare_references = paths.count((_PULL_REQUEST,))
-    bare_tests = tested.count((_PULL_REQUEST,))
-    is_whole = bare_references > bare_tests
+    is_whole = paths.count((_PULL_REQUEST,)) > _count_tests_of_pull_request(segments, trees)
     pull = read.get(_PULL_REQUEST)
     if isinstance(pull, dict) and not is_whole:
         unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
         read[_PULL_REQUEST] = {name: value for name, value in pull.items() if name not in unread}
     return read
+
+
+def _git_field_of(path: tuple[str, ...]) -> tuple[str, ...]:
+    """Return up to two names below `git`. ("git", "pull_request", "labels", "0") gives ("pull_request", "labels")."""
+    return path[1:3]
+
+
+def _count_tests_of_pull_request(segments: Sequence[Segment], trees: Sequence[nodes.Node]) -> int:
+    """Count how often `trees`, the expressions of a template, only test whether `.git.pull_request` is true."""
+    printed = {id(one.tree) for one in printed_in(segments)}
+    count = 0
+    for tree in trees:
+        is_condition = id(tree) not in printed  # an expression that is not printed is the condition of an `if`
+        count += list(_tested_by(tree, is_tested=is_condition)).count((GIT, _PULL_REQUEST))
+    return count
 
 
 def free_texts_in(
@@ -115,7 +130,7 @@ def free_texts_in(
     """Yield the paths of the values that a template prints and that the commit's author controls.
 
     These are free-text fields of `.git`, such as the commit message, and parameters derived from them. Values that are
-    only compared are ignored. With `trusts_quoting`, so is an expression that ends in a shell-quoting filter.
+    only compared are ignored. With `trusts_quoting`, an expression that ends in a shell-quoting filter is ignored too.
     """
     for one in printed_in(segments):
         if not (trusts_quoting and _is_quoted(one.tree)):
@@ -143,12 +158,14 @@ def how_scripts_read_text(path: tuple[str, ...]) -> str:
     `path` is the value's name in templates, split at its dots.
     """
     is_git_field = path[0] == GIT and len(path) > 1
-    if is_git_field and path[1:3] not in _WITHOUT_VARIABLES:
+    if is_git_field and _git_field_of(path) not in _WITHOUT_VARIABLES:
         return f'write "$PISTAGE_{"_".join(path).upper()}"'
-    path = path[:3] if path[0] == GIT else path  # for `.git.pull_request.labels[0]`, suggest the whole list
-    variable = shortened(path[-1], 40).upper()
+    # For `.git.pull_request.labels[0]`, suggest the whole list.
+    suggested = (GIT, *_git_field_of(path)) if path[0] == GIT else path
+    variable = shortened(suggested[-1], 40).upper()
+    dotted = shortened(".".join(suggested))
     # For example: write env: {URL: '{{ .git.pull_request.url }}'}, and read "$URL"
-    return f"write env: {{{variable}: '{{{{ .{shortened('.'.join(path))} }}}}'}}, and read \"${variable}\""
+    return f"write env: {{{variable}: '{{{{ .{dotted} }}}}'}}, and read \"${variable}\""
 
 
 def _values_of(git: GitFacts) -> dict[str, Value]:
@@ -240,6 +257,7 @@ def _tested_by(tree: nodes.Node, *, is_tested: bool) -> Iterator[tuple[str, ...]
         test = tree.left
     elif isinstance(tree, nodes.CondExpr):
         test = tree.test
+    # The operand of `not` is always only tested. Both operands of `and` and `or` are only tested if the result is.
     are_all_tested = isinstance(tree, nodes.Not) or (is_tested and isinstance(tree, nodes.And | nodes.Or))
     for part in tree.iter_child_nodes():
         yield from _tested_by(part, is_tested=are_all_tested or part is test)

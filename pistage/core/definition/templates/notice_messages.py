@@ -69,13 +69,7 @@ def problem_of_body(template: str) -> str | None:
 
 def mistake_in_body(template: str) -> str | None:
     """Return a warning if a valid body template would not produce what its author expects, otherwise None."""
-    # Extend the sample with the optional parts, so that it has every field that a notification can have.
-    sample = sample_notice("", "", "").to_plain()
-    git = codec.to_jsonable(GitFacts, replace(_SAMPLE_PUSH, pull_request=PullRequest(number=1, branch="", base="")))
-    run = {**sample_notice("", "", "").run, "git": git, "debugged": {"by": [""], "at": "", "run": "", "task": ""}}
-    approval = dict.fromkeys(("task", "message", "command", "asked_at", "until"), "") | {"by": [""]}
-    schedule = dict.fromkeys(("name", "first", "last", "count", "reason"), "")
-    sample |= {"run": run, "approval": approval, "schedule": schedule}
+    sample = _sample_with_all_fields()
     try:
         rendered_body(template, sample)
     except PistageError:
@@ -136,12 +130,12 @@ def headers_of(
     `delivery` is the notification's id, which stays the same across retries. `at_s` is the time of this attempt in Unix
     seconds. The signature covers that time, so it changes with each retry.
     """
-    headers = {
-        "Content-Type": "application/json" if not receiver.body or _is_json(body) else "text/plain; charset=utf-8",
-        "User-Agent": agent,
-    }
+    is_json = not receiver.body or _is_json(body)  # without a template (`receiver.body`), the body is always JSON
+    defaults = {"Content-Type": "application/json" if is_json else "text/plain; charset=utf-8", "User-Agent": agent}
+    # The channel's own headers replace the defaults, regardless of case.
     taken = {name.lower() for name in receiver.headers}
-    headers = {name: value for name, value in headers.items() if name.lower() not in taken} | dict(receiver.headers)
+    headers = {name: value for name, value in defaults.items() if name.lower() not in taken}
+    headers |= receiver.headers
     headers |= {"X-Pistage-Event": told.event, "X-Pistage-Delivery": delivery, "X-Pistage-Timestamp": str(at_s)}
     if receiver.secret:
         headers["X-Pistage-Signature-256"] = signature(receiver.secret, at_s, body)
@@ -150,7 +144,20 @@ def headers_of(
 
 def signature(secret: str, at_s: int, body: bytes) -> str:
     """Return `sha256=` followed by the hex HMAC-SHA-256 of the timestamp, a dot and the body."""
-    return f"sha256={hmac.new(secret.encode(), b'%d.' % at_s + body, sha256).hexdigest()}"
+    signed = b"%d." % at_s + body
+    return f"sha256={hmac.new(secret.encode(), signed, sha256).hexdigest()}"
+
+
+def _sample_with_all_fields() -> dict[str, object]:
+    """Return a sample notification with all optional parts, so that it has every field that a template can read."""
+    notice = sample_notice(name="", project="", at="")
+    git = codec.to_jsonable(GitFacts, replace(_SAMPLE_PUSH, pull_request=PullRequest(number=1, branch="", base="")))
+    run = {**notice.run, "git": git, "debugged": {"by": [""], "at": "", "run": "", "task": ""}}
+    approval = dict.fromkeys(("task", "message", "command", "asked_at", "until"), "") | {"by": [""]}
+    schedule = dict.fromkeys(("name", "first", "last", "count", "reason"), "")
+    sample = notice.to_plain()
+    sample |= {"run": run, "approval": approval, "schedule": schedule}
+    return sample
 
 
 def _is_json(body: bytes) -> bool:

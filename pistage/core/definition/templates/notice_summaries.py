@@ -54,13 +54,10 @@ def _about(run: Mapping[str, Any]) -> Iterator[str]:
     git = run.get("git")
     actor = run.get("actor")
     trigger = run.get("started_by") or {}
-    is_pushed = git and git["event"] in _PUSHED
+    is_pushed = bool(git and git["event"] in _PUSHED)
     if git:
-        ref = _ref_of(git)
-        subject = git["message"].partition("\n")[0]
-        by = f" by {actor}" if actor else f", written by {git['author']}"
-        yield f"{ref} at {git['commit'][:7]}{by if is_pushed else ''}: {subject}"
-    if actor and not is_pushed:
+        yield _commit_line(git, actor, is_pushed=is_pushed)
+    if actor and not is_pushed:  # for a push, the line of the commit has already named the actor
         yield f"started by {actor_name(actor)}"
     elif trigger.get("kind") in _TRIGGERS:
         yield f"started by the {trigger['kind']} {trigger['name']}"
@@ -72,3 +69,11 @@ def _about(run: Mapping[str, Any]) -> Iterator[str]:
     if run.get("finished_at") and run.get("duration_s"):
         minutes, seconds = divmod(round(run["duration_s"]), 60)
         yield f"took {minutes}m {seconds}s" if minutes else f"took {seconds}s"
+
+
+def _commit_line(git: Mapping[str, Any], actor: str | None, *, is_pushed: bool) -> str:
+    """Describe a run's commit, as in "main at 1a2b3c4 by ada: Fix the build". `actor` is who caused the run."""
+    ref = _ref_of(git)
+    subject = git["message"].partition("\n")[0]
+    by = f" by {actor}" if actor else f", written by {git['author']}"
+    return f"{ref} at {git['commit'][:7]}{by if is_pushed else ''}: {subject}"

@@ -9,7 +9,10 @@ from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
 _NEWEST = "SELECT version, sha256 FROM action WHERE project = ? AND name = ? ORDER BY version DESC LIMIT 1"
+#: An action is "open" if untrusted runs may use it. Every version's row has this flag. The result is NULL if there are
+#: no versions yet.
 _IS_OPEN = "SELECT MAX(allows_untrusted) FROM action WHERE project = ? AND name = ?"
+#: Sets that flag to ?1 on all versions of the action named ?3 in the project ?2, skipping rows that already have it.
 _SET_OPEN = "UPDATE action SET allows_untrusted = ?1 WHERE project = ?2 AND name = ?3 AND allows_untrusted != ?1"
 _INSERT = """
 INSERT INTO action (project, name, version, sha256, text, owner, at, is_accepted) VALUES (?, ?, ?, ?, ?, ?, ?, ?)
@@ -19,23 +22,25 @@ _ACCEPT = "UPDATE action SET is_accepted = 1 WHERE project = ? AND name = ? AND 
 
 def put(tx: Transaction, command: c.PutAction) -> dict[str, object]:
     """Register an action, and record whether untrusted runs may use it."""
-    key = (command.project, command.name)
     is_open = command.allows_untrusted
-    if is_open is None:  # keep the current setting; while an old master cannot enforce it, every action is open
-        is_open = bool(tx.db.execute(_IS_OPEN, key).fetchone()[0]) or not has_allow_list(tx.db)
+    if is_open is None:  # the command keeps the current setting
+        (was_open,) = tx.db.execute(_IS_OPEN, (command.project, command.name)).fetchone()
+        # Old masters cannot enforce the flag. While the cluster has one, the action is treated as open.
+        is_open = bool(was_open) or not has_allow_list(tx.db)
     answer = _put_version(tx, command)
-    tx.db.execute(_SET_OPEN, (is_open, *key))
+    tx.db.execute(_SET_OPEN, (is_open, command.project, command.name))
     return answer
 
 
 def _put_version(tx: Transaction, command: c.PutAction) -> dict[str, object]:
     """Register a new version of an action, unless the newest one has the same text."""
     newest = tx.db.execute(_NEWEST, (command.project, command.name)).fetchone()
-    newest_version, newest_sha256 = newest or (0, None)
+    newest_version, newest_sha256 = newest or (0, None)  # a new action has no version yet
     if newest_sha256 == command.sha256:
         if not command.needs_acceptance:
             tx.db.execute(_ACCEPT, (command.project, command.name, newest_version))
         return {"version": newest_version, "is_new": False}
+    # After a restore from a backup, `counted_from` skips the numbers that may have been issued since that backup.
     version = max(newest_version, meta.counted_from(tx.db)) + 1
     row = (command.project, command.name, version, command.sha256, command.text, command.owner, command.at)
     tx.db.execute(_INSERT, (*row, not command.needs_acceptance))

@@ -16,7 +16,9 @@ from pistage.core.machine.offboarding import LOST, names_of
 from pistage.core.machine.outcome import Transaction
 from pistage.value import replace
 
-_ROW_BITS: Final = 20  # like an event id, a row id combines the Raft log index and a counter
+#: A row's id has the command's Raft log index in its high bits, and the entry's number in this many low bits.
+_ROW_BITS: Final = 20
+_OWN_ENTRY: Final = 0  # the number of the entry that describes the command itself
 #: Idempotent commands, which detect a repeated request and return `is_new` as false.
 _DONE_ONCE: Final = (
     c.SubmitRun,
@@ -28,6 +30,8 @@ _DONE_ONCE: Final = (
     c.StartBackfill,
     c.DecideApproval,
 )
+#: Inserts an entry. If a row with this id exists, the entry replaces an earlier entry for the same request. The row
+#: then gets the new outcome, project, details and credential. It keeps its user if the new entry has none.
 _PUT: Final = """
 INSERT INTO audit (id, at, first_at, count, outcome, user, project, action, credential, address, target, details)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
@@ -64,7 +68,7 @@ def record_change(
 ) -> None:
     """Write the audit log entry for a command that was applied with the result `value`.
 
-    A repeated request gets no second entry.
+    `before` is the result of `settings_before`. A repeated request gets no second entry.
     """
     if isinstance(command, _DONE_ONCE) and not value["is_new"]:
         return
@@ -72,6 +76,7 @@ def record_change(
         changes = dict(audited_settings.changes_between(before, audited_settings.settings_of(tx.db, command)))
         if isinstance(command, c.RegisterAgent) and not changes:
             return  # the agent only reconnected
+        # The objects, such as schedules, that were stopped or transferred because a user lost a role.
         lost = cast("list[list[Any]]", value.get(LOST))
         if lost:
             changes["dependents"] = names_of(lost)
@@ -80,7 +85,7 @@ def record_change(
     if isinstance(extra_details, dict):
         entry = replace(entry, details={**entry.details, **extra_details})
     # For a login link, only the state machine knows the user.
-    _put(tx, entry, entry.user or str(value.get("owner", "")), 0)
+    _put(tx, entry, entry.user or str(value.get("owner", "")), _OWN_ENTRY)
 
 
 def record_decisions(tx: Transaction) -> None:
@@ -94,8 +99,12 @@ def record_decisions(tx: Transaction) -> None:
 
 
 def _put(tx: Transaction, entry: c.AuditEntry, user: str, number: int) -> None:
-    """Write `entry` as the row `number` of this command, or over row 0 of the earlier command that it replaces."""
-    row_id = (entry.replaces << _ROW_BITS) if entry.replaces else ((tx.index << _ROW_BITS) | number)
+    """Write `entry` as this command's entry `number`.
+
+    If `entry.replaces` is set, it is the Raft log index of an earlier command for the same request. The entry then
+    overwrites that command's own entry instead.
+    """
+    row_id = _row_id(entry.replaces, _OWN_ENTRY) if entry.replaces else _row_id(tx.index, number)
     counted = (row_id, tx.at, entry.first_at, entry.count, entry.outcome.value)
     named = (user, entry.project, entry.action, entry.credential, entry.address, entry.target)
     details = dict(entry.details)
@@ -104,3 +113,7 @@ def _put(tx: Transaction, entry: c.AuditEntry, user: str, number: int) -> None:
         # The row being replaced is the only record of the request's earlier changes, so merge them into the new entry.
         details = audited_settings.merged(json.loads(earlier[0]), details)
     tx.db.execute(_PUT, (*counted, *named, codec.canonical_json(details)))
+
+
+def _row_id(log_index: int, number: int) -> int:
+    return (log_index << _ROW_BITS) | number

@@ -30,8 +30,8 @@ OF_DEPENDENT: Final = (
     *("repository.owner", "schedule.owner", "webhook.owner", "after_rule.owner", "receiver.owner"),
     *("token.owner", "agent_invitation.owner", "login_link.inviter"),
 )
-#: Like `OF_DEPENDENT`, for JSON lists of the other users who have seen a credential: the object's own, or the API
-#: token that created the object.
+#: The columns with a JSON list of the other users on whose roles an object depends. These users have seen either the
+#: object's own credential, such as a webhook's secret, or the API token with which the object was created.
 OF_CREDENTIAL: Final = (
     *("token.known_by", "webhook.known_by", "repository.known_by", "schedule.known_by"),
     *("after_rule.known_by", "receiver.known_by"),
@@ -74,6 +74,7 @@ class DependentKind(StrEnum):
     INVITATION = auto()
 
 
+#: How another user can take over a stopped object. `{}` and `{0}` stand for the object's name.
 _TAKEOVERS: Final = {
     DependentKind.REPOSITORY: "an admin takes it over: pistage repo add FORGE/PATH --name {0}, or {0} --url URL",
     DependentKind.SCHEDULE: "an editor takes it over: pistage cron add {} FILE --cron …, or pistage run FILE",
@@ -81,10 +82,12 @@ _TAKEOVERS: Final = {
     DependentKind.AFTER: "an editor takes it over: pistage run FILE, with the definition of {}",
     DependentKind.RECEIVER: "an editor takes it over: pistage notice add {} URL",
 }
-#: SQL expression: whether user ?1 has seen the credential in a row of the table {0}.
+#: An SQL expression that is true if the user named ?1 is a row's `owner`, or is in its `known_by` list. Insert the
+#: table's name with `format`, as in `HAS_SEEN.format("token")`.
 HAS_SEEN: Final = "(?1 = {0}.owner OR ?1 IN (SELECT value FROM json_each({0}.known_by)))"
-#: Selects the fields of each `Dependent` of user ?1 at time ?2. The columns are kind, project, name, id, needs and
-#: is_transferable. The rows are sorted by project, kind, name and id. Some kinds have special rules:
+#: Selects the objects that depend on a user's roles. ?1 is the user's name, and ?2 is the current time. The columns are
+#: the fields of `Dependent`: kind, project, name, id, needs and is_transferable. `ORDER BY 2, 1, 3, 4` sorts by
+#: project, kind, name and id. Some kinds have special rules:
 #:
 #: - schedule: those of a repository are left out, because they count as part of the repository.
 #: - receiver: a notification channel is not transferable. Its URL may belong to the departing user, and only a human
@@ -167,7 +170,7 @@ def stopped_dependents(
 
     `found` lists the candidate objects, as rows of the `DEPENDENTS` query. `before` is the user's current account.
     `after` is the account with the reduced roles, or None if the user is removed. `kept_before` and `kept_after` hold
-    the ids that need no role, as `organizations.kept_ids` returns them.
+    the ids of the objects that work even without the role, before and after the change; see `organizations.kept_ids`.
     """
     candidates = [Dependent.of(row) for row in found]
     if after is None:
@@ -223,7 +226,8 @@ def first_to_stop(tx: Transaction, project: str, maker: str, kind: DependentKind
 def known_by_of(tx: Transaction, project: str, kind: DependentKind, name: str) -> tuple[str, ...]:
     """Return the users who own an object besides its `owner`, because they created the API token that set it up."""
     row = tx.db.execute(KNOWN_BY[kind], (project, name)).fetchone() if kind in KNOWN_BY else None
-    return tuple(json.loads(row[0])) if row and row[0] else ()
+    known_by = row[0] if row else None  # a JSON list, or NULL if there are no such users
+    return tuple(json.loads(known_by)) if known_by else ()
 
 
 def first_without_role(tx: Transaction, names: Iterable[str], project: str, role: Role) -> str:
@@ -265,7 +269,7 @@ def move(tx: Transaction, name: str, new: str, also: Sequence[str] = ()) -> None
     for table, column in (one.split(".") for one in (*OF_DEPENDENT, *OF_SETTING, *also)):
         tx.db.execute(f"UPDATE {table} SET {column} = ? WHERE {column} = ?", (new, name))
     for table, column in (one.split(".") for one in OF_CREDENTIAL):
-        # The names are replaced with their JSON quotes, so that "ann" does not match a part of "anna".
+        # ?1 is the old name and ?2 the new one. Both include their JSON quotes, so that "ann" does not match "anna".
         sql = f"UPDATE {table} SET {column} = REPLACE({column}, ?1, ?2) WHERE INSTR({column}, ?1)"
         tx.db.execute(sql, (json.dumps(name), json.dumps(new)))
     _rename_approver(tx, name, new)

@@ -23,7 +23,8 @@ CLOSED_TOKEN: Final = "closed_token"
 #: Selects a row if ?1 is the current or former name of a user.
 IS_NAME_OF_USER: Final = "SELECT 1 FROM user WHERE name = ?1 UNION ALL SELECT 1 FROM former_user WHERE name = ?1"
 #: SQL expression: when the groups of a `user` row expire. It is NULL for a user without single sign-on, who has no
-#: `subject`. Groups expire `GROUPS_AGE_MS` after the user's last login, which is the first known of these times:
+#: `subject`. Groups expire `GROUPS_AGE_MS` after the user's last login. The time of that login is the first of these
+#: values that is not NULL:
 #:
 #: - `groups_at`, which was not set before command version 5.
 #: - The time of the user's newest role from a group.

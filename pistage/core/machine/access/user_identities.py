@@ -39,9 +39,12 @@ def sync(tx: Transaction, command: c.SyncSsoUser) -> dict[str, object]:
     row = tx.db.execute("SELECT name FROM user WHERE subject = ?", (command.subject,)).fetchone()
     if row is not None:
         return _sync(tx, command, str(row[0]))
-    owner = tx.db.execute(linked_accounts.SELF_LINKED_BY, (linked_accounts.provider_of(issuer), sub)).fetchone()
-    if owner:  # a user has linked this account, but has not chosen it for logging in
-        raise linked_accounts.login_not_chosen(owner[0])  # a second user would give one person two approvals
+    # An existing user may have linked this account to themselves, without choosing it for logging in. Refuse the login
+    # then. Creating a second user for the same person would let that person approve a run twice.
+    linked = tx.db.execute(linked_accounts.SELF_LINKED_BY, (linked_accounts.provider_of(issuer), sub)).fetchone()
+    if linked:
+        linked_user = linked[0]
+        raise linked_accounts.login_not_chosen(linked_user)
     return _sync(tx, command, _add(tx, command))
 
 
@@ -49,12 +52,14 @@ def _sync(tx: Transaction, command: c.SyncSsoUser, name: str) -> dict[str, objec
     """Update the groups, roles and linked accounts of the user `name` from a login."""
     if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE:
         tx.db.execute("UPDATE user SET groups_at = ?, demoted_in = '[]' WHERE name = ?", (tx.at, name))
-    # A user who added this login to their account themselves (`is_own_subject`) gets no roles from groups. They can
-    # also log in with a password, so they would keep the roles of groups that they have left.
-    if not tx.db.execute("SELECT is_own_subject FROM user WHERE name = ?", (name,)).fetchone()[0]:
+    # `is_own_subject` marks a user with a password who has added single sign-on to their account. Such a user gets no
+    # roles from groups. Otherwise they could leave a group, log in only with the password, and keep the group's role.
+    (is_own_subject,) = tx.db.execute("SELECT is_own_subject FROM user WHERE name = ?", (name,)).fetchone()
+    if not is_own_subject:
         accounts.set_groups(tx, name, groups=command.groups, roles=command.roles, is_operator=command.is_operator)
     issuer, _, sub = command.subject.partition(" ")
-    # If the user has linked this account themselves, the link stays marked that way: a login adds no trust to it.
+    # A link that users make themselves is marked `is_self`, and is trusted less. A login must not remove that mark.
+    # `origins_of` returns the `is_self` flags of the existing links.
     is_self = any(linked_accounts.origins_of(tx.db, name, issuer, sub))
     for login in command.logins:
         linked_accounts.note(tx, name, issuer, sub, login, is_self=is_self)
@@ -62,7 +67,9 @@ def _sync(tx: Transaction, command: c.SyncSsoUser, name: str) -> dict[str, objec
 
 
 def _add(tx: Transaction, command: c.SyncSsoUser) -> str:
-    name = command.name if command_version(tx.db) >= versions.LINKED_ACCOUNTS_SINCE else _numbered(tx, command.name)
+    """Create the user for a first login, and return the user's name."""
+    is_legacy_cluster = command_version(tx.db) < versions.LINKED_ACCOUNTS_SINCE
+    name = _numbered(tx, command.name) if is_legacy_cluster else command.name
     if rows.is_name_of_user(tx.db, name):
         raise PistageError(Code.CONFLICT, f"the name {name!r} was taken a moment ago", hint="log in again")
     accounts.add_user(

@@ -15,7 +15,8 @@ def make_id(at_ms: int, entropy: bytes) -> str:
     """Build a 26-character ULID (https://github.com/ulid/spec) from a time in milliseconds UTC and 10 random bytes."""
     if len(entropy) != 10:
         raise ValueError(f"expected 10 bytes of entropy, got {len(entropy)}")
-    return from_bytes(((at_ms << 80) | int.from_bytes(entropy, "big")).to_bytes(16, "big"))
+    number = (at_ms << 80) | int.from_bytes(entropy, "big")  # 48 bits of time, then 80 random bits
+    return from_bytes(number.to_bytes(16, "big"))
 
 
 def next_id(last: str, at_ms: int, entropy: bytes) -> str:
@@ -48,7 +49,7 @@ def to_bytes(text: str) -> bytes:
 def from_bytes(raw: bytes) -> str:
     """Convert the 16-byte form of an ID to its string form."""
     number = int.from_bytes(raw, "big")
-    # Encode 10 bits at a time, the most significant first.
+    # Encode 13 groups of 10 bits (the mask 1023), the most significant first. Each group gives two characters.
     return "".join([_PAIRS[(number >> shift) & 1023] for shift in range(120, -1, -10)])
 
 

@@ -4,8 +4,18 @@ A limit that only one module uses is a constant in that module. Limits that clus
 configuration settings; see `config`.
 
 In a name, `_S` means seconds and `_MS` milliseconds. `_KEPT` limits how many items, or for how long, something is
-retained. `_AT_ONCE` limits a batch or the concurrent operations. docs/reference/glossary.md defines terms such as leg,
-fire, hold, notice, receiver, forge and head.
+retained. `_AT_ONCE` limits a batch or the concurrent operations.
+
+Some names use the project's own terms:
+
+- leg: a matrix job
+- late value: a template that is evaluated during the run
+- fire: one occurrence of a schedule
+- hold: the pause of a failed step for debugging
+- probe: one run of a script that checks a condition for which a task waits
+- notice, receiver: a notification, and the channel that it is sent to
+- forge: a Git provider, such as GitHub
+- head: a branch, tag or pull request, with its latest commit
 """
 
 from __future__ import annotations
@@ -23,7 +33,7 @@ DOCUMENT_NODES_MAX: Final = 40_000  # enough for the maximum of tasks and steps,
 DEP_DEPTH_MAX: Final = 16  # longer chains of actions are unreadable
 PLAN_STEPS_MAX: Final = 10_000  # an action that calls another twice doubles the steps at each level
 PLAN_TASKS_MAX: Final = 2_000
-PLAN_BYTES_MAX: Final = 4 * MIB  # without its defaults; a plan is one entry of the Raft log
+PLAN_BYTES_MAX: Final = 4 * MIB  # not counting keys at their defaults; a plan is one entry of the Raft log
 SCRIPT_BYTES_MAX: Final = 1 * MIB  # for the code and for standard input; anything larger is data or a project
 SCRIPT_DOCUMENT_BYTES_MAX: Final = 4 * MIB  # a script wrapped in a pipeline file: escaped code and base64 input
 SCRIPT_ARGUMENT_BYTES_MAX: Final = 120_000  # Linux rejects an argument of 128 KiB or more
@@ -71,7 +81,7 @@ LATE_VALUES_BYTES_MAX: Final = 4 * MIB  # values of runtime expressions per task
 LEGS_MAX: Final = 1_000  # jobs per matrix; they are all created by one entry of the Raft log
 CALLED_REFS_MAX: Final = 10  # refs of other repositories in one run; the file is planned again for each
 PLANNED_ITEMS_MAX: Final = 100  # a call with more items is planned once, and copied during the run
-RUN_PLAN_BYTES_MAX: Final = 32 * MIB  # a plan together with those copies
+RUN_PLAN_BYTES_MAX: Final = 32 * MIB  # a plan together with the items that are copied during the run
 JOB_PLANS_CHARS_MAX: Final = 16 * MIB  # the stored variants of all jobs of a matrix
 RUN_TASKS_MAX: Final = 5_000  # tasks per run, including matrix jobs; any change to a run may read all of them
 
@@ -218,10 +228,10 @@ RELEASES_KEPT: Final = 5
 # --- waits -----------------------------------------------------------------------------------------------
 WAIT_MAX_S: Final = 90 * 86_400
 WAIT_PIPELINES_MAX: Final = 20
-WAIT_PROBES_MAX: Final = 20_000  # the log of each probe stays on disk as long as those of its run
+WAIT_PROBES_MAX: Final = 20_000  # each probe leaves a log, which stays on disk as long as the run's other logs
 PROBES_KEPT: Final = 5
 OVERDUE_PROBE_CHECK_MS: Final = 60_000
-AWAITED_RUNS_MAX: Final = 2_000  # of one schedule: more than a day of minutes, or a month of hours
+AWAITED_RUNS_MAX: Final = 2_000  # of one schedule; enough for a day if it fires every minute, or a month if hourly
 AWAITED_OUTPUTS_CHARS_MAX: Final = 128 * KIB  # per waiting task, divided equally among its pipelines
 #: The exit code with which a probe reports that its condition is not met yet: EX_TEMPFAIL of sysexits.h.
 NOT_YET: Final = 75
@@ -359,5 +369,6 @@ HEADS_MAX: Final = 50_000  # branches and tags per repository
 # Rate limit on a repository's events that start runs; its tags and its forks each have a separate allowance of this
 # size.
 EVENTS_A_MINUTE_MAX: Final = 120
-#: A run with larger details is not compacted: one command would have to compress them, and each read to unpack them.
+#: A finished run's details are compressed only up to this size. A single Raft command must compress all of them, and
+#: every read must unpack them again.
 COMPACTED_BYTES_MAX: Final = 8 * MIB

@@ -27,16 +27,23 @@ def relevant_lines(log: Iterable[str]) -> list[str]:
 
     Blank lines and markers are dropped, and a redrawn line keeps its final text. "…" stands for other omitted lines.
     """
-    # Plain text has a newline wherever a line was redrawn, so the final text follows the last one.
-    final = (to_plain_text(line).rstrip().rpartition("\n")[2] for line in log)
+    final = map(_final_text, log)
     lines = [truncate_end(line, _LINE_CHARS_MAX) for line in final if line and not _MARKER.match(line.lstrip())]
-    start = max(0, len(lines) - _LAST_LINES)
-    errors = [at for at in range(start) if _ERROR.search(lines[at])][:_ERROR_LINES]
+    tail_start = max(0, len(lines) - _LAST_LINES)
+    error_indexes = [index for index in range(tail_start) if _ERROR.search(lines[index])]
+    tail_indexes = range(tail_start, len(lines))
     chosen = []
-    previous = -1
-    for at in (*errors, *range(start, len(lines))):
-        if at != previous + 1:
+    next_index = 0  # the line that would follow without a gap
+    for index in (*error_indexes[:_ERROR_LINES], *tail_indexes):
+        if index != next_index:
             chosen.append(_GAP)
-        chosen.append(lines[at])
-        previous = at
+        chosen.append(lines[index])
+        next_index = index + 1
     return chosen
+
+
+def _final_text(line: str) -> str:
+    """Return the text that a line ends up showing. A progress bar, for example, redraws its line many times."""
+    # The plain text has a newline wherever the line was redrawn.
+    _, _, after_last_redraw = to_plain_text(line).rstrip().rpartition("\n")
+    return after_last_redraw

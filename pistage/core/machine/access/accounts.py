@@ -1,4 +1,8 @@
-"""Stores user accounts, service accounts, their manually assigned project roles, and their API tokens."""
+"""Stores user accounts, service accounts, their manually assigned project roles, and their API tokens.
+
+An "operator" is a cluster administrator. After each change, `rows.announce_account` or `rows.announce_token` updates
+the masters' cached copy of the account or token.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +66,7 @@ def carry_out(tx: Transaction, command: c.AccountCommand) -> dict[str, object]:
                 tx.db.execute("UPDATE token SET used_at = ? WHERE digest = ?", (tx.at, digest))
                 rows.announce_token(tx, digest)
         case c.RevokeClusterToken():
+            # API clients can no longer use the cluster token. With `agents_digest`, neither can new agents.
             closed_to_new_agents = {rows.CLOSED_TOKEN: command.agents_digest} if command.agents_digest else {}
             meta.put(tx.db, {rows.REVOKED_TOKEN: command.digest} | closed_to_new_agents)
             tx.access.append(AccessChange("revoked_token", command.digest))
@@ -99,11 +104,21 @@ def add_user(tx: Transaction, command: c.AddUser) -> bool:
     claim_name(tx, command.name)
     if tx.db.execute("SELECT COUNT(*) FROM user").fetchone()[0] >= limits.USERS_MAX:
         raise PistageError(Code.CONFLICT, f"there are {limits.USERS_MAX:,} users already", hint="remove some")
-    about = (command.name, command.user_kind, command.is_operator, command.owner, tx.at)
-    tx.db.execute(_ADD_USER, (*about, command.password, command.request_key))
+    tx.db.execute(
+        _ADD_USER,
+        (
+            command.name,
+            command.user_kind,
+            command.is_operator,
+            command.owner,
+            tx.at,
+            command.password,
+            command.request_key,
+        ),
+    )
     if command.subject is not None:
         set_subject(tx, command.name, command.subject)
-    project_isolation.isolate_projects(tx)
+    project_isolation.isolate_projects(tx)  # once a cluster has had a user, its projects stay isolated
     rows.announce_account(tx, command.name)
     return True
 
@@ -123,7 +138,7 @@ def claim_name(tx: Transaction, name: str) -> None:
         raise PistageError(Code.CONFLICT, message, hint="choose another name: pipeline files may still use this one")
     _remove_logins(tx, name)  # a session may have been created while an earlier user with this name was being removed
     if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
-        owners.disown(tx, name)
+        owners.disown(tx, name)  # the new holder must not inherit the objects of a removed user with this name
 
 
 def end_invitations_unless_operator(tx: Transaction, name: str) -> None:
@@ -165,6 +180,7 @@ def _remove_user(tx: Transaction, name: str) -> None:
     _remove_logins(tx, name)
     tx.db.execute("DELETE FROM member WHERE user = ?", (name,))
     tx.db.execute("DELETE FROM linked_account WHERE user = ?", (name,))
+    # The names that the user had before a rename stay reserved. '' records that their holder has been removed.
     tx.db.execute("UPDATE former_user SET user = '' WHERE user = ?", (name,))
     tx.db.execute("DELETE FROM user WHERE name = ?", (name,))
     tx.db.execute("INSERT OR IGNORE INTO former_user (name) VALUES (?)", (name,))
@@ -199,9 +215,22 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> int:
     if tx.db.execute("SELECT 1 FROM token WHERE digest = ? OR id = ?", (command.digest, command.id)).fetchone():
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")
     ends_at = group_expiry.token_end(tx.db, user, command.project, command.ends_at)
-    rights = (user, command.project, command.role)
     scope = None if command.scope is None else codec.to_json(TokenScope, command.scope)
-    about = (command.owner, tx.at, ends_at, command.name, json.dumps(command.known_by))
-    tx.db.execute(_CREATE_TOKEN, (command.digest, command.id, *rights, *about, scope))
+    tx.db.execute(
+        _CREATE_TOKEN,
+        (
+            command.digest,
+            command.id,
+            user,
+            command.project,
+            command.role,
+            command.owner,
+            tx.at,
+            ends_at,
+            command.name,
+            json.dumps(command.known_by),
+            scope,
+        ),
+    )
     rows.announce_token(tx, command.digest)
     return ends_at

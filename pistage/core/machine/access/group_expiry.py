@@ -14,7 +14,9 @@ from pistage.core.machine.outcome import Transaction
 from pistage.value import replace
 
 _AT_ONCE: Final = 500  # users per command, limited because applying a command blocks every master
-#: Selects the project ?1 if it is strict, or all strict projects if ?1 is NULL.
+_ANY_PROJECT: Final = None  # as the parameter ?1 of `_STRICT`
+#: Selects strict projects. ?1 is the name of the only project to consider, or `_ANY_PROJECT`. Every query that includes
+#: this one therefore has the project as its first parameter.
 _STRICT: Final = "SELECT name FROM project WHERE is_strict AND (?1 IS NULL OR name = ?1)"
 #: SQL expression: whether a user has a group-based role in a strict project. A cluster administrator is an admin of
 #: every project.
@@ -22,16 +24,18 @@ _RELIES_ON_GROUPS: Final = f"""(
   (is_operator_by_group AND EXISTS ({_STRICT}))
   OR EXISTS (SELECT 1 FROM member WHERE member.user = user.name AND is_by_group AND project IN ({_STRICT}))
 )"""
-#: Selects a batch of users whose group-based roles have expired at time ?2. Pass None for ?1.
+#: Selects a batch of users whose group-based roles have expired. ?1 is `_ANY_PROJECT`, and ?2 is the current time.
+#: `rows.GROUPS_UNTIL` is the time at which a user's groups expire. The first EXISTS is false if no project is strict.
 DUE: Final = f"""
 SELECT name FROM user WHERE EXISTS ({_STRICT}) AND {rows.GROUPS_UNTIL} <= ?2 AND {_RELIES_ON_GROUPS}
 ORDER BY name LIMIT {_AT_ONCE}
 """
-#: Selects when the groups of the user ?2 expire, if the user relies on them in the project ?1 (NULL: in any project).
+#: Selects when a user's groups expire, if the user relies on them. ?1 is a project or `_ANY_PROJECT`. ?2 is the user.
 _TOKEN_END: Final = f"SELECT {rows.GROUPS_UNTIL} FROM user WHERE name = ?2 AND {_RELIES_ON_GROUPS}"
-#: Removes the group-based roles of the user ?2 in strict projects. Pass None for ?1.
+#: Removes a user's group-based roles in strict projects. ?1 is `_ANY_PROJECT`, and ?2 is the user.
 _END_ROLES: Final = f"DELETE FROM member WHERE user = ?2 AND is_by_group AND project IN ({_STRICT})"
-#: A condition on `token`: the tokens of the user ?1 for strict projects in which that user has no role.
+#: A condition on `token` that selects a user's tokens for strict projects in which the user has no role. ?1 is the
+#: user. It selects nothing for a cluster administrator (`is_operator`), who needs no role.
 _WITHOUT_ROLE: Final = """
 user = ?1 AND project IN (SELECT name FROM project WHERE is_strict)
 AND project NOT IN (SELECT project FROM member WHERE user = ?1)
@@ -43,7 +47,7 @@ def due(tx: Transaction) -> list[str]:
     """Return the users whose roles from single sign-on groups have expired, and which the next call of `lapse` will
     remove.
     """
-    return [name for (name,) in tx.db.execute(DUE, (None, tx.at))]
+    return [name for (name,) in tx.db.execute(DUE, (_ANY_PROJECT, tx.at))]
 
 
 def lapse(tx: Transaction) -> list[str]:
@@ -53,7 +57,7 @@ def lapse(tx: Transaction) -> list[str]:
     """
     names = due(tx)
     for name in names:
-        tx.db.execute(_END_ROLES, (None, name))
+        tx.db.execute(_END_ROLES, (_ANY_PROJECT, name))
         tx.db.execute("UPDATE user SET is_operator_by_group = 0 WHERE name = ?", (name,))
         rows.remove_tokens(tx, _WITHOUT_ROLE, (name,))
         rows.announce_account(tx, name)
@@ -67,7 +71,10 @@ def token_end(db: sqlite3.Connection, user: str, project: str | None, wanted: in
     than the role.
     """
     row = db.execute(_TOKEN_END, (project, user)).fetchone()
-    return wanted if row is None else min(wanted, int(row[0]))
+    if row is None:  # the token does not rely on a group-based role
+        return wanted
+    (groups_until,) = row
+    return min(wanted, int(groups_until))
 
 
 def as_approver(account: Account | None, *, is_strict: bool, at: int) -> Account | None:

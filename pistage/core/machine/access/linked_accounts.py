@@ -1,8 +1,9 @@
 """Links users to their accounts at Git providers and the single sign-on provider, and finds the users behind an
 account.
 
-A user can link an account by logging in at the provider (`is_self`). Such a link shows that the account with this id is
-theirs, and nothing else: the user may have chosen a spare account, and may give its login away.
+A user can link an account themselves, by logging in at the provider. Such a "self link" (`is_self`) proves only that
+the user owns the account with that id. It does not prove that the user has no other account there, since they may have
+linked a spare one. Nor does it prove that the user still has the account's login, which they can give away.
 
 A "login" is an account's user name at its provider. A "place" is a provider's URL without the scheme. A user's
 "subject" is the one account with which they log in by single sign-on, stored as "ISSUER_URL ACCOUNT_ID".
@@ -45,18 +46,22 @@ SELECT user FROM linked_account
 WHERE login = :login AND NOT is_self AND provider IN ('https://' || :place, 'http://' || :place)
 UNION SELECT name FROM user WHERE name = :login
 """
-#: Selects the users of the JSON list ?4 who provably have another account at the provider ?1 (see `place_of`) than the
-#: one with the id ?2 and the lowercase login ?3. Without an id, nothing is proved. `MAX(condition)` means that the
-#: condition holds for at least one of the user's links there. Both parts of HAVING are needed:
-#: 1. Some link has an account id, and is not one that the user made.
-#: 2. No link names this account: neither by its id nor, if the link has no id, by its login.
+#: Selects the users whose links prove that a given account is not theirs, because they have a different account at its
+#: provider. The parameters are:
+#:   ?1  the provider's place (see `place_of`)
+#:   ?2  the account's id; if it is '', no user is selected
+#:   ?3  the account's login, in lowercase
+#:   ?4  the users to check, as a JSON list
+#: `MAX(condition)` means that the condition holds for at least one of the user's links there. HAVING requires:
+#: 1. The user has a link that has an account id and is not a self link.
+#: 2. None of the user's links is to the given account. A link is compared by its id, or by its login if it has no id.
 WITH_OTHER_ACCOUNT: Final = """
 SELECT user FROM linked_account
 WHERE user IN (SELECT value FROM json_each(?4)) AND provider IN ('https://' || ?1, 'http://' || ?1) AND ?2 != ''
 GROUP BY user
 HAVING MAX(account_id != '' AND NOT is_self) AND NOT MAX(account_id = ?2 OR (account_id = '' AND login = ?3))
 """
-#: Selects the first user who has linked the account ?2 at the provider ?1 themselves.
+#: Selects the first user who has made a self link to an account. ?1 is the provider's URL, and ?2 is the account's id.
 SELF_LINKED_BY: Final = """
 SELECT user FROM linked_account WHERE provider = ?1 AND account_id = ?2 AND is_self ORDER BY at, user LIMIT 1
 """
@@ -136,7 +141,7 @@ def link(tx: Transaction, command: c.LinkAccount) -> None:
     Several users may share a Git provider account, but not a single sign-on account.
     """
     account = accounts.require_account(tx, command.user)
-    if command.is_self and command.is_sso:
+    if command.is_self and command.is_sso:  # the user asks to log in with an account that they have already linked
         _allow_login(tx, command)
         return
     if command.is_sso:
@@ -174,12 +179,13 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
             _end_login(tx, name)
         return
     removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).fetchall()
-    # A link that the user made is removed completely: all its rows, and the ability to log in with that account.
-    # Otherwise the next sign-on with the account would store it again, as a trusted link.
+    # An account has one row for each login that it has had. For a self link, remove all these rows, and also end the
+    # ability to log in with the account. Otherwise the next sign-on would store the account again, as a trusted link.
     own_ids = sorted({account_id for account_id, is_self in removed if is_self})
     tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in own_ids])
-    # A command without an id and a login selects all accounts at the provider.
-    selects_sso_account = command.account_id in {"", sso_id} and not command.login
+    selects_all_accounts = not command.account_id and not command.login
+    selects_sso_id = command.account_id == sso_id and not command.login
+    selects_sso_account = selects_all_accounts or selects_sso_id
     if logs_in_there and (selects_sso_account or sso_id in own_ids):
         _end_login(tx, name)
     elif not removed:

@@ -57,6 +57,7 @@ SHOWN: Final = {
     "agent_invitation": "agents_max ends_at name labels projects once",
     "agent_credential": "granted_name labels once revoked_at",
 }
+# These tables have one more audited column.
 SHOWN.update({table: f"{SHOWN[table]} known_by" for table in ("schedule", "after_rule", "receiver", "repository")})
 #: For tables where one command can change several rows: an SQL expression that labels each row.
 _LABELS: Final = {
@@ -124,13 +125,15 @@ def settings_of(db: sqlite3.Connection, command: c.Command) -> Settings:
     """Return the current values of the settings that a command may change."""
     found: Settings = {}
     for rows in ROWS_OF.get(type(command), ()):
+        # For example, `rows` is "queue WHERE name = {name}". The query is then
+        # "SELECT '', priority, run_limit, … FROM queue WHERE name = ?", whose first column is the row's label.
         table = rows.partition(" ")[0]
         paths = [_column_and_field(path) for path in SHOWN[table].split()]
         columns = ", ".join((_LABELS.get(table, "''"), *(column for column, _ in paths)))
         # Each `{name}` becomes an SQL parameter, whose value is that field of the command.
         parameters = [attrgetter(name)(command) for name in _FIELD.findall(rows)]
         for label, *values in db.execute(f"SELECT {columns} FROM {_FIELD.sub('?', rows)}", parameters).fetchall():
-            prefix = label + "." if label else label
+            prefix = label + "." if label else label  # `label` is "" for a table without labels
             for (column, field), value in zip(paths, values, strict=True):
                 found[f"{prefix}{field or column}"] = _read(table, column, field, value)
     return found
@@ -153,7 +156,10 @@ def changes_between(before: Settings, after: Settings) -> Iterator[tuple[str, st
 
 
 def merged(earlier: Mapping[str, Any], later: Mapping[str, Any]) -> dict[str, Any]:
-    """Merge the changes of two commands in one request, keeping each setting's first old value and last new value."""
+    """Merge the changes of two commands in one request, keeping each setting's first old value and last new value.
+
+    For example, a role that changes from viewer to runner and then to admin is recorded as going from viewer to admin.
+    """
     kept = {name: value for name, value in earlier.items() if name.startswith((BEFORE, AFTER))}
     changed_earlier = {name.partition(".")[2] for name in kept}  # the names without "before." or "after."
     ignored = {BEFORE + setting for setting in changed_earlier}
@@ -182,7 +188,7 @@ def _read(table: str, column: str, field: str, value: Any) -> Any:
         return bool(value) if column.startswith(_FLAGS) else value
     with suppress(ValueError, AttributeError):  # a corrupt row must not crash every master
         value = json.loads(value).get(field)
-        if (table, field) == ("forge", "followed"):  # older masters store no empty list
+        if (table, field) == ("forge", "followed"):  # older masters omit an empty list, so [] counts as missing
             return value or None
         return redacted_url(value) if (table, field) == ("receiver", "url") else value
     return None

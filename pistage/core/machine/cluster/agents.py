@@ -1,4 +1,13 @@
-"""Registers, drains and removes agents, declares them lost, and assigns them to projects."""
+"""Registers, drains and removes agents, declares them lost, and assigns them to projects.
+
+An agent's "epoch" grows whenever it restarts or comes back after it was lost, which invalidates older assignments.
+
+Draining prepares an agent for shutdown. A draining agent has one of three values in `drain_phase`:
+
+1. 'finishing': until the drain's deadline, it takes only tasks that need networks or volumes on this agent.
+2. NULL: after the deadline, it takes no tasks, but some of its attempts have not ended yet.
+3. 'released': its attempts have ended, so the tasks that were bound to it may move to another agent.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +32,10 @@ from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
 
 _EPOCHS_GONE = "epochs_gone"  # the highest epoch of all removed agents
+#: Selects a row if unfinished tasks need networks or volumes on the agent with the given id.
 _IS_NEEDED = f"SELECT 1 FROM agent WHERE id = ? AND drain_phase IS NOT 'released' AND {IS_NEEDED}"
-#: Selects the agents for which `AdvanceDrains` is due at a given time, with their next phases. After the deadline, the
-#: phase is NULL while the agent is still busy, and then 'released'. An agent that is already in that phase is not due.
+#: Selects the agents whose drain deadline has passed at the given time, and whose `drain_phase` is out of date. `phase`
+#: is the value that it should have: NULL while the agent is still busy, and then 'released'.
 DUE_DRAINS = f"""
 SELECT id, name, IIF({IS_BUSY}, NULL, 'released') AS phase FROM agent
 WHERE drain_until <= ? AND drain_phase IS NOT phase ORDER BY id
@@ -98,8 +108,9 @@ def pause_losses(tx: Transaction, command: c.PauseLosses) -> dict[str, object]:
 def set_drain(tx: Transaction, command: c.SetAgentDrain) -> dict[str, object]:
     """Drain an agent, or let it take work again."""
     until = command.until if command.is_draining else None
-    has_time = command.is_draining and (until is None or until > tx.at)
-    phase = "finishing" if has_time and command_version(tx.db) >= versions.VOLUME_CHECKS_SINCE else None
+    is_before_deadline = command.is_draining and (until is None or until > tx.at)
+    # Drains have phases only once all masters support them.
+    phase = "finishing" if is_before_deadline and command_version(tx.db) >= versions.VOLUME_CHECKS_SINCE else None
     changed = tx.db.execute(
         "UPDATE agent SET is_draining = ?, drain_until = ?, drain_phase = ?, at = ? WHERE id = ?",
         (int(command.is_draining), until, phase, command.at, command.agent_id),
@@ -154,7 +165,7 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
     if row is None:
         raise _unknown(command.agent_id)
     name, epoch = row
-    if command.epoch not in {None, epoch}:
+    if command.epoch is not None and command.epoch != epoch:
         raise PistageError(Code.CONFLICT, f"agent {name} has come back")
     live = attempts.live_attempts_of(tx.db, command.agent_id)
     if live and not command.is_forced:
@@ -164,6 +175,7 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
             f"agent {name} is at work on {len(live)} {noun}",
             hint=f"run pistage agent drain {name} first, or abandon its tasks with --force",
         )
+    # A "gang" is a group of tasks that must run on one agent, because they share its networks or volumes.
     if command.keeps_gangs and tx.db.execute(_IS_NEEDED, (command.agent_id,)).fetchone():
         raise PistageError(Code.CONFLICT, f"agent {name} has networks or volumes that unfinished tasks need")
     deployments.refuse_to_abandon(tx, name, live)

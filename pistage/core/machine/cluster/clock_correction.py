@@ -16,6 +16,7 @@ _WAITS: Final = (
     "UPDATE task SET ready_at = MAX(:at, ready_at - :by) WHERE state = 'queued' AND ready_at > :at",
     "UPDATE task SET cleanup_until = MAX(:at, cleanup_until - :by) WHERE cleanup_until > :at AND finished_at IS NULL",
     "UPDATE task SET unplaced_at = :at WHERE unplaced_at > :at",
+    # A `wait` for a duration is shifted. A `wait` with `until` names a fixed time, and stays as it is.
     f"""
     UPDATE task SET wait_since = :at, wait_until = wait_until - :by, wait_due_at = wait_due_at - :by
     WHERE wait_due_at IS NOT NULL AND finished_at IS NULL AND wait_since > :at
@@ -38,9 +39,11 @@ _WAITS: Final = (
     WHERE agent_id IN (SELECT id FROM agent) AND state = 'queued' AND assigned_at > :at
     """,
 )
-#: Statements for schedule occurrences that are in the future again after the correction. Their missed and failed
-#: records are deleted, so that they are processed again. A run that started too early remains, and counts for its
-#: occurrence when that is due.
+#: Statements for the schedule occurrences that are in the future again after the correction. A row of `fire` records
+#: the outcome of the occurrences from `nominal` to `until`. A schedule has processed all up to `decided_until`.
+#:
+#: The records of future occurrences are removed, so that the schedule processes them again. A run that started too
+#: early is kept, and counts for its occurrence when that is due.
 _SCHEDULES: Final = (
     "DELETE FROM fire WHERE nominal > :at AND schedule_id IN (SELECT id FROM schedule WHERE decided_until > :at)",
     "UPDATE fire SET until = :at, count = NULL WHERE until > :at",
@@ -51,7 +54,8 @@ _PAUSED: Final = "losses_paused_until"
 
 def turn_back(tx: Transaction, command: TurnBack) -> dict[str, object]:
     """Move the Raft log's clock back from `was` to `at`. Past events retain their recorded times."""
-    parameters = {"at": command.at, "by": command.was - command.at}
+    ahead_ms = command.was - command.at
+    parameters = {"at": command.at, "by": ahead_ms}
     tx.schedules += [
         schedule_id for (schedule_id,) in tx.db.execute("SELECT id FROM schedule WHERE decided_until > :at", parameters)
     ]
@@ -60,8 +64,8 @@ def turn_back(tx: Transaction, command: TurnBack) -> dict[str, object]:
     tx.access += rows.all_access_changes(tx.db)
     paused = int(meta.get(tx.db, _PAUSED) or 0)
     if paused > command.at:
-        meta.put(tx.db, {_PAUSED: str(max(command.at, paused - parameters["by"]))})
+        meta.put(tx.db, {_PAUSED: str(max(command.at, paused - ahead_ms))})
     backup_at = int(meta.get(tx.db, meta.BACKUP_AT) or 0)
     if backup_at > command.at:
-        meta.put(tx.db, {meta.BACKUP_AT: str(backup_at - parameters["by"])})
+        meta.put(tx.db, {meta.BACKUP_AT: str(backup_at - ahead_ms)})
     return {}

@@ -19,15 +19,17 @@ from pistage.errors import Code, PistageError
 
 #: SQL expression: how many more agents can join with an `agent_invitation` row.
 AGENTS_LEFT: Final = "agents_max - (SELECT COUNT(*) FROM agent_credential WHERE invitation = agent_invitation.digest)"
-#: SQL expression: whether a join token is valid at time ?1. Every kind of credential that can create join tokens needs
-#: a validity check here.
+#: SQL expression: whether a join token is valid at the time ?1. It must not be expired or used up, and the session or
+#: API token that created it must still be valid. A new kind of credential that creates join tokens needs a check here.
 IS_OPEN: Final = f"""(
   agent_invitation.ends_at > ?1 AND {AGENTS_LEFT} > 0
   AND (maker IS NULL
     OR EXISTS (SELECT 1 FROM login WHERE login.digest = maker AND login.ends_at > ?1)
     OR EXISTS (SELECT 1 FROM token WHERE token.digest = maker AND token.ends_at > ?1)))
 """
+#: Finds the join token with the digest ?2, if it is valid at the time ?1.
 _FIND: Final = f"SELECT name, labels, projects, once FROM agent_invitation WHERE digest = ?2 AND {IS_OPEN}"
+#: An empty `token`, `maker` or `name` is stored as NULL. The last parameter is a boolean: agents run only one task.
 _INVITE: Final = """
 INSERT OR REPLACE INTO agent_invitation
   (digest, owner, ends_at, agents_max, token, maker, name, labels, projects, once)
@@ -37,7 +39,8 @@ _ADMIT: Final = """
 INSERT INTO agent_credential (digest, agent_id, invitation, at, granted_from, granted_name, labels, once)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
-#: Grants the agents that older masters enrolled the name and labels that they currently have.
+#: Upgrades the credentials that older masters created, which have no `granted_from`. Each gets the name and labels that
+#: its agent currently has. The parameter is the current index in the Raft log.
 _ADOPT_CREDENTIALS: Final = """
 UPDATE agent_credential SET granted_from = ?,
   name = COALESCE(name, (SELECT name FROM agent WHERE id = agent_id)),
@@ -50,7 +53,8 @@ _IS_TRUSTED: Final = "(revoked_at IS NULL OR once IS NOT NULL)"
 _AGENTS_BY: Final = f"SELECT agent_id FROM agent_credential WHERE invitation = ? AND {_IS_TRUSTED} ORDER BY agent_id"
 _CREDENTIALS_OF: Final = "SELECT digest, revoked_at FROM agent_credential WHERE agent_id = ?"
 _STILL_KNOWN: Final = "UPDATE agent_credential SET at = ? WHERE digest = ? AND agent_id IN (SELECT id FROM agent)"
-#: A credential is retained while its join token is valid, because it counts towards that token's agent limit.
+#: Deletes the credential with the given digest, unless its agent is still registered. It is also kept while its join
+#: token has not expired at the given time, because it counts towards that token's agent limit.
 _FORGET: Final = """
 DELETE FROM agent_credential WHERE digest = ? AND agent_id NOT IN (SELECT id FROM agent)
 AND invitation NOT IN (SELECT digest FROM agent_invitation WHERE ends_at > ?)
@@ -93,7 +97,7 @@ def carry_out(tx: Transaction, command: c.AdmissionCommand) -> dict[str, object]
 
 def _invite(tx: Transaction, command: c.InviteAgents) -> dict[str, object]:
     tx.db.execute("DELETE FROM agent_invitation WHERE ends_at <= ?", (tx.at,))
-    tx.db.execute(_REMOVE_SURPLUS, (limits.INVITATIONS_MAX - 1,))
+    tx.db.execute(_REMOVE_SURPLUS, (limits.INVITATIONS_MAX - 1,))  # leave room for the new one
     ends_at = tx.at + command.age_ms
     # The commands of older masters have no `token`. Their rows have NULL labels until `_adopt` upgrades them.
     labels = json.dumps(dict(command.labels), sort_keys=True) if command.token else None
@@ -150,7 +154,9 @@ def _revoke_invitation(tx: Transaction, command: c.RevokeInvitation) -> dict[str
 
 
 def _adopt(tx: Transaction, command: c.AdoptAdmissions) -> dict[str, object]:
-    """Delete the join tokens of a former cluster token, and upgrade the tokens and credentials of older masters.
+    """Delete the join tokens that were created under a former cluster token, and upgrade the rows of older masters.
+
+    `command.token` is the current cluster token.
 
     The upgrade is a command and not a schema migration. Masters run migrations at different Raft log positions, and
     agents that register in between would make their states differ.

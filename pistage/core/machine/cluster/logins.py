@@ -1,4 +1,8 @@
-"""Stores browser sessions, login links and passwords. At the limit, the least recently used session is evicted."""
+"""Stores browser sessions, login links and passwords. At the limit, the least recently used session is evicted.
+
+Sessions are in the table `login`. A login link creates a session once; an invitation is such a link. Both are
+identified by the digest of their secret.
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,11 @@ UPDATE login SET used_at = :at, ends_at = MIN(:at + :idle_ms, made_at + :age_ms)
 """
 #: Matches all but the given number of most recently used sessions. `LIMIT -1` means no limit.
 _IS_SURPLUS: Final = "digest IN (SELECT digest FROM login ORDER BY used_at DESC, digest DESC LIMIT -1 OFFSET ?)"
+#: The same for the sessions of one user. The parameters are the user and the number of sessions to keep.
 _IS_SURPLUS_OF_USER: Final = """
 digest IN (SELECT digest FROM login WHERE owner = ? ORDER BY used_at DESC, digest DESC LIMIT -1 OFFSET ?)
 """
+#: Keeps only the given number of login links, those that expire last.
 _REMOVE_SURPLUS_LINKS: Final = """
 DELETE FROM login_link
 WHERE digest IN (SELECT digest FROM login_link ORDER BY ends_at DESC, digest DESC LIMIT -1 OFFSET ?)
@@ -61,10 +67,12 @@ def _log_in(tx: Transaction, command: c.LogIn | c.UseLoginLink, owner: str) -> d
     if account is not None and account.kind is UserKind.SERVICE:
         raise PistageError(Code.FORBIDDEN, f"{owner} is a service account, and cannot log in", hint="use a token")
     _remove_ended(tx)
+    # Keep one session less than each limit allows, to leave room for the new one.
     if account is not None:
         rows.remove_sessions(tx, _IS_SURPLUS_OF_USER, (owner, limits.USER_LOGINS_MAX - 1))
     rows.remove_sessions(tx, _IS_SURPLUS, (limits.LOGINS_MAX - 1,))
     ends_at = tx.at + min(command.idle_ms, command.age_ms)
+    # An invited session has come from a link, and stays marked until it sets a password.
     is_invited = isinstance(command, c.UseLoginLink) and account is not None
     made = {"digest": command.digest, "owner": owner, "at": tx.at, "ends_at": ends_at, "is_invited": is_invited}
     tx.db.execute(_LOG_IN, made)

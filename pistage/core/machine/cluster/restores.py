@@ -22,16 +22,17 @@ from pistage.core.plans.plan import FailureClass, Task
 from pistage.core.retention import Drop
 from pistage.value import Frozen
 
-#: Selects the highest value of all counters: run numbers, versions of actions and secrets, agent epochs, and the two
-#: lower bounds in `meta`.
+#: Selects the highest value of all counters: run numbers, versions of actions and secrets, and agent epochs. `meta`
+#: adds the highest epoch of a removed agent, and the value from which counters continued after an earlier restore.
 _HIGHEST: Final = f"""
 SELECT COALESCE(MAX(number), 0) FROM (
   SELECT MAX(last_number) AS number FROM pipeline UNION ALL SELECT MAX(version) FROM action
   UNION ALL SELECT MAX(version) FROM secret UNION ALL SELECT MAX(epoch) FROM agent
   UNION ALL SELECT CAST(value AS INTEGER) FROM meta WHERE key IN ('epochs_gone', '{meta.COUNTED_FROM}'))
 """
-#: Selects all unfinished runs if the parameter is true. Otherwise it selects those in which a task with volumes has
-#: succeeded, while another task with volumes in the same gang (a group of co-located tasks) has not finished.
+#: Selects all unfinished runs if the parameter is true. Otherwise it selects only those that rely on existing volumes:
+#: one task with volumes (`done`) has succeeded, and another (`task`) has not finished. Both are in the same gang, which
+#: is a group of tasks that share one agent.
 _UNFINISHED: Final = """
 SELECT id FROM run WHERE finished_at IS NULL AND (? OR EXISTS (
   SELECT 1 FROM task AS done JOIN task ON task.run_id = done.run_id AND task.gang = done.gang
@@ -43,7 +44,7 @@ _RUNNING: Final = f"""
 SELECT task.attempt_id, {matrix.SPEC} FROM task JOIN attempt ON attempt.id = task.attempt_id
 WHERE task.state = 'running' AND attempt.state IN ('queued', 'running') ORDER BY task.attempt_id
 """
-#: Selects the runs that reuse a result of one of the runs in a JSON list.
+#: Selects the runs that have kept a task's result from another run. The parameter is a JSON list of those other runs.
 _REUSING: Final = """
 SELECT DISTINCT run_id FROM kept_task WHERE kept_from IN (SELECT value FROM json_each(?)) AND kept_position IS NOT NULL
 """
@@ -74,7 +75,7 @@ def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) ->
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
     # A later failure or `cache rm` may have invalidated any reusable result.
     db.execute("DELETE FROM task_result WHERE key != ''")
-    # An attempt that continues may have restored a cache that its ref stored after the backup.
+    # Any branch, tag or pull request may have stored a cache after the backup, and a running attempt may be using it.
     db.execute("UPDATE head SET may_have_caches = 1")
     one_task_agents.spend_all(db)
     if skipped:
@@ -91,7 +92,7 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
     restored, because newer pushes may already have run. Schedules skip their occurrences up to `at`, and backfills are
     stopped.
     """
-    db.execute("UPDATE repository SET is_restored = has_heads")
+    db.execute("UPDATE repository SET is_restored = has_heads")  # only those whose refs had already been read
     db.execute(_POST_AGAIN)
     db.execute("UPDATE pull_comment SET is_final = 0")
     db.execute("DELETE FROM login")
@@ -99,7 +100,8 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
     db.execute("UPDATE schedule SET decided_until = MAX(decided_until, ?)", (at,))
     for (schedule_id,) in db.execute("SELECT schedule_id FROM backfill ORDER BY schedule_id").fetchall():
         reason = "the cluster was restored from a backup, which does not know the runs that came after it"
-        backfill_rows.stop(Transaction(db, 0, at), schedule_id, reason)
+        no_log_index = 0  # no Raft log entry causes this change
+        backfill_rows.stop(Transaction(db, no_log_index, at), schedule_id, reason)
 
 
 def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bool) -> None:

@@ -39,10 +39,10 @@ from pistage.core.wording import UNCHANGED_IN_TEXT
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
 #: SQL expression: a new value for `posted` that causes every status to be posted again. With older masters, it is ''.
-#: Otherwise:
-#: - `substr` drops the text before the first newline (`char(10)`), which is the run's own status.
-#: - The other lines describe deployments. They are kept, so that pending deployments can still be ended.
-#: - `replace` puts a question mark into each of them, so that it differs from any real status.
+#: The first line of `posted` is the run's own status, and each further line is the status of a deployment.
+#: - `substr` drops the first line, which is the text before the first newline (`char(10)`).
+#: - The lines of deployments are kept, so that a pending deployment status can still be ended.
+#: - `replace` puts a question mark into each of these lines. A line then equals no real status, and so looks outdated.
 UNPOSTED: Final = f"""IIF({COMMAND_VERSION} < {versions.HELD_DEPLOYMENTS_SINCE}, '',
   replace(substr(posted, instr(posted || char(10), char(10))), ': Pistage', ': ?Pistage'))"""
 #: SQL expression: whether `paths` has skipped `task`. A reason is stored as a marker character followed by JSON, or by
@@ -51,7 +51,8 @@ IS_UNCHANGED: Final = f"""IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.code') IS '{ReasonCode.UNCHANGED}', {UNCHANGED_IN_TEXT})"""
 #: Selects the `CheckedTask` fields of a run's tasks. A matrix task, which has `legs_max`, represents all of its jobs
 #: ("legs"). `CheckedTask` describes the columns, and these need more detail:
-#: - `may_fail` is also true for a call with a failed member, so that the failure counts only once, for the member.
+#: - `may_fail` is also true for a task that calls another pipeline, if a task of that pipeline (a "member") has failed.
+#:   The failure then counts only once, for the member.
 #: - `has_passed_before` needs `is_skip_planned = 1`, which means skipped by the plan, and not at run time.
 #: - `has_run` is true if the task had an attempt, or if it is a matrix and one of its jobs had one.
 #: - `has_bad_leg` is true for a matrix with a job that was cancelled, or that failed and was not allowed to.
@@ -110,9 +111,10 @@ SET base = :base, source_ref = :source_ref, run_id = :run_id, rank = :rank, is_f
 WHERE NOT :is_retry OR base = :base
 """
 _OF_STATUS: Final = "repository_id = :repository_id AND commit_id = :commit AND context = :context"
-#: Selects, as JSON, the pull request as seen by the run that currently holds a `commit_status` row. If that run was
-#: deleted, it selects the current state of the pull request, whose ref is ?6. ?1 to ?5 are the row's repository id,
-#: commit, context, ref and event. `claim_key` builds the parameters.
+#: Finds the run that has claimed a `commit_status` row, and selects the pull request that is stored in the run's plan,
+#: as JSON. If that run was deleted, it selects the pull request's current state. `claim_key` builds the parameters:
+#: - ?1 is the repository's id, ?2 the commit, ?3 the context, ?4 the ref and ?5 the event. They identify the row.
+#: - ?6 is the pull request's own ref.
 CLAIMED_FOR: Final = """
 SELECT IIF(run.id IS NULL, (SELECT head.pull_request FROM head WHERE head.repository_id = ?1 AND head.ref = ?6),
   json_extract(run.plan, '$.git.pull_request'))
@@ -316,11 +318,12 @@ def _is_withheld(tx: Transaction, repository_id: str, git: GitFacts, retry: c.Re
     """
     if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
         return False
+    # A rollback is created as a retry with `rolls_back`. An ordinary retry of a rollback is a rollback too.
     is_rollback = retry is not None and (retry.rolls_back or tx.db.execute(_ROLLBACK, (retry.retry_of,)).fetchone())
     if is_rollback and command_version(tx.db) >= versions.PAUSES_SINCE:
         return True
-    is_ambiguous = git.is_of_tag and tx.db.execute(_HEAD, (repository_id, BRANCHES + git.tag)).fetchone()
-    must_not_decide_merge = git.event is GitEvent.MANUAL or bool(is_rollback or is_ambiguous)
+    is_tag_named_like_branch = git.is_of_tag and tx.db.execute(_HEAD, (repository_id, BRANCHES + git.tag)).fetchone()
+    must_not_decide_merge = git.event is GitEvent.MANUAL or bool(is_rollback or is_tag_named_like_branch)
     return must_not_decide_merge and tx.db.execute(_AT_GITLAB, (repository_id,)).fetchone() is not None
 
 

@@ -1,4 +1,8 @@
-"""The create-only condition of commands that create or replace: it refuses a name that is taken."""
+"""Enforces "create only" for commands such as `PutQueue`, which would otherwise replace a resource of the same name.
+
+A command is create-only if it has a `create_key`. That key identifies the client's request, so that a retry of the
+request is not refused because of the resource that the first try created.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ _FIND: Final = {
     "schedule": "SELECT 1 FROM schedule WHERE project = ? AND name = ?",
     "webhook": "SELECT 1 FROM webhook WHERE project = ? AND name = ?",
 }
-#: The table also holds the idempotency keys of submissions. `sha256` and `runs` are only for those.
+#: The table `request` also holds the idempotency keys of submitted runs. Only those need `sha256` and `runs`.
 _RECORD_REQUEST: Final = "INSERT OR IGNORE INTO request (key, sha256, at, runs) VALUES (?, '', ?, '[]')"
 _FORGET_REQUESTS: Final = """
 DELETE FROM request WHERE key IN (SELECT key FROM request WHERE at < ? ORDER BY at, key LIMIT 10)
@@ -40,13 +44,14 @@ def refuse_if_taken(tx: Transaction, command: c.Command) -> None:
         return
     for noun, *key in created:
         if tx.db.execute(_FIND[noun], key).fetchone():
-            raise already_exists(noun, key[-1])
+            raise already_exists(noun, name=key[-1])
 
 
 def begin_creation(tx: Transaction, create_key: str) -> bool:
-    """Record a create-only request, and return whether the caller must refuse to replace.
+    """Record a create-only request. Return True if the caller must now refuse to replace an existing resource.
 
-    The result is False without a key, and for the retry of a request that succeeded, whose answer may have been lost.
+    Return False if there is no key. Also return False if the key is already recorded. The client is then retrying a
+    request that has succeeded, because the response was lost.
     """
     if not create_key:
         return False

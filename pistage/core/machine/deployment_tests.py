@@ -1,8 +1,8 @@
 """Ties the tests of a deployment to that deployment, so that they cannot pass against a later one.
 
-A test that has begun keeps its deployment's lock, also during its `wait`. A test that has not begun, because it waits
-for a person or for another task, does not block the environment. It is superseded when the next deployment takes the
-lock.
+Each environment has a lock, which one deployment holds at a time. A test that has begun keeps that lock for its
+deployment, even while the test is idle because of its key `wait`. A test that has not begun, because it waits for a
+person or for another task, does not keep the lock. Such a test is superseded when the next deployment takes the lock.
 
 `tests_of` decides which of the tasks after a deployment are its tests. The column `deployment.tests` stores their
 positions between commas, as in ",3,4,". It is NULL if there are none, or once the deployment has been replaced.
@@ -33,11 +33,13 @@ task.run_id = deployment.run_id AND instr(deployment.tests, ',' || COALESCE(task
 _IS_IN_WAIT: Final = f"""
 task.state = 'pending' AND task.wait_until IS NOT NULL AND {COMMAND_VERSION} >= {versions.TEST_WAITS_SINCE}
 """
-#: SQL expression: whether the tests of `deployment` hold the lock. The queued tests of a run that has not started do
-#: not, because that run may be waiting for the run that wants the lock. A test in a `wait` always holds it,
-#: because a `wait` has a deadline. In a running run, so does a test that is queued or running, or that is `due`: it
-#: waits only for the leader to resolve its expressions or its reuse key. A test within a call counts while any call of
-#: the run is due.
+#: SQL expression: whether a test of `deployment` holds the lock. In an unfinished run, a test does so in these cases:
+#: 1. The test is in a `wait`. This cannot block the environment forever, because a `wait` has a deadline.
+#: 2. The run is running, and the test is queued or running.
+#: 3. The run is running, and the test is "due": it waits only for the leader to evaluate its expressions (`late_state`)
+#:    or its reuse key (`reuse_state`).
+#: 4. The run is running, the test is a pending task of a called pipeline, and any calling task of the run is due.
+#: Cases 2 to 4 exclude a run that has not started, because it may itself be waiting for the run that wants the lock.
 IS_BEING_TESTED: Final = f"""
 (deployment.tests IS NOT NULL AND EXISTS (
   SELECT 1 FROM run AS tester JOIN task ON task.run_id = tester.id
@@ -106,11 +108,13 @@ def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mappin
     name_at: dict[int | None, str] = {one.position: one.name for one in tasks}
     callers = {one.name: name_at.get(one.call_of) for one in tasks}
     tests = tests_of(key.name, needs, deployments, callers)
-    # A "report" is a test with `when: always` or `when: failure`, or one within a call that has either.
+    # A "report" is a test that also runs after a failure. It has `when: always` or `when: failure`, or it belongs to a
+    # pipeline that is called by a task with such a condition.
     runs_after_failure = {one.name for one in tasks if one.when != When.SUCCESS}
     reports = (runs_after_failure | tasks_within(runs_after_failure, callers)) & tests
     if reports:
-        # A final report or cleanup often needs all deployments of a run. It belongs to the last one.
+        # A final report or cleanup often needs all deployments of a run. It counts as a test of only the last
+        # deployment, so drop the reports that also depend on a later deployment than this one.
         later_deployments = dependents_of([key.name], needs) & deployments
         tests -= reports & dependents_of(later_deployments, needs)
     positions = "".join(f",{one.position}" for one in tasks if one.name in tests)
@@ -120,7 +124,10 @@ def _record(tx: Transaction, key: TaskKey, tasks: Sequence[_Task], needs: Mappin
 
 
 def extend(tx: Transaction, call: TaskKey, positions: range) -> None:
-    """Count the new members of a call as tests of the deployments that the call tests."""
+    """Record that the task `call`, which calls another pipeline, has added that pipeline's tasks at `positions`.
+
+    If `call` is a test of a deployment, the new tasks become tests of that deployment too.
+    """
     sql = "UPDATE deployment SET tests = tests || ? WHERE run_id = ? AND instr(tests, ',' || ? || ',')"
     tx.db.execute(sql, ("".join(f"{position}," for position in positions), *call.id))
 
@@ -135,7 +142,8 @@ def take_unfinished(tx: Transaction, place: EnvironmentKey) -> dict[str, list[Ta
     """Forget the tests of the earlier deployments to an environment, and return the unfinished ones by run id."""
     found: dict[str, list[TaskKey]] = {}
     for row in tx.db.execute(_UNFINISHED.format(HERE), place).fetchall():
-        found.setdefault(row[0], []).append(TaskKey(*row))
+        key = TaskKey(*row)
+        found.setdefault(key.run_id, []).append(key)
     tx.db.execute(f"UPDATE deployment SET tests = NULL WHERE {HERE} AND tests IS NOT NULL", place)
     return found
 

@@ -29,8 +29,11 @@ EXISTS (SELECT 1 FROM deployment WHERE deployment.position = COALESCE(task.leg_o
         AND deployment.run_id = COALESCE(task.kept_from, task.run_id) AND deployment.begun < {LAST_STARTED})
 """
 #: SQL expression: the kinds of pauses that hold `deployment` back, separated by spaces, such as "freeze lost ". A pause
-#: applies if the environment has it and the deployment's `allowed` does not list it. `NOT is_known` means that nothing
-#: has been deployed since a restore. A rollback passes a freeze, and the pause of an earlier rollback.
+#: applies if the environment has it, unless the deployment's column `allowed` lists it. The kinds are:
+#: - restore: nothing has been deployed since the cluster was restored from a backup (`NOT is_known`).
+#: - freeze: a user has frozen the environment. This does not hold back a rollback.
+#: - rollback: the environment was rolled back. This does not hold back another rollback.
+#: - lost: a deployment to the environment was lost.
 PAUSES: Final = f"""
 COALESCE((SELECT IIF(NOT is_known AND NOT instr(allowed, 'restore'), 'restore ', '')
   || IIF(freeze_reason != '' AND NOT is_rollback AND NOT instr(allowed, 'freeze'), 'freeze ', '')
@@ -43,9 +46,13 @@ EXISTS (SELECT 1 FROM deployment AS back WHERE back.project = earlier.project AN
         AND back.scope = earlier.scope AND back.id > earlier.id AND back.is_rollback
         AND back.created_at > earlier.finished_at)
 """
-#: SQL expression: whether a person has started `run`, or retried this very `deployment` of it. A deployment that
-#: ended before it was ready has the state `skipped`, so the retry of a failed test does not count. Nor does a
-#: deployment that was cancelled before the latest rollback, since it has never waited in that pause.
+#: SQL expression: whether a person has deliberately asked for `deployment`. The owner of `run` must not be a service
+#: account, and the run must have been started through the API, started manually, or be a retry of this deployment.
+#:
+#: A retry counts only if the deployment in the original run (`earlier`) had begun, was superseded, or was cancelled.
+#: - If a test failed before the deployment, `earlier` is `skipped`. The person is then retrying only the test.
+#: - A cancelled `earlier` does not count if a rollback was created afterwards, because `earlier` never waited in the
+#:   pause of that rollback. With older masters, a cancelled `earlier` does not count at all.
 IS_BY_PERSON: Final = f"""
 ((json_extract(run.started_by, '$.kind') = 'api' OR run.git_event IS 'manual' OR EXISTS (
     SELECT 1 FROM deployment AS earlier WHERE earlier.run_id = run.retry_of AND earlier.position = deployment.position

@@ -15,9 +15,11 @@ from pistage.core.plans.plan import Plan
 from pistage.core.repositories.environments import DeploymentState
 from pistage.errors import Code, PistageError
 
-#: Inserts a deployment with the next id, which is also its `age` and its `release` if those parameters are NULL. It is
-#: attributed to the run's owner, or to the pull request if closing that started the run, rather than a retry or an API
-#: request. The literals `0, 0, ''` are `is_stale`, `is_kept` and `problem`, and the last `''` is `reason`.
+#: Inserts a deployment with the next free id.
+#: - If `:age` or `:release` is NULL, that column gets the new id.
+#: - `started_by` is normally the run's owner. If the closing of a pull request has started the run, it is text such as
+#:   "pull request 7". That does not apply to a retry, or to a run that was started through the API.
+#: - The literals `0, 0, ''` are `is_stale`, `is_kept` and `problem`, and the last `''` is `reason`.
 _ADD: Final = """
 INSERT INTO deployment (id, run_id, position, project, environment, state, age, release, is_rollback, is_protected,
                         is_stale, is_kept, problem, pipeline, number, task, repository_id, repository, ref, commit_id,
@@ -62,22 +64,27 @@ _IS_SKIPPED: Final = "SELECT 1 FROM task WHERE run_id = ? AND position = ? AND i
 def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     """Create a deployment record for each task of a new run that deploys to an environment.
 
-    Each environment orders its deployments by age, and the new records become the newest. A task that the plan skips
-    gets no record, unless `paths` skips it because an earlier run has deployed it.
+    Each environment orders its deployments by age, and the new records become the newest.
+
+    A task that the plan skips normally gets no record. The exception is a task that its key `paths` skips, because an
+    earlier run has already deployed the same files. That task gets a record in the state `kept`.
     """
-    if plan.remote is not None:  # its plan skips every deployment
+    if plan.remote is not None:  # the run of an uploaded working tree skips every deployment
         return
     kept = {one.task for one in plan.fingerprints if one.relies_on}
     if kept and not environment_scopes.is_scoped(tx.db):  # older masters create no record for any skipped task
         kept = set()
     for position, task in enumerate(plan.tasks):
-        if task.deploys is not None and (task.skip_reason is None or task.name in kept):
-            about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
-            state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
-            tx.db.execute(_ADD, _FIRST | about | {"state": state, "is_retirement": task.is_retirement})
-            environment_scopes.assign(tx, (run_id, position))
-            note_created(tx, (run_id, position))
-            note_pusher(tx, run_id, plan.git.sender if plan.git else "")
+        if task.deploys is None:
+            continue
+        if task.skip_reason is not None and task.name not in kept:
+            continue
+        about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
+        state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
+        tx.db.execute(_ADD, _FIRST | about | {"state": state, "is_retirement": task.is_retirement})
+        environment_scopes.assign(tx, (run_id, position))
+        note_created(tx, (run_id, position))
+        note_pusher(tx, run_id, plan.git.sender if plan.git else "")
 
 
 def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
@@ -152,5 +159,6 @@ def _refuse_unless_rollback(tx: Transaction, command: c.RetryRun, target: dict[s
         raise PistageError(Code.CONFLICT, f"that run has not deployed to {command.rolls_back!r}")
     other = tx.db.execute(_OPEN_ROLLBACK, (command.retry_of, command.rolls_back, target["scope"])).fetchone()
     if other is not None:
-        message = f"{other[0]} is already rolling back {command.rolls_back!r}"
+        (other_title,) = other
+        message = f"{other_title} is already rolling back {command.rolls_back!r}"
         raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")

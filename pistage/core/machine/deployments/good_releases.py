@@ -23,7 +23,8 @@ _WITH_TESTS: Final = f"""
 SELECT position, task, tests, state = 'kept', {IS_BEING_TESTED}, project, environment, scope FROM deployment
 WHERE run_id = ? AND tests IS NOT NULL AND +state IN ('succeeded', 'kept') ORDER BY position
 """
-#: Selects `_TaskRow`s. A failure that `may_fail` allows counts as a success.
+#: Selects `_TaskRow`s. `instr` searches the task's JSON for an approval. A failure that `may_fail` allows counts as a
+#: success.
 _TASKS: Final = """
 SELECT name, position, needs, instr(spec, '"approval":{'),
   IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state)
@@ -47,11 +48,12 @@ def update(tx: Transaction, run_id: str) -> None:
     rows = tx.db.execute(_WITH_TESTS, (run_id,)).fetchall()
     if not rows or not has_pauses(tx.db):  # older masters, which have no pauses, do not track this either
         return
-    for position, task, tests, is_kept, is_being_tested, *place in rows:
-        is_untested = is_being_tested or not _have_passed(tx, TaskKey(run_id, position, task), tests, is_retest=is_kept)
+    for position, task, tests, is_retest, is_being_tested, *environment_key in rows:
+        key = TaskKey(run_id, position, task)
+        is_untested = is_being_tested or not _have_passed(tx, key, tests, is_retest=is_retest)
         tx.db.execute(_SET, (is_untested, run_id, position))
-        if is_kept and not is_untested:  # a run that carries a deployment over has tested the current one
-            tx.db.execute(_RETESTED, place)
+        if is_retest and not is_untested:  # the tests have passed against the environment's current deployment
+            tx.db.execute(_RETESTED, environment_key)
 
 
 def adopt(tx: Transaction) -> None:
@@ -59,10 +61,10 @@ def adopt(tx: Transaction) -> None:
 
     To bound the cost, only retained deployments have their tasks read. The others are untested if their run failed.
     """
-    for run_id, position, task, tests, is_kept, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
+    for run_id, position, task, tests, is_retained, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
         key = TaskKey(run_id, position, task)
         is_untested = has_failed
-        if is_kept:
+        if is_retained:
             details.unpack(tx.db, run_id)
             is_untested = not _have_passed(tx, key, deployment_tests.record(tx, key) or "")
             # `record` has overwritten the column `tests`, so restore it.
@@ -81,10 +83,13 @@ class _TaskRow(NamedTuple):
 
 
 def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool = False) -> bool:
-    """Return whether the tests and what they need have passed.
+    """Return whether the tests of the deployment `key` have passed, together with the tasks that they need.
 
-    `tests` holds their positions, as in ",3,4,". A test that needs an approval, or depends on such a test, may be left
-    unrun, but must not fail. In a retest it must pass too, because a retest can overrule its earlier failure.
+    `tests` holds the tests' positions, as in ",3,4,". No test may have failed. But a test that needs a manual approval
+    (a "gate") does not have to have run, and neither do the tests that depend on it.
+
+    In a retest, every test must have passed. Otherwise a retest could clear a gate's earlier failure without running
+    that gate.
     """
     tasks = [_TaskRow(*row) for row in tx.db.execute(_TASKS, (key.run_id,)).fetchall()]
     positions = set(tests.split(","))
@@ -94,6 +99,7 @@ def _have_passed(tx: Transaction, key: TaskKey, tests: str, *, is_retest: bool =
     with_approval = {task.name for task in tasks if task.has_approval}
     gates = set() if is_retest else names & with_approval
     required_tests = names - gates - dependents_of(gates, needs)
+    # The deployment itself, and the tasks before it, are not part of the verdict.
     must_pass = all_needs_of(required_tests, needs) - all_needs_of([key.name], needs)
     has_failed = any(states[name] in {State.FAILED, State.LOST} for name in names)
     return not has_failed and all(states[name] in {State.SUCCEEDED, State.SKIPPED} for name in must_pass)

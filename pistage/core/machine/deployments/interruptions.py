@@ -13,7 +13,8 @@ from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
-#: Selects the deployments of the run ?1 that are being tested, or are running and have had an attempt.
+#: Selects the deployments of the run ?1 that are being tested, or are running and have had an attempt. For a matrix, an
+#: attempt of any of its jobs counts. A job's `leg_of` is the position of its matrix.
 _DEPLOYING: Final = f"""
 SELECT position, tests FROM deployment WHERE run_id = ?1
 AND ({deployment_tests.IS_BEING_TESTED} OR state = 'running'
@@ -41,7 +42,8 @@ WHERE attempt.id IN (SELECT value FROM json_each(?)) ORDER BY deployment.id LIMI
 def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
     """Return the positions of the tasks that only a person may cancel.
 
-    These are the tasks of a rollback, and the running deployments with their tests, unless a test lacks its approval.
+    In a rollback, these are all unfinished tasks. In any other run, they are the running deployments and their tests.
+    A test that still lacks its approval is not protected.
     """
     if not environment_scopes.is_scoped(tx.db):
         return set()
@@ -54,11 +56,10 @@ def uninterruptible_tasks(tx: Transaction, run_id: str) -> set[int]:
         return {position for position, _, _ in tasks}
     tests: set[int] = set()
     for _, text in holders:
-        positions = (text or "").split(",")  # `text` is NULL, or looks like ",3,4,"
-        tests.update(int(one) for one in positions if one)
+        tests.update(_positions_in(text))
     tests -= {position for position, _, needs_approval in tasks if needs_approval}
     spared = tests | {position for position, _ in holders}
-    return {position for position, planned, _ in tasks if planned in spared}
+    return {position for position, position_in_plan, _ in tasks if position_in_plan in spared}
 
 
 def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> None:
@@ -70,4 +71,10 @@ def refuse_to_abandon(tx: Transaction, agent: str, attempt_ids: list[str]) -> No
     row = tx.db.execute(_ON_AGENT, (json.dumps(attempt_ids),)).fetchone()
     if row is not None:
         hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"
-        raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {row[0]!r}", hint=hint)
+        (environment,) = row
+        raise PistageError(Code.CONFLICT, f"agent {agent} may still be deploying to {environment!r}", hint=hint)
+
+
+def _positions_in(tests: str | None) -> list[int]:
+    """Parse the column `deployment.tests`, which is NULL or looks like ",3,4,"."""
+    return [int(one) for one in (tests or "").split(",") if one]

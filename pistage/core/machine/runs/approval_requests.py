@@ -58,7 +58,8 @@ from pistage.value import replace
 #: Selects whether any user is a human, as opposed to a service account.
 HAS_PEOPLE: Final = f"SELECT EXISTS (SELECT 1 FROM user WHERE kind <> '{UserKind.SERVICE}')"
 _PUSH_LOGINS: Final = f"SELECT name FROM secret WHERE project = ? AND name GLOB '{PUSH_LOGIN}*' ORDER BY name"
-#: Selects the rows for `demands_in`, given a project, a JSON list of secret names, and a task's run id and position.
+#: Selects the rows for `demands_in`: the name and the rule of each secret. ?1 is the project, ?2 is a JSON list of
+#: secret names, and ?3 and ?4 are the run id and the position of the task that uses them.
 RULES: Final = f"SELECT asked.value, rule FROM {values_for_task('?1', '?2', '?3', '?4')} ORDER BY 1"
 _STATE: Final = "SELECT state FROM approval WHERE run_id = ? AND position = ?"
 # The task's definition, but only if its JSON has an approval or an environment. Other tasks need not be decoded.
@@ -108,8 +109,9 @@ _COVER: Final = """
 UPDATE approval SET environment_approvers = COALESCE(environment_approvers, '[]') WHERE run_id = ? AND position = ?
 """
 _REVIEW: Final = "UPDATE approval SET terms = ?, unknown_starter = ? WHERE run_id = ? AND position = ?"
-# The waiting and granted approvals of the unfinished runs in project ?1 that belong to the repository ?2, or name it in
-# their causes. A unary `+` keeps SQLite from using an index on that column.
+# The waiting and granted approvals of a repository's unfinished runs. ?1 is the project, and ?2 is the repository's id.
+# A run also counts if that id occurs in its `causes`, the JSON record of the pushes that led to the run. A unary `+`
+# keeps SQLite from using an index on that column.
 _IN_FORCE: Final = """
 SELECT run.id, position, task, causes FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.project = ?1 AND run.state IN ('pending', 'queued', 'running') AND approval.state IN ('waiting', 'approved')
@@ -149,6 +151,8 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
     The task needs approval if it has `approve`, or deploys to an environment with approvers. The first call requests
     the approval. A later call replaces or drops a request that does not meet the environment's current rule.
 
+    All runs of a fork's commit share one approval, so a run takes over the approval that another of them has received.
+
     The message for approvers may be a template that is evaluated during the run. The evaluated text is then read from
     `first`, which is `key` itself or, for a matrix, the job that would be queued first.
     """
@@ -161,7 +165,8 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
             change = _outdated_by(tx, key, approvers, request)
         if not change:  # the existing request still stands
             return bool(request.state != ApprovalState.APPROVED)
-        change = "; ".join(filter(None, (change, secret_versions.change_of(tx.db, key))))
+        change_of_secrets = secret_versions.change_of(tx.db, key)
+        change = "; ".join(filter(None, (change, change_of_secrets)))
         tx.db.execute(_FORGET, key.id).fetchall()
     task = _planned(tx.db, key.id)
     if task is None or (task.approval is None and not approvers):
@@ -181,8 +186,10 @@ def _environment_approvers(db: sqlite3.Connection, task_id: tuple[str, int]) -> 
     Return None if the task has no pending deployment, or if not all masters support the rules of environments.
     """
     row = db.execute(_APPROVERS, task_id).fetchone()
-    is_known = row is not None and command_version(db) >= versions.ENVIRONMENT_RULES_SINCE
-    return tuple(json.loads(row[0])) if is_known else None
+    if row is None or command_version(db) < versions.ENVIRONMENT_RULES_SINCE:
+        return None
+    (approvers_json,) = row
+    return tuple(json.loads(approvers_json))
 
 
 def _outdated_by(tx: Transaction, key: TaskKey, approvers: tuple[str, ...], request: _Request) -> str:
@@ -202,7 +209,8 @@ def _outdated_by(tx: Transaction, key: TaskKey, approvers: tuple[str, ...], requ
     current = review(tx, key)
     if approver is None or not satisfies_approved_by(approver, current.terms, approvers):
         return change or "the approver turned out to have started the run"
-    # Of two approvers, the first was checked only against the earlier rule, so a changed rule needs a new request.
+    # If the task takes two approvers, only the second was checked just now. The first was checked against the earlier
+    # rule, so any change of the rule needs a new request.
     return change if current.takes_two else ""
 
 
@@ -307,9 +315,8 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     project, state, terms_json, first_approver = tx.db.execute(_ASKED, key.id).fetchone()
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, terms_json)
     note_causes(tx, key.run_id, causes_of(tx.db, key.run_id))
-    starters = starters_of_rollback(tx.db, key.id) or starters_of(
-        tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork
-    )
+    rollback_starters = starters_of_rollback(tx.db, key.id)
+    starters = rollback_starters or starters_of(tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork)
     terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
     demands = demands_of(tx.db, key, project, terms)
     are_there_people = has_people(tx.db)
@@ -320,10 +327,7 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     takes_two = bool(starters.unknown) and (is_strict(tx.db, project) or _needs_proof(tx.db, starters, terms, demands))
     about_starters = starters.unknown
     if takes_two:
-        about_first = f", and {first_approver} is the first" if first_approver else ""
-        about_starters += f", so it takes two approvers{about_first}"
-        if not is_strict(tx.db, project):
-            about_starters += " (an admin can waive the second: --waive-second-approval of `pistage repo add`)"
+        about_starters += _about_two_approvers(first_approver, is_waivable=not is_strict(tx.db, project))
     reason = waiting_text(terms, demands, has_people=are_there_people)
     mark = load_mark(tx.db, key.run_id)
     about_linking = _how_to_link(tx.db, starters) if takes_two else ""
@@ -338,13 +342,23 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     return ApprovalReview(terms, starters, takes_two, reason, demands)
 
 
+def _about_two_approvers(first_approver: str | None, *, is_waivable: bool) -> str:
+    """Return the end of a sentence about unknown starters, which says that the task takes two approvers."""
+    about_first = f", and {first_approver} is the first" if first_approver else ""
+    about_starters = f", so it takes two approvers{about_first}"
+    if is_waivable:
+        about_starters += " (an admin can waive the second: --waive-second-approval of `pistage repo add`)"
+    return about_starters
+
+
 def _needs_proof(
     db: sqlite3.Connection, starters: Starters, terms: ApprovalTerms, demands: dict[str, tuple[str, ...]]
 ) -> bool:
     """Return whether an unknown starter calls for a second approver in a project that is not strict.
 
-    It does not if the repository waives the second approval, or if every rule names just one user. One such rule is not
-    enough, because a pusher could add it by choosing the task's `by` or its secrets.
+    There are two exceptions: the repository waives the second approval, or every rule allows just one named user. The
+    second exception must hold for all rules. Otherwise a pusher could trigger it by adding a rule with one user,
+    through the task's `by` or its secrets.
     """
     if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.causes.forge_url:
         return False
@@ -374,13 +388,15 @@ def _how_to_link(db: sqlite3.Connection, starters: Starters) -> str:
     if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.strangers:
         return ""
     one = starters.strangers[0]
-    options = ["--forge", starters.causes.forge_url, *(("--id", one.id) if one.id else ("--login", one.login))]
+    account_option = ("--id", one.id) if one.id else ("--login", one.login)
+    options = ["--forge", starters.causes.forge_url, *account_option]
     return f"to link {one.login} to its user, run `pistage user link NAME {shlex.join(options)}`"
 
 
 def shortage_of(tx: Transaction, project: str, asked: ApprovalReview) -> str:
     """Explain that too few users can give an approval at present, and what to do. Return "" if there are enough."""
-    named = json.dumps([one for by in (asked.terms.by, *asked.demands.values()) for one in by])
+    rules = (asked.terms.by, *asked.demands.values())
+    named = json.dumps([approver for rule in rules for approver in rule])
     users = approver_pools.approvers_in(tx.db.execute(approver_pools.USERS, (project, named, tx.at)).fetchall())
     is_old = command_version(tx.db) < versions.SELF_LINKS_SINCE  # then the wording must match that of older masters
     pool = ApproverPool(project=project, users=users, has_people=has_people(tx.db), has_released_wording=is_old)
@@ -394,8 +410,15 @@ def review_all(tx: Transaction, project: str, repository_id: str, refs: Collecti
     the Git provider has reported further pushes, or is None for all.
     """
     for run_id, position, task, causes in tx.db.execute(_IN_FORCE, (project, repository_id)).fetchall():
-        if refs is None or causes is None or any(span["ref"] in refs for span in json.loads(causes)["spans"]):
+        if _may_depend_on(refs, causes):
             review(tx, TaskKey(run_id, position, task))
+
+
+def _may_depend_on(refs: Collection[str] | None, causes_json: str | None) -> bool:
+    """Return whether pushes to `refs` (None for all refs) may have caused a run whose stored causes are given."""
+    if refs is None or causes_json is None:
+        return True
+    return any(span["ref"] in refs for span in json.loads(causes_json)["spans"])
 
 
 def _late_message(db: sqlite3.Connection, task: Task, first: TaskKey) -> str:
@@ -476,7 +499,10 @@ def demands_in(rows: Iterable[Iterable[str]]) -> dict[str, tuple[str, ...]]:
 
 
 def _push_logins(db: sqlite3.Connection, project: str) -> list[str]:
-    """Return the names of the project's logins for pushing images. Older masters return the stored keys as they are."""
+    """Return the names of the project's logins for pushing images.
+
+    A login is stored under the key NAME or NAME#NUMBER. While an older master remains, the whole key is the name.
+    """
     keys = [key for (key,) in db.execute(_PUSH_LOGINS, (project,))]
     if command_version(db) < versions.REPOSITORY_VALUES_SINCE:  # every master must store the same rows
         return keys

@@ -43,6 +43,7 @@ UPDATE approval SET state = ?, decided_at = ?, decided_by = ?, approver = ?, com
 WHERE run_id = ? AND position = ? AND state = 'waiting'
 """
 _FIRST: Final = "UPDATE approval SET first_approver = ?, inputs = ? WHERE run_id = ? AND position = ?"
+# Expires a waiting approval if its time is over. ?1 is the current time, ?2 the run's id, and ?3 the task's position.
 _EXPIRE: Final = """
 UPDATE approval SET state = 'expired', decided_at = ?1
 WHERE run_id = ?2 AND position = ?3 AND state = 'waiting' AND until <= ?1 RETURNING task
@@ -63,6 +64,9 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
 
     If one of the task's secrets has changed since approval was requested, the task is not approved. Approval is
     requested again, and the field `change` of the result describes what changed.
+
+    In the result, `is_new` is false if the command recorded no new decision, and `audited` has details for the audit
+    log.
     """
     row = tx.db.execute(_ASKED, (command.run_id, command.task)).fetchone()
     if row is None:
@@ -86,9 +90,9 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
         approval_requests.ask_again(tx, task, change)
         return {"is_new": False, "change": change, "audited": {"asked_again": change}}
     audited = {"unknown_starter": review.starters.unknown} if review and review.starters.unknown else {}
-    if command.is_approved and review is not None and _lacks_another(tx, command, asked, review):
+    if command.is_approved and review is not None and _needs_second_approver(tx, command, asked, review):
         tx.db.execute(_FIRST, (command.owner, inputs, *task.id))
-        approval_requests.review(tx, task)
+        approval_requests.review(tx, task)  # updates the task's wait reason, which now names the first approver
         return {"is_new": asked.first_approver != command.owner, "audited": audited | {"approver": "first of two"}}
     for key in _decided_together(tx, task, asked):
         tx.db.execute(_DECIDE, (verdict, tx.at, command.owner, who, command.comment, inputs, *key.id))
@@ -100,22 +104,25 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     return {"is_new": True} | ({"audited": audited} if audited else {})
 
 
-def _lacks_another(
+def _needs_second_approver(
     tx: Transaction, command: c.DecideApproval, asked: _Asked, review: approval_requests.ApprovalReview
 ) -> bool:
     """Return whether a task must wait for a second approver after the approval in `command`.
 
     A "starter" is someone who caused the run. If a starter is unknown, the approver might be that person. Two people
-    must then approve, so that at least one is independent. That could be either, so both must approve the same inputs.
+    must then approve, so that at least one is independent. Since nobody knows which of the two is the independent one,
+    both must approve the same inputs.
     """
     if tx.at < review.starters.awaited_until:
         raise PistageError(Code.CONFLICT, "the forge has not told yet who pushed", hint="try again in a few seconds")
     if not review.takes_two:
         return False
+    # Outside strict projects, one approver is enough if their linked accounts prove that they are not a starter.
     if not is_strict(tx.db, asked.project) and review.starters.are_other_than(tx.db, command.owner):
         return False
-    # This is the first approval that counts if there was none before, or only one by this user or by a known starter.
-    if asked.first_approver in {None, command.owner, *review.terms.starters}:
+    # An earlier approval counts only if it came from another user, who is not a known starter.
+    has_valid_first_approval = asked.first_approver not in {None, command.owner, *review.terms.starters}
+    if not has_valid_first_approval:
         return True
     if asked.inputs != codec.canonical_json(dict(command.inputs)):
         message = f"{asked.first_approver} has approved the task {command.task!r} with other inputs"
@@ -185,7 +192,8 @@ def expire(tx: Transaction, command: c.ExpireApprovals) -> dict[str, object]:
 
 def _release(tx: Transaction, key: TaskKey) -> None:
     tx.db.execute("UPDATE task SET reason = '' WHERE run_id = ? AND position = ?", key.id)
-    if not deployments.note_approval(tx, key) and not matrix.is_matrix(tx, key):
+    is_deployment = deployments.note_approval(tx, key)  # the leader then decides whether the deployment may proceed
+    if not is_deployment and not matrix.is_matrix(tx, key):
         states.release_task(tx, key)
     states.settle(tx, key.run_id)  # also queues the jobs of a matrix
 

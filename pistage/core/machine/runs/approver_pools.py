@@ -11,9 +11,18 @@ from pistage.core.approvals import Approver
 from pistage.core.machine.access.rows import GROUPS_UNTIL
 from pistage.core.machine.strictness import strict_sql
 
-#: Selects the rows for `approvers_in`: the users with a role in the project ?1, or named in the JSON list ?2. Groups
-#: that have expired at the time ?3 are omitted if the project is strict. The columns are the name, the kind, whether
-#: the user is a cluster administrator, the roles separated by commas, and JSON lists of the groups and former names.
+#: Selects the rows for `approvers_in`: cluster administrators, the members of a project, and further users by name.
+#: The parameters are:
+#:   ?1  the project
+#:   ?2  the names of the further users, as a JSON list
+#:   ?3  the current time
+#: The columns are:
+#:   1. the user's name
+#:   2. the kind of account
+#:   3. whether the user is a cluster administrator, directly or through a group
+#:   4. the user's roles in the project, separated by commas, or NULL
+#:   5. the user's single sign-on groups as a JSON list, which is empty if the project is strict and they have expired
+#:   6. the user's former names, as a JSON list
 USERS: Final = f"""
 SELECT name, kind, is_operator OR is_operator_by_group,
   (SELECT group_concat(role) FROM member WHERE member.user = user.name AND project = ?1),
@@ -41,4 +50,5 @@ def approvers_in(rows: Iterable[Sequence[Any]]) -> list[Approver]:
 
 def _highest_role(roles: str) -> Role | None:
     """Return the highest role in a comma-separated list."""
-    return next((role for role in reversed(Role) if role in roles), None)
+    highest_first = reversed(Role)
+    return next((role for role in highest_first if role in roles), None)

@@ -1,4 +1,8 @@
-"""Stores the metadata of run artifacts and pipeline caches. Their contents are in files on the masters."""
+"""Stores the metadata of run artifacts and pipeline caches. Their contents are in files on the masters.
+
+A "bundle" is the name under which the masters store those contents. Each bundle that gains or loses a reference here is
+appended to `tx.bundles`. The table `head` has a row for each branch, tag and pull request of a repository.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +27,14 @@ from pistage.value import astuple
 IS_CHECKOUT: Final = f"artifact.name GLOB '{STORED_CHECKOUT}*'"
 #: SQL condition: `artifact` is a built image. It is hidden too, because it may hold secrets and private base images.
 IS_IMAGE: Final = f"artifact.name GLOB '{IMAGE_ARTIFACT}*'"
-# Copies the stored checkouts of the run ?2 to the run ?1, if that is a rollback.
+# Copies the stored checkouts of an earlier run (?2) to a new run (?1), provided that the new run is a rollback.
 _COPY_CHECKOUTS: Final = f"""
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, task_name)
 SELECT ?1, position, name, attempt_id, bundle, files, size, at, kept_until, {ARTIFACT_TASK} FROM artifact
 WHERE run_id = ?2 AND {IS_CHECKOUT} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND is_rollback)
 """
-# `keep_ms` is stored only for a task with `reuse`, because each reuse restarts that period.
+# The parameters are the name, bundle, files, size, at, kept_until, keep_ms and attempt id. `keep_ms` is stored only
+# for a task with `reuse`, because each reuse restarts that period.
 _PUT_ARTIFACT: Final = """
 INSERT INTO artifact (run_id, position, name, attempt_id, bundle, files, size, at, kept_until, keep_ms)
 SELECT run_id, position, ?, id, ?, ?, ?, ?, ?, IIF(reuse_state IS NULL, NULL, ?)
@@ -42,7 +47,8 @@ _REPLACED_ARTIFACT: Final = """
 SELECT size, bundle FROM artifact
 WHERE (run_id, position) = (SELECT run_id, position FROM attempt WHERE id = ?) AND name = ?
 """
-# ?4 is the time by which the artifact must have expired, or 0 to remove it regardless.
+# The parameters are the run's id, the task's position and the artifact's name, and then ?4: the time by which the
+# artifact must have expired, or 0 to remove it regardless.
 _REMOVE_ARTIFACT: Final = f"""
 DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4)
 RETURNING size, bundle, {ARTIFACT_TASK}
@@ -61,7 +67,8 @@ _IS_MANUAL: Final = "SELECT 1 FROM run WHERE id = ? AND git_event = 'manual'"
 _MARK_HEAD: Final = "UPDATE head SET may_have_caches = 1 WHERE repository_id = ? AND ref = ?"
 # Makes agents discard their own copies of the build layers of a ref.
 _DISCARD_DATA_ROOTS: Final = "UPDATE head SET layers_removed_at = ? WHERE repository_id = ? AND ref = ?"
-# Whether the ref ?2 of the repository ?1 exists. A remote run's caches have the ref '', and need only the repository.
+# Selects a row if the owner of a cache still exists. ?1 is the repository's id, and ?2 is the ref. The caches of
+# `pistage run --remote` have the ref ''. For those, the second SELECT requires only that the repository exists.
 _STILL_EXISTS: Final = """
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 UNION ALL SELECT 1 FROM repository WHERE id = ?1 AND ?2 = ''
 """
@@ -73,13 +80,13 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
     If an earlier attempt of the task stored an artifact with the same name, the new artifact replaces the old one.
     """
     kept_until = None if event.keep_ms is None else min(tx.at + event.keep_ms, INSTANT_MAX)
-    about = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.keep_ms, event.attempt_id)
-    replaced = _release(tx, tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))
-    tx.db.execute(_PUT_ARTIFACT, about)
+    replaced_bytes = _release(tx, tx.db.execute(_REPLACED_ARTIFACT, (event.attempt_id, event.name)))
+    row = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.keep_ms, event.attempt_id)
+    tx.db.execute(_PUT_ARTIFACT, row)
     tx.bundles.append(event.bundle)
     if _is_checkout(tx, event.name):
         return
-    stored_bytes.count_for_run(tx, run_id, event.size - replaced)
+    stored_bytes.count_for_run(tx, run_id, event.size - replaced_bytes)
     tx.record(
         run_id,
         "artifact_stored",
@@ -109,14 +116,14 @@ def store_cache(tx: Transaction, event: c.CacheStored, *, run_id: str) -> None:
     if owner.repository_id and not tx.db.execute(_STILL_EXISTS, (owner.repository_id, owner.git_ref)).fetchone():
         return
     cache_key = (*astuple(owner), event.key, event.files_hash)
-    replaced = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", cache_key))
+    replaced_bytes = _release(tx, tx.db.execute(f"SELECT size, bundle FROM cache {_CACHE}", cache_key))
     tx.db.execute(_PUT_CACHE, (*cache_key, run_id, event.bundle, event.files, event.size, tx.at, tx.at))
-    # Record that the ref has caches, which can influence reusable results. Build layers do not count: they influence a
-    # result only through an image digest, and that is part of the result's key.
+    # Record that the ref has caches, because a cache can influence a task result that later runs reuse. A cache of
+    # build layers is exempt. It can only influence an image's digest, which already decides whether a result is reused.
     if not _is_layers(tx, event.files_hash):
         tx.db.execute(_MARK_HEAD, (owner.repository_id, owner.git_ref))
     tx.bundles.append(event.bundle)
-    stored_bytes.count(tx, owner.project, event.size - replaced, is_untrusted=owner.is_untrusted)
+    stored_bytes.count(tx, owner.project, event.size - replaced_bytes, is_untrusted=owner.is_untrusted)
 
 
 def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str | None = None) -> None:
@@ -124,7 +131,8 @@ def remove_caches_of(tx: Transaction, project: str, repository_id: str, ref: str
     sql = "DELETE FROM cache WHERE repository_id = ? AND git_ref = COALESCE(?, git_ref) AND is_untrusted = ?"
     for is_untrusted in (False, True):
         deleted = tx.db.execute(f"{sql} RETURNING size, bundle", (repository_id, ref, is_untrusted))
-        stored_bytes.count(tx, project, -_release(tx, deleted), is_untrusted=is_untrusted)
+        freed_bytes = _release(tx, deleted)
+        stored_bytes.count(tx, project, -freed_bytes, is_untrusted=is_untrusted)
 
 
 def delete_artifacts_with_logs(tx: Transaction, run_id: str) -> None:
@@ -132,7 +140,8 @@ def delete_artifacts_with_logs(tx: Transaction, run_id: str) -> None:
     deleted = tx.db.execute(
         "DELETE FROM artifact WHERE run_id = ? AND kept_until IS NULL RETURNING size, bundle", (run_id,)
     )
-    stored_bytes.count_for_run(tx, run_id, -_release(tx, deleted))
+    freed_bytes = _release(tx, deleted)
+    stored_bytes.count_for_run(tx, run_id, -freed_bytes)
     task_results.forget_incomplete(tx, run_id)
 
 
@@ -186,7 +195,8 @@ def _remove_caches(tx: Transaction, command: c.RemoveCaches) -> dict[str, object
         removed += len(deleted)
         if _is_layers(tx, key.files_hash):
             tx.db.execute(_DISCARD_DATA_ROOTS, (tx.at, key.repository_id, key.git_ref))
-        stored_bytes.count(tx, key.project, -_release(tx, deleted), is_untrusted=key.is_untrusted)
+        freed_bytes = _release(tx, deleted)
+        stored_bytes.count(tx, key.project, -freed_bytes, is_untrusted=key.is_untrusted)
     return {"removed": removed}
 
 

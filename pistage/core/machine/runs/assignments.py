@@ -23,8 +23,10 @@ from pistage.core.machine.runs.untrusted import IS_COUNTED_SEPARATELY
 from pistage.core.model import State
 from pistage.errors import Code, PistageError
 
-# A parked run only waits, and has given up its slot in its queue and project. It needs a new one, so it is selected as
-# 'queued'. It has kept its concurrency group, so that is selected as NULL and not checked again.
+# Selects a `_TaskRow`, given a run id and the task's position in the run.
+# A run is "parked" while all it does is wait. It then does not count towards the limits of its queue and project. To
+# continue, it must pass those limits again, so its state is selected as 'queued'. A parked run keeps its place in its
+# concurrency group, so the group is selected as NULL and is not checked again.
 _TASK = f"""
 SELECT task.name, task.state, task.ready_at, task.attempts, task.gang, task.cpus_milli, task.memory_bytes, task.gpus,
   IIF(run.is_parked, 'queued', run.state), run.owner, run.project, run.queue,
@@ -53,7 +55,9 @@ _IN_QUEUE = f"""
 SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND is_parked IS NULL AND COALESCE(project = ?, 1)
 AND (? OR NOT {IS_COUNTED_SEPARATELY})
 """
-# The networks and volumes of co-located tasks are on the agent of their latest attempt, as long as that agent is up.
+# Selects the agent to which a gang is pinned, given a run id and the gang's name. The gang's networks and volumes are
+# on the agent of its latest attempt, as long as that agent is up. The innermost SELECT provides the row `task` that
+# `COLOCATION_AGENT` reads.
 _GANG_AGENT = f"""
 SELECT id FROM agent
 WHERE {PINS_TASKS} AND id = (SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
@@ -205,10 +209,7 @@ def _assign(
     if gang is not None:
         _refuse_unless_with_its_gang(tx.db, assignment, gang, gangs)
     is_pinned = gang is not None and gangs.get((run_id, gang)) is not None
-    if room.is_draining and not is_pinned:
-        raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} takes no work while it drains")
-    if room.once == "spent" and not is_pinned:
-        raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} has had its one task")
+    _refuse_if_only_for_pinned(room, assignment, is_pinned=is_pinned)
     if starts_run:
         _refuse_unless_run_may_begin(tx.db, task)
     if (slot := slot_in(task.slot)) is not None:
@@ -256,6 +257,14 @@ def _store_attempt(tx: Transaction, assignment: c.Assignment, name: str, number:
     tx.record(run_id, "task_assigned", task=name, attempt=attempt_id, agent=assignment.agent_id, number=number)
 
 
+def _refuse_if_only_for_pinned(room: _Room, assignment: c.Assignment, *, is_pinned: bool) -> None:
+    """Refuse a task that is not pinned to the agent, if that agent takes only its pinned tasks."""
+    if room.is_draining and not is_pinned:
+        raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} takes no work while it drains")
+    if room.once == "spent" and not is_pinned:
+        raise PistageError(Code.CONFLICT, f"agent {assignment.agent_id} has had its one task")
+
+
 def _refuse_unless_with_its_gang(
     db: sqlite3.Connection, assignment: c.Assignment, gang: str, gangs: dict[tuple[str, str], str | None]
 ) -> None:
@@ -272,7 +281,10 @@ def _refuse_unless_run_may_begin(db: sqlite3.Connection, task: _TaskRow) -> None
     if group is not None and db.execute(_IN_GROUP, (group,)).fetchone()[0] >= task.concurrency_limit:
         message = f"{task.concurrency_limit} runs of the concurrency group {group!r} are running"
         raise PistageError(Code.CONFLICT, message)
-    (run_limit,) = db.execute("SELECT run_limit FROM queue WHERE name = ?", (task.queue,)).fetchone() or (None,)
+    queue_row = db.execute("SELECT run_limit FROM queue WHERE name = ?", (task.queue,)).fetchone()
+    if queue_row is None:  # a queue without settings has no limit
+        return
+    (run_limit,) = queue_row
     if run_limit is None:
         return
     project = task.project if are_projects_isolated(db) else None

@@ -288,22 +288,15 @@ def end(
         task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
     counted: dict[str, int] = json.loads(row.failures)
-    if row.volume_loss and _fails_for_volumes(tx, key, result, is_fatal=bool(row.fatal_volume_loss)):
-        states.end_task(tx, key, State(row.state), State.FAILED, Reason.load(row.volume_loss))
-        states.settle(tx, key.run_id, [key.position])
+    if _fail_if_volumes_lost(tx, key, row, result):
         return
-    times = returned_attempts.mark_returned(tx, key, attempt_id, result) if is_returned else None
-    if times is not None:
-        if cancel_reason is None:
-            ready_at, not_before = times
-            _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, is_returned=True)
-            queued_tasks.announce(tx, *key.id, not_before=not_before)
+    if is_returned and _take_back(tx, key, counted, cancel_reason, attempt_id=attempt_id, result=result):
+        if cancel_reason is None:  # the task is queued again
             return
         result = Result(state=State.CANCELLED, reason=cancel_reason)
     if cancel_reason is None and probes.wait_again(tx, key, result):
         return
-    may_wait = provider_wait_ms and cancel_reason is None and not probes.is_overdue(tx, key)
-    wait = provider_waits.deadline_and_tries(tx, key, attempt_id, provider_wait_ms) if may_wait else None
+    wait = _provider_wait_of(tx, key, attempt_id, provider_wait_ms, cancel_reason)
     timeout_reason: Reason | None = None
     if wait is not None:
         deadline, tries = wait
@@ -319,6 +312,47 @@ def end(
     reason = timeout_reason or _reason_of(tx, key, attempt_id, result, cancel_reason, problem=problem)
     states.end_task(tx, key, State(row.state), result.state, reason)
     _propagate(tx, key, result)
+
+
+def _fail_if_volumes_lost(tx: Transaction, key: TaskKey, row: _EndingRow, result: Result) -> bool:
+    """Fail the task if the loss of its shared volumes requires that. Return whether it has failed."""
+    if row.volume_loss and _fails_for_volumes(tx, key, result, is_fatal=bool(row.fatal_volume_loss)):
+        states.end_task(tx, key, State(row.state), State.FAILED, Reason.load(row.volume_loss))
+        states.settle(tx, key.run_id, [key.position])
+        return True
+    return False
+
+
+def _take_back(
+    tx: Transaction,
+    key: TaskKey,
+    counted: dict[str, int],
+    cancel_reason: str | None,
+    *,
+    attempt_id: str,
+    result: Result,
+) -> bool:
+    """Accept an attempt that its agent has returned, and queue the task again unless it was cancelled.
+
+    Return False, without queuing the task, if the attempt does not count as returned.
+    """
+    times = returned_attempts.mark_returned(tx, key, attempt_id, result)
+    if times is None:
+        return False
+    if cancel_reason is None:
+        ready_at, not_before = times
+        _queue_again(tx, key, counted, attempt_id=attempt_id, result=result, ready_at=ready_at, is_returned=True)
+        queued_tasks.announce(tx, *key.id, not_before=not_before)
+    return True
+
+
+def _provider_wait_of(
+    tx: Transaction, key: TaskKey, attempt_id: str, provider_wait_ms: int, cancel_reason: str | None
+) -> tuple[int, int] | None:
+    """Return the deadline of a task's wait for its Git provider and the tries so far, or None if it may not wait."""
+    if not provider_wait_ms or cancel_reason is not None or probes.is_overdue(tx, key):
+        return None
+    return provider_waits.deadline_and_tries(tx, key, attempt_id, provider_wait_ms)
 
 
 def _retry_if_allowed(
@@ -381,8 +415,8 @@ def _propagate(tx: Transaction, key: TaskKey, result: Result) -> None:
 def _fails_for_volumes(tx: Transaction, key: TaskKey, result: Result, *, is_fatal: bool) -> bool:
     """Return whether the loss of its volumes fails a task.
 
-    If the loss is not fatal, the task is cleanup work, which runs without the files. Its success is then unreliable, so
-    it is turned into a failure if anything can use that result.
+    The loss is fatal for every task except cleanup work, which runs even without the files. A success of such a task
+    is unreliable, so it becomes a failure if another task or the run's result could depend on it.
     """
     if is_fatal:
         return result.state is not State.CANCELLED
@@ -644,7 +678,8 @@ def _delay_ms(backoff: Backoff, number: int, attempt_id: str) -> int:
         delay_s = min(delay_s * backoff.factor, backoff.max_s)
     # The jitter must be the same on every master, so derive it from the attempt id, which has 80 random bits.
     share = int.from_bytes(hashlib.sha256(attempt_id.encode()).digest()[:4], "big") / 2**32
-    return round(1000 * delay_s * (1 + backoff.jitter * (2 * share - 1)))
+    deviation = 2 * share - 1  # between -1 and 1
+    return round(1000 * delay_s * (1 + backoff.jitter * deviation))
 
 
 def live_attempts_of(db: sqlite3.Connection, agent_id: str) -> list[str]:

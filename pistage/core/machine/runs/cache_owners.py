@@ -41,12 +41,17 @@ IIF((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= {
 """
 #: SQL expression that replaces a run's `identity` if the identity of its repository (?1) is in doubt.
 IDENTITY_IN_DOUBT: Final = "(SELECT standing FROM repository WHERE id = ?1 AND standing != 'same')"
-# `cache_owner` names the first ten columns. The last four are the arguments of `_apart_by`:
+# The first ten columns are:
+# - the project, the pipeline, and whether the run is untrusted;
+# - `stranger`: the external contributor, or else a key that is unique to the run;
+# - the run's plan and the task's definition, both as JSON;
+# - the SHA-256 of the registered action that the run executes, if any;
+# - the command version that the cluster uses, the repository's id, and the ref.
+# The last four are the arguments of `_apart_by`:
 # - `unaccepted`: which actions that no admin has accepted influence the run's tasks.
 # - `approver`: who decided the task's approval.
 # - `gated_source`: the pipeline file, if the run has no repository and any of its tasks needs an approval.
 # - `doubted_run`: the run's id in the two cases in which it shares no caches, as the module's docstring lists them.
-# The column `stranger` is the external contributor, or else a key that is unique to the run.
 _OWNER: Final = f"""
 SELECT run.project, {home_pipeline_sql()}, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan,
   {SPEC}, {_ACTION}, (SELECT value FROM meta WHERE key = 'command_version'), {home_repository_sql()},
@@ -93,10 +98,12 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
     The result separates caches by project, pipeline, external contributor, registered action and ref.
     """
     project, pipeline, is_untrusted, stranger, plan, spec, run_action, version, repository_id, git_ref, *guards = row
-    if int(version or versions.FIRST) < versions.CONTRIBUTOR_ISOLATION_SINCE:  # every master must store the same rows
+    # While the cluster still has older masters, follow their simpler rule, because all must store the same rows.
+    if int(version or versions.FIRST) < versions.CONTRIBUTOR_ISOLATION_SINCE:
         return CacheOwner(project=project, pipeline=pipeline, is_untrusted=bool(is_untrusted))
     task = json.loads(spec)
     actions_with_secrets = {use.action for use in secret_uses_of(task, None)}
+    # A "pin" records the name and the SHA-256 of an action that the plan uses.
     pins = (pin for pin in json.loads(plan)["pins"] if pin["name"] in actions_with_secrets)
     action = run_action or " ".join(pin["sha256"] for pin in pins if not pin["is_predefined"])
     if int(version) >= versions.GUARDED_CODE_SINCE:
@@ -125,15 +132,16 @@ def _apart_by(
 ) -> dict[str, object]:
     """Return the extra parts of a task's cache identity that protect privileged tasks from cache poisoning.
 
-    Two tasks of a pipeline share caches only if these parts are equal. One part lists the actions that influence the
-    task although no admin has accepted them.
+    Two tasks of a pipeline share caches only if all these parts are equal:
 
-    An approved task adds its approver and its secrets, because an editor can approve their own task. If the task
-    pushes an image, it adds `run_key`, which is unique to a trusted run: the login for the push is checked only after
-    earlier steps have stored their caches.
-
-    In a submitted run that contains an approval, the other tasks can pass files to the approved task. These other tasks
-    therefore share caches only with runs of an identical pipeline file.
+    - "unaccepted": the actions that influence the task although no admin has accepted them.
+    - "approved": the approver and the secrets of an approved task. An editor can approve their own task, and must not
+      share caches with a task that someone else has approved.
+    - "pushes": `run_key`, which is unique to a trusted run, if an approved task pushes an image. The login for the push
+      is checked only after earlier steps have stored their caches, so such a task shares no caches with other runs.
+    - "source": the pipeline file of a submitted run that contains an approval. Every task of that run can pass files to
+      the approved task, so they all share caches only with runs of an identical file.
+    - "run": the run's id, if the run shares no caches at all.
     """
     names = {stored_name_of(use.name) for use in secret_uses_of(task, None)}
     secrets = sorted(name for name in names if ":" not in name)  # a colon marks Pistage's internal secrets

@@ -2,6 +2,9 @@
 
 A call with a matrix runs its pipeline once for each combination of values (a "leg"). Each such copy is an item. The
 plan holds the tasks of one item as templates, starting with the task that stands for the item itself.
+
+For example, the task `deploy` calls a pipeline for each region that an earlier task outputs. The regions `eu` and `us`
+then give two items, each with its own copy of that pipeline's tasks.
 """
 
 from __future__ import annotations
@@ -27,8 +30,8 @@ _CALL: Final = """
 SELECT plan, spec, needs, EXISTS (SELECT 1 FROM task INDEXED BY task_member WHERE run_id = ?1 AND call_of = ?2)
 FROM task JOIN run ON run.id = run_id WHERE run_id = ?1 AND position = ?2
 """
-# For each task of a run: its name and position, its definition (NULL for a matrix job or a task of an item), whether
-# it has an approval, and the size of its definition.
+# For each task of a run: its name and position, its definition, whether it has an approval, and the size of its
+# definition. The definition is NULL for a matrix job (which has `leg_of`) and for a task of an item.
 _TASKS: Final = """
 SELECT name, position, IIF(leg_of IS NULL AND COALESCE(json_extract(spec, '$.item'), 0) = 0, spec, NULL),
   leg_of IS NULL AND instr(spec, '"approval":{'), LENGTH(spec)
@@ -38,29 +41,22 @@ FROM task WHERE run_id = ? ORDER BY position
 
 def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     """Create an item with its tasks for each of `legs`. Past a limit, create nothing and return an error message."""
-    head, spec, needs, has_items = tx.db.execute(_CALL, key.id).fetchone()
+    plan_json, spec, needs, has_items = tx.db.execute(_CALL, key.id).fetchone()
     if has_items:  # a retry has carried them over
         return None
     names, positions, specs, approvals, sizes = zip(*tx.db.execute(_TASKS, (key.run_id,)).fetchall(), strict=True)
-    plan: Plan = codec.from_json(Plan, head)
+    plan: Plan = codec.from_json(Plan, plan_json)
     within = tasks_within({key.name}, plan.callers)
     hold_s = codec.from_json(Task, spec).hold_s
     templates = [replace(one, hold_s=hold_s) for one in plan.tasks if one.name in within]
-    size = sum(len(codec.to_json(Task, one)) for one in templates)
-    reads = sum(one.text.item_reads for task in and_variants(templates) for one in task.late)
-    values_size = reads * max(len(leg.matrix) for leg in legs)  # each read stores a copy of the item's values
-    for what, existing, per_item, limit in (
-        ("tasks", len(names), len(templates), limits.RUN_TASKS_MAX),
-        ("approvals", sum(approvals), sum(bool(one.approval) for one in templates), limits.APPROVALS_OF_RUN_MAX),
-        ("bytes of task definitions", sum(sizes), size + values_size, limits.RUN_PLAN_BYTES_MAX),
-    ):
-        if per_item and existing + per_item * len(legs) > limit:
-            return f"with {len(legs)} items the run would have more than {limit} {what}: give each item several values"
+    if problem := _exceeded_limit(templates, legs, tasks=len(names), approvals=sum(approvals), size=sum(sizes)):
+        return problem
     plan = replace(plan, tasks=(*templates, *(codec.from_json(Task, one) for one in specs if one)))
     demands = demands_of(plan)
     taken = set(names)
     shared = _gangs_with_external_storage(plan)
     first = positions[-1] + 1
+    # Each item is a list of tasks, whose first task stands for the item itself.
     items = [list(_copies(templates, leg, number, taken, shared)) for number, leg in enumerate(legs, first)]
     # The templates come first in `plan`, so the first demands belong to the tasks of each item.
     made = [pair for item in items for pair in zip(item, demands, strict=False)]
@@ -72,8 +68,33 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     return None
 
 
+def _exceeded_limit(
+    templates: Sequence[Task], legs: Sequence[c.Leg], *, tasks: int, approvals: int, size: int
+) -> str | None:
+    """Return an error message if the items would make the run too large.
+
+    `tasks`, `approvals` and `size` (the bytes of all task definitions) are what the run has so far.
+    """
+    templates_size = sum(len(codec.to_json(Task, one)) for one in templates)
+    reads = sum(one.text.item_reads for task in and_variants(templates) for one in task.late)
+    values_size = reads * max(len(leg.matrix) for leg in legs)  # each read stores a copy of the item's values
+    for what, existing, per_item, limit in (
+        ("tasks", tasks, len(templates), limits.RUN_TASKS_MAX),
+        ("approvals", approvals, sum(bool(one.approval) for one in templates), limits.APPROVALS_OF_RUN_MAX),
+        ("bytes of task definitions", size, templates_size + values_size, limits.RUN_PLAN_BYTES_MAX),
+    ):
+        if per_item and existing + per_item * len(legs) > limit:
+            return f"with {len(legs)} items the run would have more than {limit} {what}: give each item several values"
+    return None
+
+
 def _copies(templates: Sequence[Task], leg: c.Leg, number: int, taken: set[str], shared: set[str]) -> Iterator[Task]:
-    """Yield the tasks of one item, the item first, and add their names to `taken`."""
+    """Yield the tasks of one item, the item first, and add their names to `taken`.
+
+    `number` is unique to the item. A "gang" is a group of tasks that must share one agent. The item gets its own copy
+    of each gang, except of those in `shared`.
+    """
+    # Every template's name starts with the first template's name. In the copies, the item's name replaces that start.
     endings = {one.name: one.name.removeprefix(templates[0].name) for one in templates}
     item = free_name(f"{templates[0].called_by}:{leg.label}", taken, endings.values())
     names = {name: item + ending for name, ending in endings.items()}

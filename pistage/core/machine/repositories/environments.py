@@ -5,7 +5,10 @@ acquires its environment's lock, so that only one deployment runs there at a tim
 
 `own` is the deployment that a verdict is about, and `last` is the one that acquired the environment's lock most
 recently. A deployment is "stale" while it awaits a verdict. Its `age` is its position in the order of creation, so a
-higher `age` means newer. Its `place` is the key of its environment, which fills ?1 to ?3 of `HERE` and `NAMED`.
+higher `age` means newer. Its `place` is the key of its environment.
+
+Two SQL conditions select by that key: `HERE` selects the environment's deployments, and `NAMED` the environment's own
+row. In a query that uses either, ?1 is the project, ?2 the environment's name, and ?3 its scope.
 
 `is_scoped`, `has_pauses` and the checks of `command_version` are true once all masters support a rule. Until then the
 older rule must apply, because all masters must compute the same state.
@@ -65,14 +68,17 @@ _TESTED: Final = f"{_SELECT} WHERE {HERE} AND {deployment_tests.IS_BEING_TESTED}
 _OF_RUN: Final = f"{_SELECT} WHERE run_id = ? AND +environment = ?"
 _SET: Final = "UPDATE deployment SET state = ?, is_stale = ?, problem = ? WHERE run_id = ? AND position = ?"
 _SET_CONTENTS: Final = "UPDATE deployment SET contents = ?, watched_contents = ? WHERE run_id = ? AND position = ?"
-#: Gives a starting deployment the environment's next sequence number, `begun`. Returns that number, its repository if
-#: it is protected, and whether it was allowed to pass the pause after a restore.
+#: Gives a starting deployment the environment's next sequence number, `begun`. Returns three values: that number, the
+#: deployment's repository if the deployment is protected, and whether `allowed` contains "restore". `allowed` lists the
+#: kinds of pauses that the deployment may pass, and environments are paused after the cluster is restored.
 _BEGIN: Final = f"""
 UPDATE deployment SET begun = COALESCE({LAST_STARTED}, 0) + 1, begun_at = ?, is_protected = ?
 WHERE run_id = ? AND position = ? RETURNING begun, IIF(is_protected, repository_id, NULL), instr(allowed, 'restore')
 """
-#: Gives the deployment (?4, ?5) the release of the latest retained deployment with the same contents. If there is none,
-#: a rollback keeps its release, and any other deployment becomes a new release with its own id.
+#: Sets the `release` of the deployment whose run id is ?4 and whose task position is ?5. Deployments of the same
+#: `contents` (a digest of what their tasks receive) share a release. The subquery finds the latest such deployment
+#: that is still retained, because it is recent or marked `is_kept`. If there is none, a rollback keeps its release, and
+#: any other deployment becomes a new release with its own id. Nothing changes if the contents are unknown.
 _IDENTIFY_RELEASE: Final = f"""
 UPDATE deployment AS own SET release = COALESCE((
   SELECT release FROM deployment WHERE {HERE} AND contents = own.contents AND begun < own.begun
@@ -81,14 +87,20 @@ UPDATE deployment AS own SET release = COALESCE((
 WHERE run_id = ?4 AND position = ?5 AND contents != ''
 """
 #: Records that the lock was acquired at the log index ?4. ?5 is the repository of a protected deployment, or NULL.
-#: `is_known` is normally 1. A restore sets it to 0, the next deployment to 2, and the one after that to 1 again. It
-#: stays 0 if ?6 is true, which means that this deployment was allowed to pass the pause after the restore.
+#: ?6 is true if this deployment was allowed to pass the pause after a restore. Despite its name, `is_known` has three
+#: values, which change as follows:
+#:
+#: - 0, no deployment has started since a restore: it becomes 2, but stays 0 if ?6 is true.
+#: - 2, exactly one has started since: it becomes 1.
+#: - 1, the normal state: it stays 1.
 _TAKE: Final = f"""
 UPDATE environment SET fence = ?4, is_known = IIF(is_known, 1, IIF(?6, 0, 2)), home_id = COALESCE(?5, home_id)
 WHERE {NAMED}
 """
-#: Deletes the deployment that the sequence number ?4 pushes out of the history, unless its run still exists.
+#: Limits the history to `DEPLOYMENTS_KEPT` entries. ?4 is the sequence number of the deployment that just started. The
+#: deployment that many places earlier is deleted, unless its run still exists.
 _TRIM: Final = f"DELETE FROM deployment WHERE {HERE} AND begun = ?4 - {limits.DEPLOYMENTS_KEPT} AND {HAS_NO_RUN}"
+#: Gives the tasks of all queued deployments the wait reason ?4, which names the new holder of the lock.
 _NAME_HOLDER: Final = f"""
 UPDATE task SET reason = ?4
 WHERE (run_id, position) IN (SELECT run_id, position FROM deployment WHERE {HERE} AND state = 'queued')
@@ -222,7 +234,9 @@ def _may_yet_withdraw(tx: Transaction, last: _Deployment, own: _Deployment) -> b
     If `last` is cancelled before its first step, it has deployed nothing, and `own` is still needed.
     """
     if own.state == DeploymentState.QUEUED and not last.is_rollback and has_pauses(tx.db):
-        return False  # `own` was ready when `last` got the lock instead, so it must not start automatically afterwards
+        # `own` was already waiting for the lock when `last` got it instead. Having been passed over, `own` must not
+        # start by itself later, even if `last` is cancelled.
+        return False
     is_idle = last.state == DeploymentState.RUNNING and not deployments.has_started(tx.db, last.key)
     return is_idle and is_scoped(tx.db) and not _waits_for_slot(tx, last, own)
 
@@ -283,11 +297,7 @@ def _advance(
     if kinds := [kind for kind in held_by if kind != PauseKind.RESTORE]:
         return _hold(tx, own, kinds)
     if last is not None and last.state == DeploymentState.RUNNING:
-        _wait(tx, own, _busy(last))
-        if _waits_for_slot(tx, last, own):  # the two would wait for each other
-            _stop(tx, last.key, DeploymentState.SUPERSEDED, own.reason(ReasonCode.DEPLOYMENT_SUPERSEDED))
-            states.settle(tx, last.run_id)
-        return DeploymentState.QUEUED
+        return _wait_for_lock(tx, own, holder=last)
     if own.is_rollback:
         _cancel_tests(tx, own)
     if (tested := _load(tx, _TESTED, own.place)) is not None:
@@ -296,6 +306,16 @@ def _advance(
     if not is_matrix:
         states.queue_task(tx, key)
     return DeploymentState.RUNNING
+
+
+def _wait_for_lock(tx: Transaction, own: _Deployment, *, holder: _Deployment) -> DeploymentState:
+    """Make `own` wait for the lock. If the holder's run in turn waits for the run of `own`, cancel the holder."""
+    _wait(tx, own, _busy(holder))
+    is_deadlock = _waits_for_slot(tx, holder, own)
+    if is_deadlock:
+        _stop(tx, holder.key, DeploymentState.SUPERSEDED, own.reason(ReasonCode.DEPLOYMENT_SUPERSEDED))
+        states.settle(tx, holder.run_id)
+    return DeploymentState.QUEUED
 
 
 def _cancel_tests(tx: Transaction, rollback: _Deployment) -> None:
@@ -338,6 +358,7 @@ def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str
     if question:
         sentences.append(question)
     message = shortened(" ".join(sentences), limits.APPROVAL_TEXT_CHARS_MAX)
+    # The open request is outdated if its stored message differs from the new one.
     is_outdated = is_scoped(tx.db) and tx.db.execute(_QUESTION, own.key.id).fetchone() != (message,)
     if own.state != DeploymentState.CONFIRMING or is_outdated:
         approval_requests.ask_admin(tx, own.key, message, by=("role:admin" if doubt else "role:runner",))
@@ -345,9 +366,11 @@ def _ask_to_confirm(tx: Transaction, own: _Deployment, doubt: str, question: str
 
 def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None:
     """Give `own` the environment's lock, add it to the history, and update the deployments and tests that wait."""
-    [(begun, home_id, is_let_through)] = tx.db.execute(_BEGIN, (tx.at, is_protected, *own.key.id)).fetchall()
+    [(begun, protected_repository, may_pass_restore_pause)] = tx.db.execute(
+        _BEGIN, (tx.at, is_protected, *own.key.id)
+    ).fetchall()
     tx.db.execute(_IDENTIFY_RELEASE, (*own.place, *own.key.id))
-    tx.db.execute(_TAKE, (*own.place, tx.index, home_id, is_let_through))
+    tx.db.execute(_TAKE, (*own.place, tx.index, protected_repository, may_pass_restore_pause))
     tx.db.execute(_TRIM, (*own.place, begun))
     deployments.compare_again(tx, own.place, own.age)
     for run_id, tests in deployment_tests.take_unfinished(tx, own.place).items():

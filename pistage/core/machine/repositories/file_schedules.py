@@ -43,12 +43,12 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
         _follow_renamed_files(tx, repository, wanted)
     known: dict[str, tuple[str, str]] = {}  # the (name, spec) of each stored schedule that stays, by its definition
     for definition, schedule_id, name, file, spec in tx.db.execute(_OF_REPOSITORY, (repository.id,)).fetchall():
-        if definition in wanted or file in command.broken:
+        if definition in wanted or file in command.broken:  # a file that has errors keeps its schedules
             known[definition] = (name, spec)
         else:
             schedules.drop(tx, schedule_id)
     problems = []
-    former = set(known.values())
+    known_before = set(known.values())
     for one in wanted.values():
         try:
             _put(tx, repository, one, known, command)
@@ -58,7 +58,7 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
         heads.carry_out(tx, c.NoteRepository(repository_id=repository.id, cause="its schedules", reason=problems[0]))
     _store_commit(tx, repository, command.commit)
     if command.commit is not None and command_version(tx.db) >= versions.PUSHES_SINCE:
-        changed_names = {name for name, _ in set(known.values()) - former}
+        changed_names = {name for name, _ in set(known.values()) - known_before}
         _note_causes(tx, repository, command.commit, changed_names)
     return {}
 
@@ -88,7 +88,9 @@ def _follow_renamed_files(tx: Transaction, repository: StoredRepository, wanted:
     for definition, one in wanted.items():
         for ending in ENDINGS:
             former = _definition_of(repository, replace(one, file=splitext(one.file)[0] + ending))
-            if definition not in ids and former in ids and former not in wanted:
+            is_new = definition not in ids
+            has_former_vanished = former in ids and former not in wanted
+            if is_new and has_former_vanished:
                 tx.db.execute(_RENAME, (definition, one.file, ids[former]))
 
 
@@ -127,12 +129,17 @@ def _note_causes(tx: Transaction, repository: StoredRepository, commit: StoredCo
     `changed` holds the names of these schedules. No accounts are recorded for schedules that already existed when the
     repository was added to Pistage. The causes of unchanged schedules are updated with pushes that were reported late.
     """
-    own = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
+    of_commit = push_attribution.of_commit(tx.db, repository.id, commit.git.ref, commit.git.commit, tx.at)
     for schedule_id, name, text in tx.db.execute(_CAUSES, (repository.id,)).fetchall():
-        if name in changed or text is not None:
-            found = own if name in changed else push_attribution.trace_causes(tx.db, codec.from_json(Causes, text))
-            kept = codec.to_json(Causes, found) if found.at else None
-            tx.db.execute("UPDATE schedule SET causes = ? WHERE id = ?", (kept, schedule_id))
+        if name in changed:
+            causes = of_commit
+        elif text is not None:
+            causes = push_attribution.trace_causes(tx.db, codec.from_json(Causes, text))
+        else:
+            continue
+        is_arrival_known = causes.at != 0  # `at` is when the commit arrived in the repository
+        stored = codec.to_json(Causes, causes) if is_arrival_known else None
+        tx.db.execute("UPDATE schedule SET causes = ? WHERE id = ?", (stored, schedule_id))
 
 
 def _free_name(tx: Transaction, repository: StoredRepository, name: str) -> str:

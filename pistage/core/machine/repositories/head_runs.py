@@ -26,17 +26,21 @@ from pistage.core.repositories.settings import ForkRule
 from pistage.errors import PistageError
 from pistage.value import replace
 
-# The unary + makes SQLite scan the few unfinished runs instead of all runs that the ref ever had.
+# The unfinished runs of a repository that have a pull request. The parameters are the project, the repository's id and
+# the default branch's ref, whose runs are excluded. A unary + keeps SQLite from using an index on that column, so that
+# it scans the few unfinished runs instead of all runs that the ref ever had.
 _OPEN_RUNS: Final = """
 SELECT id, git_ref, git_commit, pull_request, git_file FROM run
 WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND +repository_id = ?
   AND +pull_request IS NOT NULL AND +git_ref <> ?
 ORDER BY +id
 """
+# The unfinished runs that were started because the pull request at a given ref was closed.
 _CLOSING_RUNS: Final = f"""
 SELECT id FROM run WHERE project = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL
 AND +repository_id = ? AND +git_ref = ? AND +git_event = '{GitEvent.PULL_REQUEST_CLOSED}' ORDER BY +id
 """
+# The unfinished runs with the same commit, pipeline file, ref and event as a new run.
 _REPEATED_RUNS: Final = """
 SELECT id FROM run INDEXED BY run_by_commit WHERE project = ? AND git_commit = ? AND git_file = ? AND repository_id = ?
 AND git_ref = ? AND git_event = ? AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL ORDER BY id
@@ -54,14 +58,17 @@ def make_runs_of(
 
     `move.before` is "" for a new ref or a reopened pull request. `move.after` is "" for a deleted ref or a closed one.
     """
-    if move.before not in {"", move.after}:
+    is_new = not move.before
+    is_gone = not move.after
+    if not is_new and move.before != move.after:
         _cancel_older(tx, repository, move)
-    if move.pull_request is not None and not move.before:
+    if is_new and move.pull_request is not None:
         for (run_id,) in tx.db.execute(_CLOSING_RUNS, (repository.project, repository.id, move.ref)).fetchall():
             cancellation.cancel_outdated(tx, run_id, _changed(move.ref, "reopened"))
-    if not move.after:
+    if is_gone:
         artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, move.ref)
     for run in move.runs:
+        # If the pull request was edited, the new run replaces the unfinished runs of the same file and commit.
         if move.edited_from is not None and (git := run.plan.git) is not None:
             same = (repository.project, git.commit, git.file, repository.id, git.ref, git.event)
             for (run_id,) in tx.db.execute(_REPEATED_RUNS, same).fetchall():
@@ -82,10 +89,13 @@ def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMov
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     about = (repository.project, repository.id, BRANCHES + repository.default_branch)
     for run_id, ref, commit, number, file in tx.db.execute(_OPEN_RUNS, about).fetchall():
-        if not move.after and ref == move.ref:
+        if ref != move.ref:
+            continue
+        is_replaceable = ref.startswith(PULL_REQUESTS) or file in files  # a push's run needs a new run of its file
+        if not move.after:
             end = "closed" if move.ref.startswith(PULL_REQUESTS) else "deleted"
             cancellation.cancel_now(tx, run_id, _changed(move.ref, end))
-        elif ref == move.ref and commit != move.after and (ref.startswith(PULL_REQUESTS) or file in files):
+        elif commit != move.after and is_replaceable:
             cancellation.cancel_outdated(tx, run_id, ReasonCode.NEWER_COMMIT.of(pull_request=number, commit=move.after))
 
 

@@ -2,9 +2,11 @@
 
 Each ref update is applied exactly once, in the transaction that creates its runs.
 
-An update ("move") goes from the commit `before` to the commit `after`. "" means that the ref does not exist. The column
-`skips` maps each pipeline file that needs no run to the id of the earlier run that it relies on, or to "" if it relies
-on none. The "causes" of a commit are the accounts that brought it to the ref.
+An update ("move") goes from the commit `before` to the commit `after`. "" means that the ref does not exist. The
+"causes" of a commit are the accounts that brought it to the ref.
+
+The column `skips` lists the pipeline files that got no run for the ref's commit, as a JSON object. If a file was
+skipped because an earlier run had already passed, its value is that run's id. Otherwise its value is "".
 """
 
 from __future__ import annotations
@@ -33,8 +35,8 @@ _COMMIT_AND_BASE: Final = (
     "SELECT commit_id, json_extract(pull_request, '$.base') FROM head WHERE repository_id = ? AND ref = ?"
 )
 _CREATED_AT: Final = "SELECT created_at, may_have_caches FROM head WHERE repository_id = ? AND ref = ?"
-# Replaces a ref's row. The subquery carries `layers_removed_at` over. `causes` and `created_at` become NULL, and are
-# set by later statements.
+# Replaces a ref's row. ?1 to ?8 are the first eight listed columns, in order. The subquery keeps the old row's value of
+# `layers_removed_at`. `causes` and `created_at` become NULL, and are set by later statements.
 _PUT: Final = """
 INSERT OR REPLACE INTO head (
   repository_id, ref, commit_id, at, pull_request, files, skips, may_have_caches, layers_removed_at)
@@ -114,12 +116,7 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
             continue
         # A new ref has no row, and so the commit "".
         commit, base = tx.db.execute(_COMMIT_AND_BASE, (repository.id, move.ref)).fetchone() or ("", None)
-        # Reject a move that was already applied. Normally the stored commit then differs from `before`. A pull request
-        # that only gets a new base keeps its commit, so compare its base too.
-        is_repeat = (
-            move.skips is not None and move.pull_request and (commit, base) == (move.after, move.pull_request.base)
-        )
-        if commit != move.before or is_repeat:
+        if commit != move.before or _is_repeated_base_change(move, commit, base):
             raise _stale_fence_error()
         causes = _causes_of(tx, repository, move)
         _put(tx, repository, move)
@@ -131,6 +128,17 @@ def _move(tx: Transaction, repository: StoredRepository, command: c.MoveHeads) -
         run_ids = make_runs_of(tx, repository, move, causes)
         if run_ids or move.reason:
             _record_event(tx, repository, command.cause, move, run_ids)
+
+
+def _is_repeated_base_change(move: c.HeadMove, stored_commit: str, stored_base: str | None) -> bool:
+    """Return whether `move` gives a pull request the commit and the base branch that it already has.
+
+    A move that was already applied is normally recognized because the stored commit differs from `move.before`. That
+    fails for a move that only changes a pull request's base, since the commit stays the same.
+    """
+    if move.skips is None or move.pull_request is None:
+        return False
+    return stored_commit == move.after and stored_base == move.pull_request.base
 
 
 def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause: str) -> None:
@@ -177,6 +185,7 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     files = None if move.files is None else codec.canonical_json(move.files)
     skipped = move.skips or ()
+    # A skipped file has a fingerprint if it was skipped because an earlier run, `relies_on`, had already passed.
     passed = {one.file: one.fingerprint for one in skipped if one.fingerprint is not None}
     relied = {one.file: "" for one in skipped}
     relied |= {file: fingerprint.relies_on for file, fingerprint in passed.items()}

@@ -1,8 +1,10 @@
 """Records whether the webhooks of repositories deliver.
 
-A GitHub App has one webhook for all its repositories. What happens to one of them therefore also counts for the others,
-except that a repository leaves the state `MISSED` only through a delivery for that repository. A Git provider has a
-`hook_url` if it is such an App.
+Normally, each repository has a webhook of its own. But if the Git provider ("forge") is connected as a GitHub App, one
+webhook serves all of its repositories. A delivery for one repository then confirms the webhook for the others too.
+
+The exception is the state `MISSED`, which means that a push arrived without a delivery. A repository leaves that state
+only through a delivery for that same repository.
 """
 
 from __future__ import annotations
@@ -31,16 +33,18 @@ def note(tx: Transaction, command: c.NoteWebhook) -> dict[str, object]:
     if row is None:
         return {}
     forge = codec.from_json(Forge, row[0])
-    if forge.hook_url:
+    is_github_app = bool(forge.hook_url)
+    if is_github_app:
         _note_app(tx, command, forge)
-    if command.repository_id and not forge.hook_url:
+    concerns_one_repository = bool(command.repository_id) and not is_github_app
+    if concerns_one_repository:
         rows = tx.db.execute(_ONE, (*key, command.repository_id)).fetchall()
     else:
         rows = tx.db.execute(_OF_FORGE, key).fetchall()
     for repository_id, name, spec in rows:
         settings = codec.from_json(Repository, spec)
         before = hook_state_of(settings)
-        if before is None:
+        if before is None:  # the repository is polled, and has no webhook
             continue
         after = _next_state(before, command, is_named=repository_id == command.repository_id)
         if after is not before:
@@ -57,7 +61,8 @@ def _note_app(tx: Transaction, command: c.NoteWebhook, forge: Forge) -> None:
 
 def _next_state(before: HookState, command: c.NoteWebhook, *, is_named: bool) -> HookState:
     """Return a repository's new webhook state. `is_named` means that the command is about this very repository."""
-    if HookState.DUE in {before, command.state}:  # only creating the webhook again ends this state
+    # `DUE` means that the leader has to create the webhook again. No command of this kind ends that state.
+    if HookState.DUE in {before, command.state}:
         return HookState.DUE
     if is_named:
         return command.state

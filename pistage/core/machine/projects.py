@@ -69,17 +69,18 @@ _CONTENTS: Final = {
 _UNFINISHED: Final = "SELECT COUNT(*) FROM run WHERE project = ? AND state IN ('pending', 'queued', 'running')"
 #: Newest first, because a retry refers to the tasks of an earlier run.
 _NEWEST_RUNS: Final = "SELECT id FROM run WHERE project = ? ORDER BY id DESC LIMIT ?"
-#: Rows that are deleted with the project itself. Request keys start with the project name and "/". They are selected as
-#: a range that ends at "0", the character after "/".
+#: Deletes the rows that remain until the project itself is deleted. Each statement takes the project's name.
 _LEFTOVERS: Final = (
     "DELETE FROM cache WHERE project = ?",
     "DELETE FROM environment WHERE project = ?",
     "DELETE FROM deployment WHERE project = ?",
     "DELETE FROM failing_notice WHERE project = ?",
     "DELETE FROM pipeline WHERE project = ?",
+    # The next two delete the records of runs that belong to no repository, and so have an empty `repository_id`.
     "DELETE FROM last_pass WHERE repository_id = '' AND project = ?",
     "DELETE FROM split_timing WHERE repository_id = '' AND project = ?",
     "DELETE FROM retention WHERE project = ?",
+    # The request keys of a project "web" start with "web/". They all sort before "web0", because "0" follows "/".
     "DELETE FROM request WHERE key >= ?1 || '/' AND key < ?1 || '0'",
     "DELETE FROM project WHERE name = ?",
 )
@@ -101,13 +102,14 @@ def refuse_if_removed(tx: Transaction, command: c.Command) -> None:
 
 
 def _projects_in(command: c.Command) -> Iterable[str]:
+    """Return the names of the projects that a command refers to."""
     match command:
         case c.PutSecret(secret=secret):
             return (secret.project,)
         case c.SyncSsoUser(roles=roles):
-            return sorted(roles)
+            return sorted(roles)  # the keys are project names
         case c.KeepGiven(secrets=given):
-            return dict.fromkeys(one.project for one in given)
+            return dict.fromkeys(one.project for one in given)  # in order, without duplicates
         case c.AssignAgent(projects=names) | c.InviteAgents(projects=names):
             return names or ()
         case c.CreateToken(scope=scope) if scope is not None:
@@ -120,7 +122,8 @@ def _projects_in(command: c.Command) -> Iterable[str]:
 def _put(tx: Transaction, command: c.PutProject) -> dict[str, object]:
     name = command.name
     quota = command.quota
-    if tx.db.execute("SELECT COUNT(*) FROM project WHERE name != ?", (name,)).fetchone()[0] >= limits.PROJECTS_MAX:
+    (other_projects,) = tx.db.execute("SELECT COUNT(*) FROM project WHERE name != ?", (name,)).fetchone()
+    if other_projects >= limits.PROJECTS_MAX:
         raise PistageError(Code.CONFLICT, f"there are {limits.PROJECTS_MAX:,} projects already", hint="remove some")
     settings = (command.is_public, command.uses_shared_agents, quota.runs, *quota.resources, quota.stored_bytes)
     tx.db.execute(_PUT, (name, *settings, command.owner, tx.at, command.is_strict))
@@ -207,12 +210,14 @@ def _remove_definitions(tx: Transaction, project: str) -> None:
 
 
 def _names(tx: Transaction, select: str, project: str) -> list[str]:
+    """Run a query of one column, such as "SELECT name FROM webhook", on a project's rows. Return the sorted values."""
     return [name for (name,) in tx.db.execute(f"{select} WHERE project = ? ORDER BY 1", (project,))]
 
 
 def _remove_rest(tx: Transaction, name: str) -> None:
     """Delete a project that has no runs left, with its remaining rows, and remember its removal for a while."""
-    tx.bundles.extend(bundle for (bundle,) in tx.db.execute("SELECT bundle FROM cache WHERE project = ?", (name,)))
+    cache_rows = tx.db.execute("SELECT bundle FROM cache WHERE project = ?", (name,))
+    tx.bundles.extend(bundle for (bundle,) in cache_rows)
     for sql in _LEFTOVERS:
         tx.db.execute(sql, (name,))
     stored_bytes.forget(tx, name)

@@ -8,6 +8,8 @@ from its old commit to its new one. For example, a move from A to C is traced by
 A row of the table `push` says that an account moved a ref from `former_id` to `commit_id`. `former_id` is "" if the ref
 was new, and `UNTOLD` if the provider did not report it. With `is_author`, the account did not push, but opened the pull
 request that contained the commit.
+
+The table `head` has the commit that each ref points to, with its `Causes`. A "forge" is a Git provider.
 """
 
 from __future__ import annotations
@@ -55,6 +57,7 @@ _HAS_RUN: Final = f"SELECT 1 {_RUNS} LIMIT 1"
 # The unary `+` keeps SQLite from choosing an index for the order of ids, instead of one for the conditions.
 _LAST_CAUSES: Final = f"SELECT causes {_RUNS} AND causes IS NOT NULL ORDER BY +id DESC LIMIT 1"
 _PUSHES: Final = "SELECT former_id, account, is_author FROM push WHERE repository_id = ? AND ref = ? AND commit_id = ?"
+# Selects the pushers and authors of several commits on a ref. The third parameter is a JSON list of the commits.
 _MERGES: Final = """
 SELECT account, is_author, commit_id FROM push
 WHERE repository_id = ? AND ref = ? AND commit_id IN (SELECT value FROM json_each(?))
@@ -78,8 +81,10 @@ def of_commit(
         return of_past_commit(db, repository_id, ref, commit)
     # Git providers report a tag's previous value as the tag object, not the commit.
     since = UNTOLD if ref.startswith(TAGS) else former
-    # The push that first moved the ref to this commit does not reveal who moved it back there.
-    span = RefSpan(ref=ref, before=since, after=commit, is_repeat=_has_run(db, repository_id, ref, commit))
+    # If the commit has had a run, the ref is returning to it, as in A to B and back to A. The recorded push to A may
+    # then be the first one, which does not say who moved the ref back.
+    is_repeat = _has_run(db, repository_id, ref, commit)
+    span = RefSpan(ref=ref, before=since, after=commit, is_repeat=is_repeat)
     if between:  # otherwise the field stays unset
         span = replace(span, commits=between)
     own = _of_span(db, repository_id, span, at)
@@ -198,11 +203,15 @@ def _after_moves(db: sqlite3.Connection, causes: Causes) -> Causes:
 
 
 def _check_authors(db: sqlite3.Connection, causes: Causes, span: RefSpan, pushers: set[ForgeAccount]) -> RefSpan:
-    """Return `span` with `are_authors_known` set, if a service account pushed to a branch.
+    """Record in `span` whether each of its commits has a known pull request author. Return the updated span.
 
-    A commit without a recorded author was either pushed directly, or its merge is unreported. Both look alike.
+    This applies only if a service account, such as a merge bot, pushed to a branch. Other spans are returned unchanged.
+    `are_authors_known` is false if any commit has no recorded author. The commit may have been pushed directly, but the
+    provider may also not have reported its merge yet, and the records look the same in both cases.
     """
-    if command_version(db) < versions.MERGE_AUTHORS_SINCE or span.are_authors_known:
+    if command_version(db) < versions.MERGE_AUTHORS_SINCE:  # a master of an older release is still in the cluster
+        return span
+    if span.are_authors_known:
         return span
     if not (span.ref.startswith(BRANCHES) and has_service_account(db, causes.forge_url, pushers)):
         return span
@@ -239,20 +248,33 @@ def _trace(
         for account, is_author, _ in db.execute(_MERGES, (repository_id, span.ref, json.dumps(span.commits))):
             target = authors if is_author else accounts
             target.add(codec.from_json(ForgeAccount, account))
-    commits = [span.after]
-    for commit in commits:  # the list grows during iteration
-        for former, account, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():
-            # On a pull request's own ref, its author counts like a pusher.
-            target = authors if is_author and not is_pull_request else accounts
-            target.add(codec.from_json(ForgeAccount, account))
-            if is_author or is_pull_request:
-                continue
-            # The chain ends at the span's start or the ref's creation. If the start is unknown, one push is enough.
-            if former in {"", span.before} or span.before == UNTOLD:
-                is_traced = True
-            elif former != UNTOLD and former not in commits and len(commits) < _STEPS_MAX:
-                commits.append(former)
+    chain = [span.after]
+    for commit in chain:  # the list grows during iteration
+        for former, account_json, is_author in db.execute(_PUSHES, (repository_id, span.ref, commit)).fetchall():
+            pusher_or_author = codec.from_json(ForgeAccount, account_json)
+            if is_pull_request:  # on a pull request's own ref, its author counts like a pusher
+                accounts.add(pusher_or_author)
+            elif is_author:
+                authors.add(pusher_or_author)
+            else:
+                accounts.add(pusher_or_author)
+                if _completes_chain(span, former):
+                    is_traced = True
+                elif _can_extend_chain(chain, former):
+                    chain.append(former)
     return is_traced and not span.is_repeat
+
+
+def _completes_chain(span: RefSpan, former: str) -> bool:
+    """Return whether a push that started from the commit `former` is the earliest push of `span`."""
+    has_created_ref = former == ""
+    is_start_unknown = span.before == UNTOLD  # the span then consists of its last push only
+    return former == span.before or has_created_ref or is_start_unknown
+
+
+def _can_extend_chain(chain: list[str], former: str) -> bool:
+    """Return whether to look for the push that brought the commit `former`, after visiting the commits in `chain`."""
+    return former != UNTOLD and former not in chain and len(chain) < _STEPS_MAX
 
 
 def _has_run(db: sqlite3.Connection, repository_id: str, ref: str, commit: str) -> bool:

@@ -1,5 +1,8 @@
 """Finds the agent of co-located tasks (a "gang"): tasks of a run that share networks or volumes, and so must share an
 agent.
+
+The `gang` column of a task names its group, and is NULL for a task that shares nothing. Other modules embed the SQL
+expressions below in queries that provide a row named `task` or `agent`.
 """
 
 from __future__ import annotations
@@ -10,7 +13,8 @@ from typing import Final
 from pistage.core.machine.placement.one_task_agents import ONCE
 
 #: SQL expression: the agent that has the networks and volumes of `task` and its co-located tasks. This is the agent of
-#: their latest attempt, ignoring attempts that an agent gave back unstarted.
+#: their latest attempt, ignoring attempts that an agent gave back unstarted (`is_returned`). An attempt's `fence` is
+#: the Raft log index of its assignment, so the latest attempt has the highest one.
 COLOCATION_AGENT: Final = """(
 SELECT attempt.agent_id FROM attempt
 JOIN task AS other ON other.run_id = attempt.run_id AND other.position = attempt.position
@@ -19,16 +23,18 @@ ORDER BY attempt.fence DESC, attempt.id DESC LIMIT 1)
 """
 #: SQL expression: whether co-located tasks stay with the agent in an `agent` row.
 PINS_TASKS: Final = "(agent.state = 'up' AND agent.drain_phase IS NOT 'released')"
-#: SQL expression: whether unfinished tasks need networks or volumes on the agent in an `agent` row. It has two forms,
-#: for speed. For a one-task agent it reads that agent's few attempts, since such agents are removed very often. For
-#: other agents, which may have a long history of attempts, it reads the running runs instead.
+#: SQL expression: whether unfinished tasks need networks or volumes on the agent in an `agent` row.
 #:
-#: - First form, for an ordinary agent: take each gang of a running run that has an unfinished task, and test whether
-#:   this is the agent of one of them.
-#: - Second form, for a one-task agent: take each gang for which this agent has had an attempt, and test whether one of
-#:   them is still on this agent and has an unfinished task.
+#: `IIF` chooses the faster of two queries. `ONCE` is NULL for an ordinary agent, and is set for a one-task agent.
 #:
-#: Both name their gangs `task`, because `COLOCATION_AGENT` reads `task.run_id` and `task.gang`.
+#: - `agent.id IN (...)` is for an ordinary agent, which may have a long history of attempts. It lists the unfinished
+#:   gangs of all running runs, and looks for this agent among their agents. A gang without an agent gives '', because a
+#:   NULL in the list would turn the result false into NULL.
+#: - `EXISTS (...)` is for a one-task agent, which has few attempts and is checked very often. It lists the gangs of the
+#:   agent's attempts, and looks for a gang that is still on this agent and has an unfinished task.
+#:
+#: Both queries name their list of gangs `task`, because `COLOCATION_AGENT` reads `task.run_id` and `task.gang`.
+#: `CROSS JOIN` makes SQLite read the left table first.
 IS_NEEDED: Final = f"""IIF({ONCE} IS NULL,
 agent.id IN (SELECT COALESCE({COLOCATION_AGENT}, '') FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
@@ -44,10 +50,13 @@ EXISTS (SELECT 1 FROM (
 IS_BUSY: Final = "EXISTS (SELECT 1 FROM attempt WHERE agent_id = agent.id AND state IN ('queued', 'running'))"
 #: SQL expression: whether stopping the agent in an `agent` row would affect no run.
 IS_IDLE: Final = f"(NOT {IS_BUSY} AND NOT ({PINS_TASKS} AND {IS_NEEDED}))"
-#: SQL expression: the loss of volumes that keeps `task` from running, or NULL. Cleanup runs anyway, unless it deploys.
+#: SQL expression: the reason why `task` cannot run because its shared volumes were lost, or NULL if it can run.
+#: A cleanup task, whose `run_when` is 'failure' or 'always', runs without the volumes. A task that deploys never does.
+#: A matrix job has no `deployment` row of its own, so the query uses the position of its matrix, `leg_of`.
 FATAL_VOLUME_LOSS: Final = """CASE WHEN task.volume_loss IS NOT NULL AND (task.run_when = 'success' OR EXISTS (
   SELECT 1 FROM deployment WHERE run_id = task.run_id AND position = COALESCE(task.leg_of, task.position)))
 THEN task.volume_loss END"""
+# The subquery presents the two parameters as the `task` row that `COLOCATION_AGENT` reads.
 _AGENT_OF: Final = f"SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task"
 
 

@@ -1,6 +1,11 @@
 """Creates, configures, freezes and deletes deployment environments.
 
-In the queries, ?1 to ?3 are the project, name and scope of an `EnvironmentKey`.
+An environment's rule says which repositories and refs may deploy to it. Its scope is the name of the repository that
+owns it, `SHARED` if the whole project shares it, or `SUBMITTED` if no repository has used it yet.
+
+In the queries, ?1 to ?3 are the project, name and scope of an `EnvironmentKey`. The condition `NAMED` selects the
+`environment` row of that key, and `HERE` selects its `deployment` rows. An environment's `fence` is the Raft log index
+of the last change to its rule or history.
 """
 
 from __future__ import annotations
@@ -24,17 +29,21 @@ from pistage.value import replace
 #: SQL expression: whether the run of a `deployment` was removed.
 HAS_NO_RUN: Final = "NOT EXISTS (SELECT 1 FROM run WHERE run.id = deployment.run_id)"
 #: SQL expression: whether a freeze, a rollback or a lost deployment has paused an `environment`.
+#: Each of the three columns is empty unless its kind of pause applies, so the expression tests their concatenation.
 IS_PAUSED: Final = "freeze_reason || rollback_run || lost_run != ''"
 _CREATE: Final = """
 INSERT INTO environment (project, name, scope, fence, is_known, rule, created_index) VALUES (?, ?, ?, 0, ?, '{}', ?)
 """
-# Selects the project's environments that have a rule or are paused, and that a task in the scope ?3 may have meant:
-# those of that scope and the shared ones. The scope `SUBMITTED`, on either side, matches every other.
+# Selects the protected environments of the project ?1 that a task in the scope ?3 could deploy to. ?2 is not used.
+# - The task can reach an environment of its own scope, and a shared environment. It can also reach an environment if
+#   the task's scope or the environment's scope is `SUBMITTED`.
+# - An environment is protected if its rule lists repositories, or if it is paused.
 _PROTECTED: Final = f"""
 SELECT name FROM environment WHERE project = ?1 AND (scope IN (?3, '{SHARED}') OR '{SUBMITTED}' IN (scope, ?3))
 AND (json_array_length(rule, '$.repositories') OR {IS_PAUSED}) ORDER BY name
 """
 _REPOSITORY: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
+# Selects the title, such as "deploy#12", of the first run whose deployment waits, runs or is being tested.
 _IN_USE: Final = f"""
 SELECT pipeline || '#' || number FROM deployment
 WHERE {HERE} AND (state IN {WAITING} OR state = 'running' OR {IS_BEING_TESTED}) ORDER BY id LIMIT 1
@@ -57,15 +66,24 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
     old = codec.from_json(EnvironmentRule, stored)  # masters of different releases have stored different defaults
     if begin_creation(tx, command.create_key) and old.repositories:
         raise already_exists("rule of the environment", command.name)
-    # Identity tokens did not always have a subject of their environment's own, and cloud providers may still trust the
-    # old subject. An environment from that time, whose `created_index` is 0, therefore keeps the old subject until it
-    # gets approvers.
-    is_own = bool(created_index or rule.approved_by or old.owns_subject)
-    text = codec.to_json(EnvironmentRule, replace(rule, repository_ids=tuple(ids), owns_subject=is_own and bool(ids)))
-    tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, text, tx.index))
+    owns_subject = bool(ids) and not _keeps_legacy_subject(created_index, old, rule)
+    rule_json = codec.to_json(EnvironmentRule, replace(rule, repository_ids=tuple(ids), owns_subject=owns_subject))
+    tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, rule_json, tx.index))
     environment_scopes.reassign_all(tx, key.project, key.name)
     _decide_again(tx, key)
-    return {"replaced": codec.to_json(EnvironmentRule, old)} if environment_scopes.has_pauses(tx.db) else {}
+    if not environment_scopes.has_pauses(tx.db):  # a master of an older release is still in the cluster
+        return {}
+    return {"replaced": codec.to_json(EnvironmentRule, old)}
+
+
+def _keeps_legacy_subject(created_index: int, old: EnvironmentRule, new: EnvironmentRule) -> bool:
+    """Return whether the identity tokens (OIDC) of an environment's deployments omit the environment in their subject.
+
+    Older releases issued only such tokens, and cloud providers may still trust that subject. An environment that an
+    older release created therefore keeps the subject until its rule gets approvers. It never returns to it afterwards.
+    """
+    is_from_older_release = created_index == 0
+    return is_from_older_release and not new.approved_by and not old.owns_subject
 
 
 def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
@@ -86,11 +104,19 @@ def _decide_again(tx: Transaction, key: EnvironmentKey) -> None:
 
 
 def misspelling(tx: Transaction, key: EnvironmentKey) -> Reason | None:
-    """Return a refusal if a new environment differs from a protected one only in case or punctuation."""
+    """Return a refusal if a new environment differs from a protected one only in case or punctuation.
+
+    For example, a deployment to "Prod_EU" would otherwise avoid the rule of "prod-eu".
+    """
     is_new = tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED}", key).fetchone() is None
-    names = tx.db.execute(_PROTECTED, key).fetchall() if is_new and environment_scopes.has_pauses(tx.db) else []
-    similar = next((name for (name,) in names if _letters(name) == _letters(key.name)), None)
-    return None if similar is None else ReasonCode.ENVIRONMENT_MISSPELT.of(environment=key.name, similar=similar)
+    if not is_new:
+        return None
+    if not environment_scopes.has_pauses(tx.db):  # a master of an older release is still in the cluster
+        return None
+    for (name,) in tx.db.execute(_PROTECTED, key).fetchall():
+        if _letters(name) == _letters(key.name):
+            return ReasonCode.ENVIRONMENT_MISSPELT.of(environment=key.name, similar=name)
+    return None
 
 
 def _letters(name: str) -> str:
@@ -105,7 +131,9 @@ def create(tx: Transaction, key: EnvironmentKey) -> str:
             return f"the project has {count:,} environments, which is the limit: remove some by pistage environment rm"
         # After a restore, the environment may have had deployments that the backup does not know.
         is_known = meta.get(tx.db, meta.WAS_RESTORED) is None
-        tx.db.execute(_CREATE, (*key, is_known, tx.index if environment_scopes.is_scoped(tx.db) else 0))
+        # While the cluster has a master of an older release, the index is 0. See `_keeps_legacy_subject`.
+        created_index = tx.index if environment_scopes.is_scoped(tx.db) else 0
+        tx.db.execute(_CREATE, (*key, is_known, created_index))
     return ""
 
 
@@ -121,5 +149,6 @@ def delete(tx: Transaction, command: c.DeleteEnvironment) -> None:
         raise PistageError(Code.CONFLICT, message, hint="wait for that run, or cancel it")
     tx.db.execute(f"DELETE FROM environment WHERE {NAMED}", key)
     tx.db.execute(f"DELETE FROM deployment WHERE {HERE} AND {HAS_NO_RUN}", key)
+    # The state 'skipped' hides a deployment from the history.
     forget = "UPDATE deployment SET state = 'skipped', begun = NULL, is_kept = 0, tests = NULL"
     tx.db.execute(f"{forget} WHERE {HERE} AND state != 'planned'", key)

@@ -26,7 +26,7 @@ _NAMED: Final = "SELECT id FROM repository WHERE project = ? AND name = ?"
 #: SQL expression: whether `run` was started for a subset of its tasks. Such a run does not reflect its pipeline's
 #: state.
 IS_PARTIAL: Final = "(IIF(json_valid(run.plan), json_extract(run.plan, '$.only[0]'), NULL) IS NOT NULL)"
-#: SQL expression: for a run of a local working tree, its name without the working tree's prefix; NULL for other runs.
+#: SQL expression: for a run of a local working tree, its name without the working tree's prefix. NULL for other runs.
 #: Rules that name a pipeline may use either the full or the short name.
 SHORT_NAME: Final = (
     "(SELECT short_name FROM pipeline WHERE pipeline.project = run.project AND pipeline.name = run.name)"
@@ -40,6 +40,7 @@ CLONED_FROM: Final = _CLONED_FROM.format("run")
 #: SQL expression: whether `run` is a remote run.
 IS_REMOTE: Final = f"({CLONED_FROM} IS NOT NULL)"
 _RUN: Final = "SELECT project, name, repository_id, git_ref FROM run WHERE id = ?"
+# The second parameter is a JSON list of possible repository names.
 _WITH_LONGEST_NAME: Final = """
 SELECT id, default_branch FROM repository WHERE project = ? AND name IN (SELECT value FROM json_each(?))
 ORDER BY length(name) DESC LIMIT 1
@@ -47,13 +48,20 @@ ORDER BY length(name) DESC LIMIT 1
 
 
 def home_repository_sql(run: str = "run") -> str:
-    """Return SQL for the id of the repository whose caches and results `run` reads. A remote run belongs to none."""
+    """Return SQL for the id of the repository whose caches and results a run reads. `run` is the table's alias.
+
+    This is the run's own repository or, for a remote run, the repository that its working tree is a clone of.
+    """
     return f"COALESCE({run}.repository_id, {_CLONED_FROM.format(run)})"
 
 
 def home_pipeline_sql(run: str = "run") -> str:
-    """Return SQL for the name of the pipeline whose caches and results `run` reads."""
-    return f"IIF({_CLONED_FROM.format(run)} IS NULL, {run}.name, substr({run}.name, {len(REMOTE_PREFIX) + 1}))"
+    """Return SQL for the name of the pipeline whose caches and results a run reads. `run` is the table's alias.
+
+    This is the run's own name, except that a remote run loses its prefix: `remote/shop/CI` becomes `shop/CI`.
+    """
+    after_prefix = len(REMOTE_PREFIX) + 1  # SQL's `substr` counts from 1
+    return f"IIF({_CLONED_FROM.format(run)} IS NULL, {run}.name, substr({run}.name, {after_prefix}))"
 
 
 def is_remote_sql(run: str) -> str:
@@ -82,6 +90,9 @@ def matches_pipeline_rule(
     A pipeline name such as `shop/CI` refers to the repository `shop`, and the run must really belong to that
     repository. The run's ref must then match the rule's `branches` or `tags`, or be the default branch if both are
     empty.
+
+    If the pipeline's name refers to no repository, the rule covers only runs without a repository, and only if it has
+    neither `branches` nor `tags`.
     """
     project, name, repository_id, ref = db.execute(_RUN, (run_id,)).fetchone()
     named = repository_named_in(db, project, name)
@@ -99,5 +110,5 @@ def repository_named_in(db: sqlite3.Connection, project: str, name: str) -> tupl
 
     Return the repository's id and default branch, or None if there is none. If several match, the longest name wins.
     """
-    prefixes = [name[:at] for at, char in enumerate(name) if char == "/"]
+    prefixes = [name[:at] for at, char in enumerate(name) if char == "/"]  # "a/b/CI" gives "a" and "a/b"
     return db.execute(_WITH_LONGEST_NAME, (project, json.dumps(prefixes))).fetchone() if prefixes else None

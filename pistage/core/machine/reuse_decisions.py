@@ -1,7 +1,9 @@
 """Applies the leader's decisions on result reuse: a task either takes an earlier result (a hit) or runs (a miss).
 
-A task that reuses a result only refers to the task that originally ran, so no files are copied. A retry carries over
-tasks in the same way.
+A task that reuses a result only refers to the task that originally ran, its "source", so no files are copied. A retried
+run refers to the tasks that it keeps in the same way.
+
+A task is identified by its run's id and its position in that run.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from pistage.core.machine.task_results import REUSABLE
 from pistage.core.model import INSTANT_MAX, State
 from pistage.core.reasons import ReasonCode
 
+# Selects a task if it still awaits its decision. `leg_of` is NULL unless the task is a job of a matrix.
 _DUE: Final = """
 SELECT name, leg_of FROM task WHERE run_id = ? AND position = ? AND state = 'pending' AND reuse_state = 'due'
 """
@@ -30,6 +33,7 @@ _HIT: Final = """
 UPDATE task SET reuse_state = 'hit', kept_from = :source_id, kept_position = :source_position
 WHERE run_id = :run_id AND position = :position
 """
+# `late` is the JSON list of the values of a task's runtime expressions. A new row starts with none.
 _COPY_OUTPUTS: Final = """
 INSERT INTO task_values (run_id, position, late, outputs)
 SELECT :run_id, :position, '[]', outputs FROM task_values WHERE run_id = :source_id AND position = :source_position
@@ -45,28 +49,29 @@ WHERE run_id = :source_id AND position = :source_position AND keep_ms IS NOT NUL
 
 
 def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
-    """Apply the leader's decisions on result reuse: finish the tasks that can reuse an earlier result, and queue the
-    others.
+    """Finish the tasks that can reuse an earlier result, and queue the others.
 
     Tasks that were cancelled or decided in the meantime are left unchanged.
     """
     changed: dict[str, None] = {}  # run ids, as an ordered set
-    for one in command.decisions:
-        if (row := tx.db.execute(_DUE, (one.run_id, one.position)).fetchone()) is None:
+    for decision in command.decisions:
+        if (row := tx.db.execute(_DUE, (decision.run_id, decision.position)).fetchone()) is None:
             continue
         name, leg_of = row
-        task = TaskKey(one.run_id, one.position, name)
-        changed[one.run_id] = None
-        if one.source_id and _take_result(tx, task, one):
+        task = TaskKey(decision.run_id, decision.position, name)
+        changed[decision.run_id] = None
+        leader_found_result = bool(decision.source_id)
+        if leader_found_result and _take_result(tx, task, decision):
             continue
-        _store_key(tx, one, "its result was removed just now" if one.source_id else one.reason)
+        _store_key(tx, decision, "its result was removed just now" if leader_found_result else decision.reason)
         tx.db.execute(_MISS, task.id)
-        if one.failure:
-            states.end_task(tx, task, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=one.failure))
+        if decision.failure:
+            states.end_task(tx, task, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=decision.failure))
         elif leg_of is None:  # a matrix queues its jobs when the run is settled
             states.queue_task(tx, task)
     for run_id in changed:
-        states.settle(tx, run_id, [one.position for one in command.decisions if one.run_id == run_id])
+        positions = [decision.position for decision in command.decisions if decision.run_id == run_id]
+        states.settle(tx, run_id, positions)
     return {}
 
 
@@ -76,21 +81,23 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
     Return False if the result was deleted or this run may not read it.
     """
     parameters = {"run_id": task.run_id, "position": task.position, "at": tx.at}
-    if decision.is_merged:
+    if decision.is_merged:  # the result comes from a merged pull request, so the default branch may adopt it
         task_results.accept_merged(tx, task.run_id, decision.key, decision.source_id)
     for source_id, source_position, title in tx.db.execute(REUSABLE, (task.run_id, decision.key, tx.at)).fetchall():
-        if source_id == decision.source_id:
-            details.unpack(tx.db, source_id)
-            parameters |= {"source_id": source_id, "source_position": source_position}
-            for sql in (_HIT, _COPY_OUTPUTS, _KEEP_LONGER):
-                tx.db.execute(sql, parameters)
-            _store_key(tx, decision, "")
-            notes = tuple(note for (note,) in tx.db.execute(_NOTES, (source_id, f"{task.name}: "))) + decision.notes
-            attempts.add_notes(tx, task.run_id, notes)
-            tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
-            states.end_task(tx, task, State.PENDING, State.SUCCEEDED, ReasonCode.REUSED.of(run=title))
-            task_results.note_pass(tx, task)
-            return True
+        if source_id != decision.source_id:
+            continue
+        details.unpack(tx.db, source_id)  # the source run's rows may have been compressed
+        parameters |= {"source_id": source_id, "source_position": source_position}
+        for sql in (_HIT, _COPY_OUTPUTS, _KEEP_LONGER):
+            tx.db.execute(sql, parameters)
+        _store_key(tx, decision, reason="")
+        source_notes = tuple(note for (note,) in tx.db.execute(_NOTES, (source_id, f"{task.name}: ")))
+        notes = source_notes + decision.notes
+        attempts.add_notes(tx, task.run_id, notes)
+        tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
+        states.end_task(tx, task, State.PENDING, State.SUCCEEDED, ReasonCode.REUSED.of(run=title))
+        task_results.note_pass(tx, task)
+        return True
     return False
 
 

@@ -4,8 +4,15 @@ A ref that is deleted and created again is a different ref, possibly someone els
 rights, caches or reusable results. Reports of deletions can arrive late, twice or not at all, so their times are
 compared with the time at which the ref's current commit arrived.
 
-In the table `push`, a row with an empty `commit_id` is the ref's last deletion. An empty `former_id` means that the ref
-did not exist before, and is also stored for that deletion.
+The table `head` holds each ref's current commit, and the time `at` which that commit arrived. The table `push` has
+three kinds of rows:
+
+    former_id   commit_id   meaning
+    'a1'        'b2'        the ref moved from commit a1 to b2
+    ''          'b2'        the ref was created at commit b2
+    ''          ''          the ref's last deletion
+
+A "suspended" branch loses the secrets that are restricted to it, until the branch is "renewed".
 """
 
 from __future__ import annotations
@@ -45,13 +52,15 @@ _FORGET: Final = """
 DELETE FROM push WHERE repository_id = ?1 AND at < (
   SELECT at FROM push WHERE repository_id = ?1 ORDER BY at DESC LIMIT 1 OFFSET ?2)
 """
+#: Selects the runs of a commit whose pusher (`sender`) is unknown. Scheduled runs are left out.
 _WITHOUT_SENDER: Final = """
 SELECT id, plan FROM run WHERE project = ? AND git_commit = ? AND repository_id = ? AND git_ref = ?
 AND git_event != 'schedule' AND json_valid(plan) AND json_extract(plan, '$.git.sender') = '' ORDER BY id
 """
 _HEAD_AT: Final = "SELECT at FROM head WHERE repository_id = ? AND ref = ?"
-#: Selects a row if the deletion of the ref ?2 at the time ?3 is not older than the ref's current commit, and no
-#: deletion is recorded for that time or later. Both comparisons allow for clock skew.
+#: Selects a row if a reported deletion is news. ?1 is the repository, ?2 the ref and ?3 the time of the deletion.
+#: The ref's current commit must have arrived by that time, and no deletion may be recorded for that time or later.
+#: Both comparisons allow for clock skew.
 _IS_NEW_DELETION: Final = f"""
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
@@ -64,8 +73,10 @@ SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS
 # 1. `creation` holds the ref's recorded creations, and its last deletion. `is_by_other` is true if both the recorded
 #    and the reported account are known, and differ.
 # 2. The union holds times at which the ref is known to have existed: when its current commit arrived, and the times of
-#    its unconfirmed moves. The arrival is left out if it may be this very creation: it has the same commit, no commit
-#    came before it (`before` is ''), and `creation` is empty.
+#    its unconfirmed moves. The arrival counts only if something distinguishes it from the reported creation:
+#    - the current commit differs from ?4, or
+#    - the current commit may have replaced an earlier one (`before` is not ''), or
+#    - `creation` has a row.
 # 3. One of those times must be earlier than ?3 by more than the clock skew. If another account has also created the
 #    ref, the skew counts the other way, so a time just after ?3 is enough.
 # 4. NOT EXISTS skips what is already recorded. The part before OR is a deletion at that time or later, and the part
@@ -91,7 +102,7 @@ WHERE at < ?3 + IIF(EXISTS (SELECT 1 FROM creation WHERE is_by_other), 1, -1) * 
        OR commit_id = ?4 AND NOT is_by_other AND at >= ?3 - {_REPORTS_DIFFER_MS}
   )
 """
-#: Records that the ref ?2 was deleted at the time ?3, unless a later deletion is recorded.
+#: Records that the ref ?2 of the repository ?1 was deleted at the time ?3, unless a later deletion is recorded.
 _DELETED: Final = """
 INSERT INTO push (repository_id, ref, commit_id, former_id, account, is_author, at) VALUES (?1, ?2, '', '', '', 0, ?3)
 ON CONFLICT (repository_id, ref, commit_id, former_id, account, is_author) DO UPDATE SET at = MAX(at, ?3)
@@ -171,7 +182,8 @@ def _invalidate_ref(tx: Transaction, repository: StoredRepository, ref: str, at:
 
 def _detect_recreation(tx: Transaction, repository: StoredRepository, push: Push, at: int) -> None:
     """Infer a deletion that the Git provider does not report, from the creation of a branch that existed already."""
-    creation = (repository.id, push.ref, min(at, tx.at), push.after, push.account.id)
+    created_at = min(at, tx.at)  # the provider's clock may be ahead of the leader's
+    creation = (repository.id, push.ref, created_at, push.after, push.account.id)
     if tx.db.execute(_IS_RECREATED, creation).fetchone() is not None:
         _invalidate_ref(tx, repository, push.ref, at)
         tx.db.execute(_DELETED, (repository.id, push.ref, at))
@@ -180,7 +192,10 @@ def _detect_recreation(tx: Transaction, repository: StoredRepository, push: Push
 def _identify(tx: Transaction, repository: StoredRepository, command: c.IdentifyRepository) -> RepositoryStanding:
     """Update and return the repository's standing, given the id that the provider now reports for its URL.
 
+    The standing says whether the URL still leads to the repository that was originally added.
+
     `command.forge_id` is "" if the provider reported none. `command.path` is set if the repository has a new path.
+    `fence` is the Raft log index of the repository's last change.
     """
     if repository.fence != command.fence:
         raise PistageError(Code.STALE_FENCE, "the repository was changed just now")
@@ -190,16 +205,21 @@ def _identify(tx: Transaction, repository: StoredRepository, command: c.Identify
             _rename(tx, repository, command.path)
         else:
             standing = RepositoryStanding.TRANSFERRED
-    was_unconfirmed = repository.standing is RepositoryStanding.UNCONFIRMED
-    if was_unconfirmed and standing is RepositoryStanding.REPLACED:
-        # The empty ref suspends the whole repository.
-        suspensions.suspend(tx, repository.id, "", "commits of another repository were taken for its own")
-    if was_unconfirmed and standing is RepositoryStanding.SAME:
-        suspensions.await_moves_again(tx, repository.id)
+    if repository.standing is RepositoryStanding.UNCONFIRMED:
+        _resolve_unconfirmed(tx, repository, standing)
     tx.db.execute(_IDENTIFY, (repository.forge_id or command.forge_id, standing, repository.id))
     if standing is RepositoryStanding.SAME and command.organization_id is not None:
         tx.db.execute(_NOTE_ORGANIZATION, (command.organization_id, repository.id))
     return standing
+
+
+def _resolve_unconfirmed(tx: Transaction, repository: StoredRepository, new_standing: RepositoryStanding) -> None:
+    """Deal with the commits that arrived while the provider did not confirm the repository's id."""
+    if new_standing is RepositoryStanding.REPLACED:
+        # The empty ref suspends the whole repository.
+        suspensions.suspend(tx, repository.id, "", "commits of another repository were taken for its own")
+    elif new_standing is RepositoryStanding.SAME:
+        suspensions.await_moves_again(tx, repository.id)
 
 
 def _standing_by_id(repository: StoredRepository, command: c.IdentifyRepository) -> RepositoryStanding:
@@ -229,7 +249,8 @@ def _note_push(tx: Transaction, repository: StoredRepository, push: Push) -> boo
     If runs of the commit already exist without a known pusher, the account's login is added to those runs. If the push
     deleted the ref, record the deletion and return False.
     """
-    if not push.after:
+    is_deletion = not push.after
+    if is_deletion:
         note_deletion(tx, repository, push.ref, push.at)
         return False
     is_creation = not push.before
@@ -237,10 +258,11 @@ def _note_push(tx: Transaction, repository: StoredRepository, push: Push) -> boo
         _detect_recreation(tx, repository, push, push.at)
     row = (repository.id, push.ref, push.after, push.before, codec.to_json(ForgeAccount, push.account))
     is_new = tx.db.execute(_ADD, (*row, push.is_author, tx.at)).rowcount > 0
+    # The author of a pull request is not necessarily the account that pushed its commit.
     if is_new and not push.is_author:
-        about = (repository.project, push.after, repository.id, push.ref)
-        for run_id, text in tx.db.execute(_WITHOUT_SENDER, about).fetchall():
-            plan = json.loads(text)
+        pushed_commit = (repository.project, push.after, repository.id, push.ref)
+        for run_id, plan_json in tx.db.execute(_WITHOUT_SENDER, pushed_commit).fetchall():
+            plan = json.loads(plan_json)
             plan["git"]["sender"] = push.account.login
             tx.db.execute("UPDATE run SET plan = ? WHERE id = ?", (codec.canonical_json(plan), run_id))
             deployments.note_pusher(tx, run_id, push.account.login)

@@ -1,4 +1,8 @@
-"""Stores Git providers ("forges") and repositories. Their credentials are encrypted like secrets."""
+"""Stores Git providers ("forges") and repositories. Their credentials are encrypted like secrets.
+
+The column `spec` holds the settings of either as JSON. A command's `sealed` holds new, encrypted credentials, or None
+to keep the stored ones. Its `is_move` says that the same server or repository now has another URL.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,8 @@ INSERT INTO forge (project, name, owner, at, spec) VALUES (?, ?, ?, ?, ?)
 ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.at, spec = excluded.spec
 """
 _UPDATE_FORGE: Final = "UPDATE forge SET spec = ? WHERE project = ? AND name = ?"
-#: Selects a repository's id at its Git provider, or else its lowercase path, and that provider's settings and key.
+#: Selects how a repository's Git provider identifies it, followed by the provider's settings, project and name.
+#: The first column is the provider's id for the repository. If that id is unknown, it is the lowercase path.
 _FORGE_OF: Final = """
 SELECT IIF(forge_id = '', LOWER(json_extract(repository.spec, '$.path')), forge_id),
   forge.spec, forge.project, forge.name FROM repository
@@ -100,24 +105,17 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     key = (command.project, command.name)
     known = tx.db.execute("SELECT spec FROM forge WHERE project = ? AND name = ?", key).fetchone()
     is_new = known is None
-    moved = None  # the former settings, if the same server now has another URL
+    before: Forge | None = None
     if known is not None:
         (spec,) = known
         before = codec.from_json(Forge, spec)
-        is_same_server = before.url == command.forge.url or command.is_move
-        if before.kind != command.forge.kind or not is_same_server:
+        if before.kind == command.forge.kind and _is_same_server(command, before):
+            command = _with_history(command, before)
+        else:
             # Allow this only without repositories, because Git would send the new credentials to their old URLs.
             _refuse_with_repositories(tx, *key, "its kind and its address cannot change: ")
-        else:
-            # Keep the stored `removed_ids`: a repository may have been removed since the leader read the settings.
-            former_urls = forge_moves.former_urls_of(before, command.forge.url)
-            forge = replace(command.forge, removed_ids=before.removed_ids, former_urls=former_urls)
-            command = replace(command, forge=forge)
-        grants_group_roles = command.forge.login is not None and bool(command.forge.login.groups)
-        if not grants_group_roles or not is_same_server:
+        if not _keeps_group_roles(command, before):
             _end_group_roles(tx, before)
-        if is_same_server and before.url != command.forge.url:
-            moved = before
     (count,) = tx.db.execute("SELECT COUNT(*) FROM forge WHERE project = ?", (command.project,)).fetchone()
     if is_new and count >= limits.FORGES_MAX:
         message = f"there are {count} forges; a project has at most {limits.FORGES_MAX}"
@@ -127,13 +125,31 @@ def _put_forge(tx: Transaction, command: c.PutForge) -> dict[str, object]:
     tx.db.execute(
         _PUT_FORGE, (command.project, command.name, command.owner, tx.at, codec.to_json(Forge, command.forge))
     )
-    if moved is not None:
-        forge_moves.move(tx, command, moved)
+    if before is not None and command.is_move and before.url != command.forge.url:
+        forge_moves.move(tx, command, before)
     for repository_id, name in tx.db.execute(_OF_FORGE, key).fetchall():
         if commit_statuses.try_again(tx, repository_id):
             tx.subjects.append(Subject("repository", command.project, name))
     tx.subjects.append(Subject("forge", command.project, command.name))
     return {"is_new": is_new}
+
+
+def _is_same_server(command: c.PutForge, before: Forge) -> bool:
+    return before.url == command.forge.url or command.is_move
+
+
+def _with_history(command: c.PutForge, before: Forge) -> c.PutForge:
+    """Return `command` with the provider's former URLs and removed repositories added to its settings."""
+    former_urls = forge_moves.former_urls_of(before, command.forge.url)
+    # Keep the stored `removed_ids`: a repository may have been removed since the leader read the settings.
+    forge = replace(command.forge, removed_ids=before.removed_ids, former_urls=former_urls)
+    return replace(command, forge=forge)
+
+
+def _keeps_group_roles(command: c.PutForge, before: Forge) -> bool:
+    """Return whether logins at the same server will go on granting roles by group."""
+    grants_group_roles = command.forge.login is not None and bool(command.forge.login.groups)
+    return grants_group_roles and _is_same_server(command, before)
 
 
 def _note_expiry(tx: Transaction, command: c.NoteTokenExpiry) -> dict[str, object]:
@@ -198,15 +214,25 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     if known is not None:
         repository_id, spec = known
         before = codec.from_json(Repository, spec)
-    if before is None:
+        if not command.is_move:
+            refuse_other_address(name, before, repository)
+    else:
         _LIMIT.refuse_unless_room(tx, project, most=limits.REPOSITORIES_MAX)
-    elif not command.is_move:
-        refuse_other_address(name, before, repository)
     if command.sealed is not None:
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
-    about = {"id": command.id, "project": project, "name": name, "forge": repository.forge, "owner": command.owner}
-    content = {"spec": codec.to_json(Repository, repository), "known_by": known_by_column(command.known_by)}
-    tx.db.execute(_PUT_REPOSITORY, about | {"fence": tx.index, "at": tx.at} | content)
+    row = {
+        "id": command.id,
+        "project": project,
+        "name": name,
+        "forge": repository.forge,
+        "owner": command.owner,
+        "fence": tx.index,
+        "at": tx.at,
+        "spec": codec.to_json(Repository, repository),
+        "known_by": known_by_column(command.known_by),
+    }
+    tx.db.execute(_PUT_REPOSITORY, row)
+    # After a move, the ids that the provider reported for the old URL no longer apply.
     if command.forge_id or command.is_move:
         tx.db.execute(_IDENTIFY, (command.forge_id, repository_id))
     if command.is_move:
@@ -214,11 +240,17 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
     if known is not None:
         schedules.hand_over(tx, repository_id, command.owner)
         commit_statuses.try_again(tx, repository_id)
-    is_new_at_provider = before is None or command.is_move or not before.forge
-    if is_new_at_provider and repository.forge and command_version(tx.db) >= versions.RESULTS_SINCE:
+    if _is_new_at_provider(command, before) and command_version(tx.db) >= versions.RESULTS_SINCE:
         status_scopes.assign(tx.db, repository_id)
     tx.subjects.append(Subject("repository", project, name))
     return {"id": repository_id, "is_new": known is None}
+
+
+def _is_new_at_provider(command: c.PutRepository, before: Repository | None) -> bool:
+    """Return whether the repository has a Git provider, and is new, has moved, or had no provider until now."""
+    if not command.repository.forge:
+        return False
+    return before is None or command.is_move or not before.forge
 
 
 def _change_repository(tx: Transaction, command: c.ChangeRepository) -> dict[str, object]:

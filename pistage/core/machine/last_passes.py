@@ -4,10 +4,15 @@ patterns.
 A pattern is stale if it matched files in that run and matches none now, for example because a directory has moved. The
 record outlives its run, so that neither retention nor a series of failures can hide this.
 
-A row of `last_pass` is identified by its repository, ref, project, pipeline, task and key. The key is `paths` or
-`reuse.paths`. The task "" stands for the whole file, whose `paths` are in `on`. A run of a working tree has "" as its
-repository and ref, and its name as the pipeline. In the SQL, `planned` is the matrix if `task` is one of its jobs, and
-otherwise `task` itself.
+A row of `last_pass` is identified by its repository, ref, project, pipeline, task and key:
+
+- The key is the pipeline key that has the patterns: `paths` or `reuse.paths`.
+- The task "" stands for a filter on the whole file (`paths` under `on`).
+- A run of a local working tree has "" as its repository and ref, and the run's name as its pipeline.
+
+In the SQL, `planned` is the task as the pipeline file declares it. For a matrix job, that is the matrix task, whose
+position is in the job's column `leg_of`. For any other task, it is the task itself. Plain `?` parameters are always the
+run id and the position of the task that has passed.
 """
 
 from __future__ import annotations
@@ -21,8 +26,8 @@ from pistage.core.machine.repository_runs import IS_REMOTE
 
 #: A pseudo-ref for the latest success of a trusted run on any ref. Its record outlives a closed pull request.
 ANY_REF: Final = "*"
-#: SQL expression: the name under which the passes of `task` with `reuse` are recorded. A matrix job counts for its
-#: matrix, `planned`, unless it has patterns of its own.
+#: SQL expression: the name under which the passes of a task with `reuse` are recorded. Matrix jobs normally share the
+#: name of their matrix. If the patterns contain a template (`{{`), they differ between jobs, so each job uses its own.
 REUSE_NAME: Final = "IIF(instr(json_extract(planned.spec, '$.reuse.paths'), '{{'), task.name, planned.name)"
 # The template for recording a pass, unless a later run has one. `{task}`, `{commit}` and `{patterns}` are SQL
 # expressions, and `{source}` is a FROM clause with its conditions.
@@ -39,6 +44,7 @@ _TASK: Final = """
 task JOIN run ON run.id = task.run_id
 JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
 """
+# Whether the run's branch, tag or pull request still exists. The table `head` has the latest commit of each.
 _HAS_HEAD: Final = "EXISTS (SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref)"
 # A retry of an older commit must not replace the record of a newer one.
 _IS_LATEST: Final = f"""
@@ -46,7 +52,8 @@ _IS_LATEST: Final = f"""
   SELECT commit_id FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref))
 """
 # Records a pass for a task with `paths`. This is limited to runs of pushes and pull requests, because `paths` is not
-# checked for other runs.
+# checked for other runs. The patterns are those that matched files in the run's commit, which the task's fingerprint in
+# the plan lists as `selecting`. The join with `task_result` finds the filters of the task and of the whole file.
 _FOR_PATHS: Final = _RECORD.format(
     key="paths",
     task="result.task",
@@ -58,7 +65,8 @@ ON (result.repository_id, result.ref, result.file, result.key) = (run.repository
 AND result.task IN (planned.name, '')
 WHERE task.run_id = ? AND task.position = ? AND run.git_event IN ('push', 'pull_request') AND {_IS_LATEST}""",
 )
-# Records a pass for a task with `reuse`, except in a manual or remote run.
+# Records a pass for a task with `reuse`, except in a manual or remote run. A run without a repository is recorded only
+# if the task has patterns.
 _FOR_REUSE: Final = _RECORD.format(
     key="reuse.paths",
     task=REUSE_NAME,
@@ -82,9 +90,11 @@ SET run_id = excluded.run_id, commit_id = excluded.commit_id, patterns = exclude
 WHERE excluded.run_id > last_pass.run_id
 """
 # The jobs of a dynamic matrix may have new names in every run, so only the newest records of a matrix are kept.
-# ?1 and ?2 are the matrix's run and position, and ?3 is a ref, or NULL for the run's own. A job's name starts with that
-# of its matrix and a colon. `;` is the next character after `:`, so the range selects exactly those names.
-# `LIMIT -1 OFFSET n` selects all rows after the first n.
+# - ?1 is the id of the matrix's run, and ?2 is the matrix's position in that run.
+# - ?3 is the ref whose records are trimmed. NULL selects the ref of the run.
+# - The jobs of the matrix `test` have names that start with "test:". These are exactly the names between "test:" and
+#   "test;", because `;` is the next character after `:`.
+# - `LIMIT -1 OFFSET n` selects all rows after the first n.
 _OLDEST_JOBS: Final = f"""
 DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) IN (
   SELECT pass.repository_id, pass.ref, pass.project, pass.pipeline, pass.task, pass.key
@@ -104,6 +114,7 @@ LEFT JOIN task AS planned ON planned.run_id = task.run_id AND planned.position =
 WHERE result.ref = run.git_ref AND result.repository_id != '' AND COALESCE(task.state, run.state) = 'succeeded'
 AND result.key {} ORDER BY result.repository_id, result.ref, result.file, result.task, result.key
 """
+# For the upgrade: two statements that copy those results to `last_pass`, one for `paths` and one for `reuse`.
 _ADOPT: Final = tuple(
     _RECORD.format(
         key=key,
@@ -114,6 +125,7 @@ _ADOPT: Final = tuple(
     )
     for key, condition in (("paths", "= ''"), ("reuse.paths", "!= ''"))
 )
+# For the upgrade: marks the tasks that have not finished yet, so that their results will not be stored for reuse.
 _UNFINISHED_LEAVE_NO_RESULT: Final = """
 UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
   SELECT run_id, position FROM task WHERE state IN ('pending', 'queued', 'running'))
@@ -134,7 +146,8 @@ def record(tx: Transaction, task: TaskKey) -> None:
 
 def trim(tx: Transaction, matrix: TaskKey) -> None:
     """Delete the oldest records of a matrix's jobs, if there are far more than one run can have."""
-    tx.db.executemany(_OLDEST_JOBS, [(*matrix.id, None), (*matrix.id, ANY_REF)])
+    own_ref = None
+    tx.db.executemany(_OLDEST_JOBS, [(matrix.run_id, matrix.position, ref) for ref in (own_ref, ANY_REF)])
 
 
 def replace_earlier_results(db: sqlite3.Connection) -> None:

@@ -1,8 +1,10 @@
 """Tracks whether each pipeline is currently failing, to detect the run that fixes the pipeline.
 
-The result is tracked separately for each Git ref, event type and schedule. It comes from the run that was created last,
-which is not always the run that finished last. A retry takes the position of the original run in that order, because
-both have the same commit. Each such combination of a pipeline, ref, event type and schedule is called a lane.
+The result is tracked separately for each "lane", which is a combination of pipeline, Git ref, event type and schedule.
+
+A lane's result comes from the run with the highest number, which is not always the run that finished last. A retry
+counts with the number of the original run, because both have the same commit. For example, if #9 is a retry of #7, it
+cannot replace the result of #8.
 """
 
 from __future__ import annotations
@@ -12,7 +14,11 @@ from typing import Final
 
 from pistage.core import codec
 
-# A success counts only if at least one task succeeded and no debug shell was opened in the run.
+_NO_RUN_NUMBER: Final = 0  # lower than the number of any run
+# Selects a finished run, if its result counts. The first six columns make up the lane. The sixth is the id of the run's
+# schedule, or NULL. The last three are whether the run failed, the id of the run that it retries, and its number.
+# Untrusted runs and backfills never count. A success counts only if at least one task succeeded and no debug shell was
+# opened in the run.
 _RESULT: Final = """
 SELECT project, name, repository_id, git_event, git_ref,
   NULLIF(IIF(json_valid(plan), json_extract(plan, '$.scheduled.schedule_id'), ''), ''),
@@ -31,7 +37,8 @@ def note_result(db: sqlite3.Connection, run_id: str) -> bool:
         return False
     *key, is_failure, retry_of, number = row
     lane = codec.canonical_json(key)
-    last_id, last_number, was_failure = db.execute(_LAST, (lane,)).fetchone() or ("", 0, False)
+    no_earlier_result = ("", _NO_RUN_NUMBER, False)
+    last_id, last_number, was_failure = db.execute(_LAST, (lane,)).fetchone() or no_earlier_result
     if retry_of is not None:
         number = _first_number(db, retry_of, last_id, last_number)
     if number < last_number:
@@ -41,15 +48,17 @@ def note_result(db: sqlite3.Connection, run_id: str) -> bool:
 
 
 def _first_number(db: sqlite3.Connection, run_id: str, last_id: str, last_number: int) -> int:
-    """Return the number of the original run in the chain of retries that leads to `run_id`, or 0 if that run was
-    deleted.
+    """Follow the chain of retries back from `run_id`, and return the number of the original run.
+
+    Return `_NO_RUN_NUMBER` if a run of the chain was deleted.
 
     The search can stop at `last_id`, the lane's latest run, whose original number `last_number` is already known.
     """
     while run_id != last_id:
         if (row := db.execute("SELECT retry_of, number FROM run WHERE id = ?", (run_id,)).fetchone()) is None:
-            return 0
-        run_id, number = row
-        if run_id is None:
+            return _NO_RUN_NUMBER
+        retry_of, number = row
+        if retry_of is None:
             return int(number)
+        run_id = retry_of
     return last_number

@@ -47,7 +47,8 @@ ON CONFLICT (project, name) DO UPDATE SET owner = excluded.owner, at = excluded.
   known_by = excluded.known_by
 """
 _RECEIVERS = "SELECT name, spec FROM receiver WHERE project = ? ORDER BY name"
-# ?1 is the id of a run or of a schedule. `known_by` lists the other users who created the API token of its owner.
+# ?1 is the id of a run or of a schedule. If its owner created it with an API token that other users had made for them,
+# `known_by` lists those users.
 _KNOWN_BY = "SELECT known_by FROM run WHERE id = ?1 UNION ALL SELECT known_by FROM schedule WHERE id = ?1"
 _RECEIVER_OWNER = "SELECT owner FROM receiver WHERE project = ? AND name = ?"
 # A corrupt row must neither prevent a run from finishing nor crash every master. The `notify` settings of a fork's
@@ -74,8 +75,8 @@ SELECT SUM(run_id IS NULL) = 3 FROM (SELECT run_id FROM fire WHERE schedule_id =
 """
 _LAST_MISSED = "SELECT created_at, missed FROM delivery WHERE run_id = ? ORDER BY position DESC LIMIT 1"
 _EXTEND_MISSED = "UPDATE delivery SET missed = ? WHERE run_id = ? AND created_at = ?"
-# Deletes a schedule's finished notifications. The last row is retained: the next position is derived from it, and
-# recipients identify a notification by its position.
+# Deletes the finished notifications of the schedule whose id is ?1. The last row is retained: the next position is
+# derived from it, and recipients identify a notification by its position.
 _FORGET_MISSED = """
 DELETE FROM delivery WHERE run_id = ?1 AND state != 'waiting'
 AND position < (SELECT MAX(position) FROM delivery WHERE run_id = ?1)
@@ -104,6 +105,7 @@ UPDATE delivery SET state = ?, tries = ?, due_at = ?, ended_at = ?, status = ?, 
 WHERE run_id = ? AND position = ? AND state = 'waiting' AND tries = ?
 """
 _REMOVED: Final = "its receiver was removed"
+_NO_PIPELINE: Final = ""  # a pipeline name to which no channel subscribes
 
 
 def carry_out(tx: Transaction, command: c.NoticeCommand) -> dict[str, object]:
@@ -168,9 +170,9 @@ def record(tx: Transaction, command: c.RecordTry) -> dict[str, object]:
     """Record an attempt to deliver a notification."""
     ended_at = None if command.verdict is NoticeState.WAITING else tx.at
     reason = command.reason[: limits.REASON_CHARS_MAX]
-    result = (command.verdict, command.number, command.due_at, ended_at, command.status, reason)
+    new_values = (command.verdict, command.number, command.due_at, ended_at, command.status, reason)
     earlier_tries = command.number - 1  # the row must still have this count, so that no attempt is recorded twice
-    changed = tx.db.execute(_RECORD, (*result, command.run_id, command.position, earlier_tries)).rowcount
+    changed = tx.db.execute(_RECORD, (*new_values, command.run_id, command.position, earlier_tries)).rowcount
     if not changed:
         raise PistageError(Code.CONFLICT, "this try is not the next one of a notice that waits")
     tx.deliveries.append((command.run_id, command.position))
@@ -232,13 +234,14 @@ def deployment_paused(tx: Transaction, run_id: str, reason: Reason) -> None:
 def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None:
     """Create notifications for missed occurrences of a schedule.
 
-    None are created if a recent notification already reported missed occurrences of that schedule. From the third
-    occurrence in a row, those who follow failures are notified too.
+    None are created if a recent notification already reported missed occurrences of that schedule. After three missed
+    occurrences in a row, the schedule is "stalled", and the channels that subscribe to failures are notified too.
     """
     if command_version(tx.db) < versions.CHATS_SINCE:
         return
     # `previous` is what the schedule's latest notification reported. It is None if there is no such notification.
-    previous_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or (0, "")
+    no_notification = (0, "")
+    previous_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or no_notification
     previous: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
     occasions: frozenset[str] = frozenset({NoticeEvent.MISSED})
     knows_stalls = command_version(tx.db) >= versions.STALLED_SCHEDULES_SINCE
@@ -246,16 +249,12 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
         missed = replace(missed, is_stalled=True)
         occasions = occasions | {State.FAILED}
     if previous is not None and previous_at == tx.at:  # created by the same command and not sent yet, so extend it
-        # A count of None means too many to count, and then so is the sum.
-        total = previous.count and missed.count and previous.count + missed.count
-        both = replace(previous, last=missed.last, count=total)
+        both = _extended(previous, missed)
         tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, previous_at))
         return
     if previous is not None:
-        # A notification is followed by a quiet time, whose length depends on whether the schedule has run since.
         has_run = tx.db.execute(_RUN_SINCE, (schedule_id, previous.last)).fetchone() is not None
-        quiet_ms = limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS
-        if 0 <= tx.at - previous_at < quiet_ms:
+        if _is_in_quiet_time(tx.at - previous_at, has_run=has_run):
             # During the quiet time, only a new stall is reported, and only to those who follow failures.
             is_newly_stalled = missed.is_stalled and not previous.is_stalled
             if not is_newly_stalled:
@@ -271,6 +270,22 @@ def forget_schedule(tx: Transaction, schedule_id: str) -> None:
     """Delete the notifications about a schedule."""
     keys = tx.db.execute("DELETE FROM delivery WHERE run_id = ? RETURNING run_id, position", (schedule_id,)).fetchall()
     tx.deliveries.extend(sorted(keys))
+
+
+def _extended(previous: MissedTimes, missed: MissedTimes) -> MissedTimes:
+    """Return the occurrences of `previous`, continued by those of `missed`."""
+    # A count of None means too many to count. If either count is None, the total is None too.
+    total = previous.count and missed.count and previous.count + missed.count
+    return replace(previous, last=missed.last, count=total)
+
+
+def _is_in_quiet_time(elapsed_ms: int, *, has_run: bool) -> bool:
+    """Return whether it is too early to report missed occurrences again, `elapsed_ms` after the last notification.
+
+    The length of the quiet time depends on `has_run`: whether the schedule has started a run in the meantime.
+    """
+    quiet_ms = limits.MISSED_QUIET_MS if has_run else limits.MISSED_REMINDER_MS
+    return 0 <= elapsed_ms < quiet_ms
 
 
 def _run(tx: Transaction, run_id: str) -> _Subject:
@@ -292,28 +307,43 @@ def _create(tx: Transaction, about: _Subject) -> None:
         return
     read = {name: codec.from_json_or_none(Receiver, spec) for name, spec in receiver_rows}
     receivers: dict[str, Receiver] = {name: receiver for name, receiver in read.items() if receiver is not None}
-    subscribed_name = about.pipeline if _matches_by_name(tx, about) else ""
+    subscribed_name = about.pipeline if _matches_by_name(tx, about) else _NO_PIPELINE
     due = list(_due(subscribed_name, about, receivers))
     if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
         due = [replace(one, problem=one.problem or _stop_reason(tx, about, one.receiver)) for one in due]
     (last,) = tx.db.execute(_LAST_POSITION, (about.id,)).fetchone()
     missed = None if about.missed is None else codec.to_json(MissedTimes, about.missed)
-    is_fixed = True if NoticeEvent.FIXED in about.occasions else None  # the column is NULL instead of 0
     for position, one in enumerate(due, last + 1):
-        is_given_up = bool(one.problem)
-        verdict = NoticeState.GIVEN_UP if is_given_up else NoticeState.WAITING
-        due_at = None if is_given_up else tx.at
-        created_at = tx.at
-        ended_at = tx.at if is_given_up else None
-        times = (due_at, created_at, ended_at)
-        head = (about.id, position, about.project, about.pipeline, one.receiver, one.notify, verdict)
-        details = (about.approval, is_fixed, missed, about.pause)
-        tx.db.execute(_INSERT, (*head, *times, one.problem, *details))
+        tx.db.execute(_INSERT, _delivery_values(about, one, position=position, at=tx.at, missed_json=missed))
         tx.deliveries.append((about.id, position))
-        if is_given_up:
+        if one.problem:
             failing_notices.note_result(tx, about.id, position)
     if due:
         _give_up_excess(tx)
+
+
+def _delivery_values(
+    about: _Subject, due: _Due, *, position: int, at: int, missed_json: str | None
+) -> tuple[str | int | None, ...]:
+    """Return the parameters of `_INSERT` for one notification that is created at the time `at`."""
+    is_given_up = bool(due.problem)
+    return (
+        about.id,  # run_id
+        position,
+        about.project,
+        about.pipeline,
+        due.receiver,
+        due.notify,
+        NoticeState.GIVEN_UP if is_given_up else NoticeState.WAITING,  # state
+        None if is_given_up else at,  # due_at
+        at,  # created_at
+        at if is_given_up else None,  # ended_at
+        due.problem,  # reason
+        about.approval,
+        True if NoticeEvent.FIXED in about.occasions else None,  # is_fixed, which is NULL instead of 0
+        missed_json,
+        about.pause,
+    )
 
 
 def _matches_by_name(tx: Transaction, about: _Subject) -> bool:
@@ -338,11 +368,12 @@ def _due(pipeline: str, about: _Subject, receivers: dict[str, Receiver]) -> Iter
 
     Those that the pipeline file requests come first. Then each notification channel that subscribes to the pipeline
     gets a notification, unless the file has already named that channel. `pipeline` is the name that subscriptions are
-    compared with. Pass "" to reach only the channels that follow all pipelines, or the pipeline's short name.
+    compared with. With `_NO_PIPELINE`, only the channels that follow all pipelines or `about.short_name` are reached.
     """
     told: set[str] = set()
     for number, notify in enumerate(about.notifies):
         receiver = receivers.get(notify.to)
+        # An entry without events of its own uses those of its channel, or else the default ones.
         wanted = occasions_of(notify) or (ENDS_DEFAULT if receiver is None else occasions_of(receiver))
         if about.occasions.isdisjoint(wanted):
             continue
@@ -376,7 +407,8 @@ def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
 
 def _give_up_excess(tx: Transaction) -> None:
     excess = tx.db.execute(_OLDEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
-    if excess and has_allow_list(tx.db):  # masters from before the allow-lists drop the oldest of all projects
+    # While the cluster has legacy masters, the oldest notifications are dropped regardless of their project.
+    if excess and has_allow_list(tx.db):
         excess = tx.db.execute(_OLDEST_OF_FULLEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
     for run_id, position in excess:
         _give_up(tx, run_id, position, f"more than {limits.NOTICES_WAITING_MAX} notices wait, and this is the oldest")

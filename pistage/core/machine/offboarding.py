@@ -6,6 +6,9 @@ the object is used.
 A "dependent" is such an object. The "leaver" is the user who loses the role, and the "heir" is the successor who takes
 over the leaver's dependents. A role "lapses" when the user's groups expire, as opposed to an admin lowering it, which
 is a "demotion". Where a project is expected, "" stands for the whole cluster.
+
+Some repositories and their runs are "kept": they continue to work when their owner's role merely lapses, but not after
+a demotion. See `organizations.kept_ids`.
 """
 
 from __future__ import annotations
@@ -53,32 +56,13 @@ def apply_with_offboarding(
     if not before or command_version(tx.db) < versions.OFFBOARDING_SINCE:
         return carry_out(tx, command)
     # Read each user's dependents before the command changes anything, to compare them with the roles afterwards.
-    # `kept` has the ids of the repositories and runs that keep working even if the user's roles lapse.
     dependents = {one.name: tx.db.execute(owners.DEPENDENTS, (one.name, tx.at)).fetchall() for one in before}
     kept = {one.name: organizations.kept_ids(tx.db, one.name) for one in before}
     value = carry_out(tx, command)
     heir = command.heir if isinstance(command, c.RemoveUser | c.RemoveMember) else ""  # "" if there is no successor
     all_lost: list[Dependent] = []
     for account in before:
-        after = rows.account_of(tx.db, account.name)  # None if the command removed the user
-        if after is not None and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:
-            for project in _demoted_in(command, after, dependents[account.name]):
-                organizations.note_demotion(tx.db, account.name, project)
-        still_kept = organizations.kept_ids(tx.db, account.name)
-        lost = owners.stopped_dependents(
-            dependents[account.name], account, after, kept_before=kept[account.name], kept_after=still_kept
-        )
-        if heir:
-            _refuse_unfit_heir(tx, heir, account.name, lost)
-        all_lost += lost
-        if isinstance(command, c.LapseGroups) and after is not None:
-            _note_lapse(tx, account, after, lost)
-        reason = f"{account.name} was removed" if after is None else f"{account.name} has lost their role"
-        for one in lost:
-            if heir and one.is_transferable:
-                _hand_over(tx, one, heir, reason)
-            else:
-                _end(tx, one, reason)
+        all_lost += _offboard(tx, command, account, dependents[account.name], kept_before=kept[account.name], heir=heir)
     extra: dict[str, object] = {}
     if all_lost or heir:
         extra[LOST] = [list(astuple(one)) for one in all_lost]
@@ -97,8 +81,44 @@ def names_of(lost: Iterable[Sequence[Any]]) -> str | int | bool:
     return detail_of(titles)
 
 
+def _offboard(
+    tx: Transaction,
+    command: c.Command,
+    before: Account,
+    found: Sequence[Sequence[Any]],
+    *,
+    kept_before: set[str],
+    heir: str,
+) -> list[Dependent]:
+    """Stop or transfer the dependents that one user has lost through `command`, and return them.
+
+    `before` is the user's account, and `found` has the rows of their dependents. Both were read before the command.
+    """
+    after = rows.account_of(tx.db, before.name)  # None if the command removed the user
+    if after is not None and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:
+        for project in _demoted_in(command, after, found):
+            organizations.note_demotion(tx.db, before.name, project)
+    kept_after = organizations.kept_ids(tx.db, before.name)
+    lost = owners.stopped_dependents(found, before, after, kept_before=kept_before, kept_after=kept_after)
+    if heir:
+        _refuse_unfit_heir(tx, heir, before.name, lost)
+    if isinstance(command, c.LapseGroups) and after is not None:
+        _note_lapse(tx, before, after, lost)
+    reason = f"{before.name} was removed" if after is None else f"{before.name} has lost their role"
+    _stop_or_hand_over(tx, lost, heir, reason)
+    return lost
+
+
+def _stop_or_hand_over(tx: Transaction, lost: list[Dependent], heir: str, reason: str) -> None:
+    for one in lost:
+        if heir and one.is_transferable:
+            _hand_over(tx, one, heir, reason)
+        else:
+            _end(tx, one, reason)
+
+
 def _prepare_version(tx: Transaction, version: int) -> None:
-    """Update the state once for each offboarding rule that the rise to the command version `version` introduces."""
+    """Migrate the state when the cluster is upgraded to a command version that has new offboarding rules."""
     before = command_version(tx.db)
     if before < versions.OFFBOARDING_SINCE <= version:
         _revoke_left_behind(tx)
@@ -128,9 +148,11 @@ def _revoke_left_behind(tx: Transaction) -> None:
 def _demoted_in(command: c.Command, after: Account, found: Iterable[Sequence[Any]]) -> list[str]:
     """Return the projects in which an admin's command leaves the owner of a repository without the editor role.
 
-    `found` holds the rows of the user's dependents. A project counts even if the role had already lapsed, so that the
-    command did not lower it any further. A repository can outlast a lapse only if its organization is confirmed. All
-    repositories count here nevertheless, because the confirmation may come later.
+    `found` holds the rows of the user's dependents. Two cases count although the command seems to change nothing:
+
+    - The user's role had already lapsed. A kept repository still works in that case, and the demotion must stop it.
+    - The repository is not kept, because its organization is not confirmed yet. The confirmation may come later, and
+      must not make the repository work again.
     """
     repositories = [one for one in map(Dependent.of, found) if one.kind is DependentKind.REPOSITORY]
     projects = {one.project for one in repositories if not one.is_allowed_to(after)}
@@ -190,7 +212,10 @@ def _refuse_retry_of_leaver(tx: Transaction, sender: str, project: str, submitte
 
 
 def _lacks(tx: Transaction, owner: str, project: str, role: Role) -> bool:
-    """Return whether a user lacks a role. This is never so for a reserved name, or before masters have offboarding."""
+    """Return whether a user lacks a role.
+
+    The result is always False for a reserved name, such as `cluster`, and while any master is too old for offboarding.
+    """
     if owner in RESERVED_NAMES or owners.has_role(tx, owner, project, role):
         return False
     return command_version(tx.db) >= versions.OFFBOARDING_SINCE

@@ -15,9 +15,9 @@ from pistage.core.model import HoldOutcome
 from pistage.errors import PistageError
 from pistage.value import Frozen, field
 
-# The bits of an event id that count the events of one command. They must be many: losing an agent with a hundred tasks
-# can end a hundred runs, each of which skips up to 2,000 tasks. With this value, event ids stay exact in JSON for the
-# first 2**33 entries of the Raft log.
+# An event's id has the Raft log index of its command in the high bits, and the event's number within that command in
+# this many low bits. One command can cause very many events: losing an agent with a hundred tasks can end a hundred
+# runs, each of which skips up to 2,000 tasks. JSON numbers are exact up to 2**53, which leaves 33 bits for the index.
 _EVENT_BITS = 20
 
 
@@ -187,9 +187,9 @@ class Transaction:
         self.has_due_afters = False
         self.has_due_tasks = False
         self.has_due_waits = False
-        self.runs: dict[str, None] = {}
-        self._events = 0
-        self._rows: list[tuple[int, str, int, str, str]] = []
+        self.runs: dict[str, None] = {}  # an ordered set of the ids of the changed runs
+        self._events = 0  # how many events this command has recorded
+        self._rows: list[tuple[int, str, int, str, str]] = []  # unwritten events: id, run id, time, kind and fields
 
     def decide(self, action: str, project: str, target: str, **details: str | int | bool) -> None:
         """Add an audit log entry for a change that no user requested, such as the cluster revoking a permission by

@@ -1,8 +1,11 @@
 """Determines which environment a name refers to, since each repository of a project can have its own `production`.
 
-An environment is identified by its project, name and scope. A name is either shared by the project, or used by any
-number of repositories for their own environments. An orphan is an environment whose scope names no existing
-repository, for example after the repository was renamed.
+An environment is identified by its project, name and scope. The scope is the name of the repository that owns the
+environment, `SHARED` if the whole project shares it, or `SUBMITTED` if no repository has used it yet. A name is either
+shared, or used by any number of repositories for their own environments.
+
+An "orphan" is an environment whose scope names no existing repository, for example after the repository was renamed.
+An environment's "rule" restricts which repositories and branches may deploy to it.
 """
 
 from __future__ import annotations
@@ -38,7 +41,8 @@ JOIN environment ON {OF_DEPLOYMENT} WHERE task.run_id = ? AND task.position = ?
 """
 #: Selects the scopes in which a project has an environment with a given name.
 SCOPES: Final = "SELECT scope FROM environment WHERE project = ? AND name = ? ORDER BY scope"
-# Selects the most recently changed orphan with the name ?2 in the project ?1.
+# Selects the most recently changed orphan with the name ?2 in the project ?1. `fence` is the log index of its last
+# change. `home_id` is the repository of its last protected deployment, such as one from a default branch.
 _ORPHAN: Final = """
 SELECT scope, rule, home_id FROM environment WHERE project = ?1 AND name = ?2
 AND NOT EXISTS (SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = scope)
@@ -80,19 +84,15 @@ def find(db: sqlite3.Connection, project: str, name: str, repository: str = "") 
 def assign(tx: Transaction, task_id: tuple[str, int], *, may_adopt: bool = False) -> None:
     """Point a deployment that has not started at the environment which its repository uses for the name in `deploys`.
 
-    That is the repository's own environment, or else the shared one. An environment without a repository is used too,
-    so that its history and rule still apply after a repository was renamed. With `may_adopt`, the repository becomes
-    its owner, unless it has a rule or a default branch has deployed there.
-
-    A run without a repository uses any environment with that name, whose rule then decides.
+    If `_preferred_scope` finds no existing environment, an orphan with that name is used, so that its history and rule
+    still apply after a repository was renamed. With `may_adopt`, the repository also becomes the orphan's owner, unless
+    the orphan has a rule or a default branch has deployed to it.
     """
     if not is_scoped(tx.db):
         return
     project, name, current_scope, repository = tx.db.execute(_TARGET, task_id).fetchone()
     scopes = _scopes(tx.db, project, name)
-    wanted = (repository, SHARED) if repository else (SHARED, current_scope, *scopes)  # in order of preference
-    existing = [one for one in wanted if one in scopes]
-    scope = existing[0] if existing else (repository or SUBMITTED)
+    scope = _preferred_scope(repository, current_scope, scopes)
     orphan = None if scope in scopes else tx.db.execute(_ORPHAN, (project, name)).fetchone()
     if orphan is not None:
         orphan_scope, rule, home = orphan
@@ -114,35 +114,62 @@ def prepare_for_rule(
 ) -> EnvironmentKey:
     """Return the environment that an admin configures for `repositories`, and change its scope if necessary.
 
-    The environment may not exist yet. An existing shared environment stays shared unless `is_shared` is false.
-    A rule for several repositories makes it shared. A single repository without an environment of its own takes over
-    the shared one or an orphan. Below, `key` is the resulting environment, and `source` is the scope that it has now.
+    The environment may not exist yet. `is_shared` is None if the admin has not chosen, and an existing shared
+    environment then stays shared. A rule for several repositories always makes the environment shared.
     """
     scopes = _scopes(tx.db, project, name)
     if not is_scoped(tx.db):
         return EnvironmentKey(project, name)
     if is_shared or len(repositories) > 1:
-        if SHARED not in scopes and len(scopes) > 1:
-            message = f"{name!r} cannot be shared, because {scopes[0]} and {scopes[1]} each have their own"
-            hint = f"keep one, and remove the others: pistage environment rm {shlex.quote(name)} --repo REPOSITORY"
-            raise PistageError(Code.CONFLICT, message, hint=hint)
-        key = EnvironmentKey(project, name)
-        source = scopes[0] if scopes else SHARED
-        if repositories and source not in {SHARED, SUBMITTED, *repositories}:
-            hint = f"add it with --repo, choose another name, or remove it: pistage environment rm {shlex.quote(name)}"
-            raise PistageError(Code.CONFLICT, f"{name!r} belongs to {source}, which the rule leaves out", hint=hint)
-    elif not repositories:
+        shared = EnvironmentKey(project, name, SHARED)
+        _take_over(tx, shared, source=_scope_to_share(name, scopes, repositories))
+        return shared
+    if not repositories:
         return find(tx.db, project, name) if scopes else EnvironmentKey(project, name, SUBMITTED)
-    elif repositories[0] in scopes or (SHARED in scopes and is_shared is None):
-        return find(tx.db, project, name, repositories[0])
-    else:
-        key = EnvironmentKey(project, name, repositories[0])
-        orphan = tx.db.execute(_ORPHAN, (project, name)).fetchone()
-        orphan_scope = orphan[0] if orphan else key.scope
-        source = SHARED if SHARED in scopes else orphan_scope
+    [repository] = repositories
+    stays_shared = SHARED in scopes and is_shared is None
+    if repository in scopes or stays_shared:
+        return find(tx.db, project, name, repository)
+    # The repository has no environment of its own yet. It takes over the shared one, or else an orphan.
+    own = EnvironmentKey(project, name, repository)
+    orphan = tx.db.execute(_ORPHAN, (project, name)).fetchone()
+    if SHARED in scopes:
+        _take_over(tx, own, source=SHARED)
+    elif orphan:
+        orphan_scope, _rule, _home = orphan
+        _take_over(tx, own, source=orphan_scope)
+    return own
+
+
+def _preferred_scope(repository: str | None, current_scope: str, scopes: Sequence[str]) -> str:
+    """Choose the scope for a deployment from `repository`, among the `scopes` in which its environment exists.
+
+    A repository uses its own environment, or else the shared one. A run without a repository uses any environment with
+    that name, whose rule then decides whether the run may deploy. If none fits, return the scope for a new environment.
+    """
+    wanted = (repository, SHARED) if repository else (SHARED, current_scope, *scopes)  # in order of preference
+    existing = [one for one in wanted if one in scopes]
+    return existing[0] if existing else (repository or SUBMITTED)
+
+
+def _scope_to_share(name: str, scopes: Sequence[str], repositories: Sequence[str]) -> str:
+    """Return the current scope of the environment that is to become shared, or raise PistageError `conflict`."""
+    if SHARED not in scopes and len(scopes) > 1:
+        message = f"{name!r} cannot be shared, because {scopes[0]} and {scopes[1]} each have their own"
+        hint = f"keep one, and remove the others: pistage environment rm {shlex.quote(name)} --repo REPOSITORY"
+        raise PistageError(Code.CONFLICT, message, hint=hint)
+    source = scopes[0] if scopes else SHARED
+    if repositories and source not in {SHARED, SUBMITTED, *repositories}:
+        hint = f"add it with --repo, choose another name, or remove it: pistage environment rm {shlex.quote(name)}"
+        raise PistageError(Code.CONFLICT, f"{name!r} belongs to {source}, which the rule leaves out", hint=hint)
+    return source
+
+
+def _take_over(tx: Transaction, key: EnvironmentKey, *, source: str) -> None:
+    """Turn the environment with the same name in the scope `source` into the environment `key`."""
     if source != key.scope:
-        _move(tx, key._replace(scope=source), key.scope, is_new_owner=SHARED not in {source, key.scope})
-    return key
+        is_new_owner = SHARED not in {source, key.scope}  # starting or ending to share it is no change of owner
+        _move(tx, key._replace(scope=source), key.scope, is_new_owner=is_new_owner)
 
 
 def _scopes(db: sqlite3.Connection, project: str, name: str) -> list[str]:
@@ -151,7 +178,8 @@ def _scopes(db: sqlite3.Connection, project: str, name: str) -> list[str]:
 
 def _move(tx: Transaction, key: EnvironmentKey, scope: str, *, is_new_owner: bool) -> None:
     """Move an environment and its history to another scope. A new owner does not inherit its secrets."""
-    # A new `created_index` gives the environment a new `IDENTITY`, to which the old secrets are not bound.
+    # ?1 to ?3 are `key`, ?4 is the new scope, ?5 is the current log index, and ?6 is `is_new_owner`. For a new owner,
+    # `created_index` changes. That gives the environment a new `IDENTITY`, to which the old secrets are not bound.
     move = f"UPDATE environment SET scope = ?4, fence = ?5, created_index = IIF(?6, ?5, created_index) WHERE {NAMED}"
     tx.db.execute(move, (*key, scope, tx.index, is_new_owner))
     tx.db.execute(f"UPDATE deployment SET scope = ?4 WHERE {HERE}", (*key, scope))

@@ -11,6 +11,7 @@ from pistage.core.model import State
 
 # The unary `+` keeps SQLite from using an index on `state`, so that it looks the rows up by `run_id`.
 _IS_ASKING: Final = "SELECT 1 FROM approval WHERE run_id = ? AND +state = 'waiting'"
+# Adds :ms to `idle_before_start_ms` if the run has not started yet, and otherwise to `idle_ms`.
 _END: Final = """
 UPDATE run SET idle_since = NULL, idle_ms = idle_ms + IIF(started_at IS NULL, 0, :ms),
   idle_before_start_ms = idle_before_start_ms + IIF(started_at IS NULL, :ms, 0)

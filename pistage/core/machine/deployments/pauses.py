@@ -1,8 +1,12 @@
 """Pauses environments, resumes them, and lets single deployments through.
 
-An environment can have one pause of each `PauseKind`. A deployment passes the kinds in its column `allowed`, where they
-are concatenated, as in "freezerollback". A `place` is an environment's project, name and scope, which are ?1 to ?3 in
-the SQL conditions `HERE` and `NAMED`.
+An environment can have one pause of each `PauseKind`: after a freeze, a restore from a backup, a rollback, or a lost
+deployment. A pause holds deployments back. The column `deployment.allowed` lists the kinds that one deployment may
+pass anyway, without a separator, as in "freezerollback".
+
+A `place` is an environment's project, name and scope. The SQL conditions `HERE` (for the table `deployment`) and
+`NAMED` (for the table `environment`) take these three values as ?1, ?2 and ?3. A task is identified by its run's id and
+its `position` in the run.
 """
 
 from __future__ import annotations
@@ -27,12 +31,15 @@ _RESUME: Final = {
     PauseKind.ROLLBACK: "rollback_run = ''",
     PauseKind.LOST: "lost_run = ''",
 }
-#: Lets the run ?5 pass the kind of pause ?4. `replace` keeps the kind from being listed twice.
+#: Lets the unstarted deployments of one run pass a pause. ?1 to ?3 are the place, ?4 is the kind of pause, and ?5 is
+#: the run's id. `replace` first removes the kind, so that it is not listed twice.
 _ALLOW: Final = f"""
 UPDATE deployment SET allowed = replace(allowed, ?4, '') || ?4 WHERE {HERE} AND run_id = ?5 AND {_IS_UNSTARTED}
 """
-# Of the runs that a person started, only manual runs and retries pass. A submitted file may come from a script, so it
-# waits like a push.
+# Lets the deployment with the given run id and position pass the pause of a rollback, in two cases:
+# - It is a retirement, which removes the environment.
+# - A person started its run, as a manual run of a repository or as a retry. A submitted pipeline file does not count,
+#   because it may come from a script.
 _ALLOW_BY_HAND: Final = f"""
 UPDATE deployment SET allowed = 'rollback' FROM run
 WHERE run.id = run_id AND run_id = ? AND position = ?
@@ -40,8 +47,11 @@ AND (is_retirement OR {IS_BY_PERSON} AND (run.git_event IS 'manual' OR run.retry
 """
 #: The start of a query for a deployment's place and its run's title, such as "Deploy#12".
 _TITLED: Final = "SELECT deployment.project, environment, deployment.scope, pipeline || '#' || deployment.number"
-# Selects the deployment of a lost attempt if a step has started, or if the attempt has started and its agent is lost:
-# that agent may have started a step without reporting it. A deployment that a restore's pause holds back is omitted.
+# Selects the deployment of the lost attempt with the given id, if the attempt may have changed the environment:
+# - either one of its steps has started,
+# - or the attempt has started and its agent is lost. That agent may have started a step without reporting it.
+# A matrix job belongs to the deployment of its matrix, `leg_of`. The condition on `is_known` omits a deployment that
+# the pause of a restore already holds back.
 _LOST: Final = f"""
 {_TITLED} FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
@@ -49,8 +59,9 @@ JOIN environment ON {OF_DEPLOYMENT} WHERE attempt.id = ? AND (is_known OR instr(
   EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL)
   OR attempt.started_at IS NOT NULL AND EXISTS (SELECT 1 FROM agent WHERE id = attempt.agent_id AND state = 'lost'))
 """
-# Selects the rollbacks that have not started, or that are the latest started deployment of their task. A running
-# deployment that is not a rollback does not count as later.
+# Selects each rollback that has not started, or that is still the latest started deployment of its task. `begun`
+# numbers an environment's deployments in the order in which they started. An ordinary deployment that is still running
+# has not replaced the rollback yet, so the subquery ignores it.
 _ROLLBACKS_IN_EFFECT: Final = f"""
 {_TITLED} FROM deployment WHERE is_rollback AND ({_IS_UNSTARTED} OR begun = (
   SELECT MAX(begun) FROM deployment AS other WHERE (project, environment, scope, pipeline, task)
@@ -66,7 +77,7 @@ def holding(tx: Transaction, key: TaskKey) -> list[str]:
 
 
 def note_created(tx: Transaction, task_id: tuple[str, int]) -> None:
-    """Let a new deployment pass an earlier rollback if a person has started it, or if it is a retirement."""
+    """Let a new deployment pass the pause of a rollback if a person has started it, or if it is a retirement."""
     if environment_scopes.has_pauses(tx.db):
         tx.db.execute(_ALLOW_BY_HAND, task_id)
 
@@ -78,7 +89,10 @@ def note_rollback(tx: Transaction, key: TaskKey) -> None:
 
 
 def note_loss(tx: Transaction, attempt_id: str) -> bool:
-    """Pause an environment if a lost attempt may have changed it, or still does. Return whether that is the case."""
+    """Pause the environment that a lost attempt may have changed or may still be changing.
+
+    Return whether an environment was paused.
+    """
     rows = tx.db.execute(_LOST, (attempt_id,)).fetchall() if environment_scopes.has_pauses(tx.db) else []
     _pause(tx, PauseKind.LOST, rows)
     return bool(rows)
@@ -102,7 +116,8 @@ def resume(tx: Transaction, command: c.ResumeEnvironment) -> None:
 
 
 def revoke(tx: Transaction, place: Sequence[str], kind: PauseKind) -> None:
-    """Make a new pause hold the deployments that were let through an earlier one."""
+    """Withdraw all permissions to pass a pause of this `kind`, so that they do not apply to a new pause."""
+    # ?1 to ?3 are `place`, and ?4 is `kind`.
     sql = f"UPDATE deployment SET allowed = replace(allowed, ?4, '') WHERE {HERE} AND {_IS_UNSTARTED}"
     tx.db.execute(sql, (*place, kind))
 
@@ -110,6 +125,7 @@ def revoke(tx: Transaction, place: Sequence[str], kind: PauseKind) -> None:
 def _pause(tx: Transaction, kind: PauseKind, rows: Sequence[Sequence[str]]) -> None:
     """Pause environments for a rollback or a lost deployment. Each row is a place and a title, as in `_TITLED`."""
     for *place, title in rows:
+        # The column `rollback_run` or `lost_run` holds the title (?4) of the run that has caused the pause.
         tx.db.execute(f"UPDATE environment SET {kind}_run = ?4 WHERE {NAMED}", (*place, title))
         revoke(tx, place, kind)
         _decide_again(tx, place)
@@ -118,5 +134,6 @@ def _pause(tx: Transaction, kind: PauseKind, rows: Sequence[Sequence[str]]) -> N
 def _decide_again(tx: Transaction, place: Sequence[str]) -> None:
     """Make the leader reconsider the waiting deployments of an environment."""
     tx.db.execute(f"UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}", place)
-    tx.subjects.append(Subject("environment", place[0], place[1]))
+    project, name, _scope = place
+    tx.subjects.append(Subject("environment", project, name))
     tx.has_due_tasks = True

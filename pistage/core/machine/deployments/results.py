@@ -1,7 +1,12 @@
 """Records the result of a deployment, and releases its environment's lock.
 
-`begun` numbers the deployments of an environment in the order in which they took its lock, and is NULL for the others.
-In the SQL, `?2 IN (position, leg_of)` selects the task at position ?2 and its matrix jobs.
+A deployment takes its environment's lock before it runs. `begun` numbers the deployments of an environment in the order
+in which they took the lock, and is NULL for a deployment that never did. A "verdict" is the leader's decision whether a
+waiting deployment may proceed.
+
+A task is identified by `key.id`, which is its run's id and its position in the run. In the SQL, a matrix job has the
+position of its matrix in `leg_of`, so `?2 IN (position, leg_of)` selects the task at position ?2 and its matrix jobs.
+`HERE` and `NAMED` select an environment's deployments and its own row, by its project (?1), name (?2) and scope (?3).
 """
 
 from __future__ import annotations
@@ -22,6 +27,8 @@ from pistage.core.model import State
 from pistage.core.reasons import Reason, ReasonCode
 from pistage.core.repositories.environments import DeploymentState
 
+# Ends the unfinished deployment of a task. The parameters are the final state, the reason, the time, the run's id and
+# the task's position. A deployment that is still `planned` never became ready, and so ends as `skipped`.
 _END: Final = f"""
 UPDATE deployment SET state = IIF(state = 'planned', 'skipped', ?), reason = ?, finished_at = ?, is_stale = 0
 WHERE run_id = ? AND position = ? AND (state IN {WAITING} OR state IN ('planned', 'running'))
@@ -49,14 +56,19 @@ SELECT 1 FROM task JOIN attempt USING (run_id, position) WHERE run_id = ?1 AND ?
 AND (attempt.state IN ('lost', 'succeeded')
      OR EXISTS (SELECT 1 FROM step WHERE attempt_id = attempt.id AND step.started_at IS NOT NULL))
 """
-# Invalidates the verdicts that relied on a deployment which held the lock but never ran. A deployment restored from a
-# backup is excluded, because it may have run after the backup was taken. ?4 is the current log index. `is_known` is 0
-# if no deployment has started since a restore, 2 if only this one has, and otherwise 1. A 2 therefore goes back to 0.
+# Updates an environment after a deployment has held its lock but never ran. ?4 is the current log index. Setting
+# `fence` to that index invalidates the verdicts that relied on the deployment.
+#
+# `is_known` tells how many deployments have started since the cluster was last restored from a backup:
+# - 0: none, so this deployment comes from the backup. It may have run after the backup was taken, so nothing changes.
+# - 2: only this one. Since it never ran, the value goes back to 0.
+# - 1: the normal case. The value stays 1.
 _TAKE_BACK: Final = f"UPDATE environment SET fence = ?4, is_known = (is_known = 1) WHERE {NAMED} AND is_known"
 
 
 def has_started(db: sqlite3.Connection, key: TaskKey) -> bool:
     """Return whether a deploying task may have changed its environment, because one of its steps has started."""
+    # Until all masters support scoped environments, keep their older rule, under which any attempt counts.
     return db.execute(HAS_STARTED if environment_scopes.is_scoped(db) else _HAS_RUN, key.id).fetchone() is not None
 
 
@@ -73,26 +85,36 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
         return
     deployment_tests.note_progress(tx, key.run_id)
     stored = stored_reason(tx, reason)
-    for *environment_key, begun, age, is_retirement in tx.db.execute(_END, (state, stored, tx.at, *key.id)).fetchall():
+    ended = tx.db.execute(_END, (state, stored, tx.at, *key.id)).fetchall()  # at most one row
+    for *environment_key, begun, age, is_retirement in ended:
+        # A matrix with a failed job has deployed only partly. Older masters still count that as a success.
         is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
         if is_judged_by_jobs and (failed_job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
             state = State.FAILED
-            tx.db.execute(_FAIL, (stored_reason(tx, ReasonCode.DEPLOYMENT_INCOMPLETE.of(job=failed_job[0])), *key.id))
-        if begun is not None:  # it held the lock
-            tx.has_due_tasks = True
-            if state is State.SUCCEEDED:
-                if is_retirement:  # the task has removed the environment, so nothing is left to roll back to
-                    tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", environment_key)
-                    tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", environment_key)
-                else:
-                    keep_releases(tx, environment_key, begun)
-                    if environment_scopes.has_pauses(tx.db):
-                        tx.db.execute(_KEEP_URL, key.id)
-                deployment_tests.record(tx, key)  # it may have taken the lock before all masters were upgraded
-            has_run = state is State.SUCCEEDED or has_started(tx.db, key)
-            if not has_run and tx.db.execute(_TAKE_BACK, (*environment_key, tx.index)).rowcount:
-                tx.db.execute(
-                    "UPDATE deployment SET begun = NULL, tests = NULL WHERE run_id = ? AND position = ?", key.id
-                )
-            if environment_scopes.is_scoped(tx.db):
-                compare_again(tx, environment_key, age)
+            (job_name,) = failed_job
+            tx.db.execute(_FAIL, (stored_reason(tx, ReasonCode.DEPLOYMENT_INCOMPLETE.of(job=job_name)), *key.id))
+
+        held_lock = begun is not None
+        if not held_lock:
+            continue
+        tx.has_due_tasks = True  # the lock is free for the next deployment
+
+        if state is State.SUCCEEDED:
+            if is_retirement:  # the task has removed the environment, so nothing is left to roll back to
+                tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", environment_key)
+                tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", environment_key)
+            else:
+                keep_releases(tx, environment_key, begun)
+                if environment_scopes.has_pauses(tx.db):  # older masters do not store the URL
+                    tx.db.execute(_KEEP_URL, key.id)
+            # Store which tasks test this deployment. That normally happens when it takes the lock, but not if some
+            # masters were too old at that time.
+            deployment_tests.record(tx, key)
+
+        # Remove a deployment that never ran from the environment's history.
+        has_run = state is State.SUCCEEDED or has_started(tx.db, key)
+        if not has_run and tx.db.execute(_TAKE_BACK, (*environment_key, tx.index)).rowcount:
+            tx.db.execute("UPDATE deployment SET begun = NULL, tests = NULL WHERE run_id = ? AND position = ?", key.id)
+
+        if environment_scopes.is_scoped(tx.db):
+            compare_again(tx, environment_key, age)  # this deployment may have superseded some that are waiting

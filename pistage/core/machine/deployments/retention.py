@@ -18,7 +18,8 @@ from pistage.core.machine.environment_scopes import HERE
 from pistage.core.machine.meta import COMMAND_VERSION
 from pistage.core.machine.outcome import Transaction
 
-# A preview deployment cannot be rolled back once its branch is deleted.
+# Whether a deployment still protects its run. A preview, which is an unprotected deployment from a repository's branch,
+# stops doing so once the branch is deleted from the table `head`, because it cannot be rolled back then.
 _IS_KEPT: Final = """
 deployment.is_kept AND (deployment.is_protected OR deployment.repository_id IS NULL OR EXISTS (
   SELECT 1 FROM head WHERE head.repository_id = deployment.repository_id AND head.ref = deployment.ref))
@@ -29,17 +30,23 @@ IS_RELEASE: Final = f"""
 (EXISTS (SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {_IS_KEPT})
  OR EXISTS (SELECT 1 FROM kept_task JOIN deployment USING (run_id) WHERE kept_from = run.id AND {_IS_KEPT}))
 """
-# Of the kept deployments and the new one, keeps only the latest deployment of each of the most recent releases.
+# Recomputes `is_kept` for the deployments that are kept so far and for the new one. The subquery takes the latest
+# deployment of each release, and then the newest RELEASES_KEPT of those. All others lose `is_kept`.
 _KEEP: Final = f"""
 UPDATE deployment SET is_kept = begun IN (
   SELECT MAX(begun) FROM deployment WHERE {HERE} AND (is_kept OR begun = ?4)
   GROUP BY release ORDER BY 1 DESC LIMIT {limits.RELEASES_KEPT})
 WHERE {HERE} AND (is_kept OR begun = ?4)
 """
-# Selects each task's current release and the targets of two rollbacks. `_KEEP` alone would drop these if other tasks
-# deploy more often, or after many rollbacks. The inner query ranks each task's releases from the newest. It leaves out
-# deployments whose tests have not passed, and those that the very next deployment rolled back. In command versions
-# before HELD_DEPLOYMENTS_SINCE, a rollback of any pipeline counts for that.
+# Selects `begun` of the deployments that must stay even if `_KEEP` would drop them, as it does when other tasks deploy
+# more often, or after many rollbacks. For each deploying task, these are its three newest good releases: the current
+# one, and two to roll back to.
+#
+# The inner query has one row for each release of each task. `last` is the release's latest deployment, and `rank` is 1
+# for the task's newest release. Two kinds of deployments do not count as good:
+# - `is_untested`: its tests have not passed.
+# - The very next deployment (`begun + 1`) was a rollback of the same pipeline. In command versions before
+#   HELD_DEPLOYMENTS_SINCE, a rollback of any pipeline has that effect.
 _TARGETS: Final = f"""
 SELECT last FROM (
   SELECT MAX(begun) AS last, ROW_NUMBER() OVER (PARTITION BY pipeline, task ORDER BY MAX(begun) DESC) AS rank
@@ -50,18 +57,22 @@ SELECT last FROM (
   GROUP BY pipeline, task, release)
 WHERE rank <= 3 ORDER BY last DESC LIMIT {4 * limits.RELEASES_KEPT}
 """
+# Deletes a run's deployments that never took the lock, or that are not among the last DEPLOYMENTS_KEPT that did.
 _FORGET: Final = f"""
 DELETE FROM deployment WHERE run_id = ? AND (begun IS NULL OR begun <= {LAST_STARTED} - {limits.DEPLOYMENTS_KEPT})
 """
 
 
 def keep_releases(tx: Transaction, place: Sequence[str], begun: int) -> None:
-    """Update which runs retention must keep for rollbacks, after the deployment with the number `begun` succeeded."""
+    """Update which runs retention must keep for rollbacks, after the deployment with the number `begun` succeeded.
+
+    `place` is the environment's project, name and scope.
+    """
+    # Select the targets before `_KEEP` clears their `is_kept`. Older masters do not keep targets.
     targets = tx.db.execute(_TARGETS, (*place, begun)).fetchall() if environment_scopes.is_scoped(tx.db) else []
     tx.db.execute(_KEEP, (*place, begun))
-    tx.db.executemany(
-        f"UPDATE deployment SET is_kept = 1 WHERE {HERE} AND begun = ?4", [(*place, *one) for one in targets]
-    )
+    parameters = [(*place, target_begun) for (target_begun,) in targets]
+    tx.db.executemany(f"UPDATE deployment SET is_kept = 1 WHERE {HERE} AND begun = ?4", parameters)
 
 
 def forget_run(tx: Transaction, run_id: str) -> None:

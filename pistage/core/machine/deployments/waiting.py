@@ -1,7 +1,8 @@
 """Holds deployments back, and asks the leader for a new verdict whenever their situation changes.
 
-`is_stale = 1` marks a deployment that awaits a verdict. `age` orders deployments by their creation, so a lower value
-is an older deployment. An environment's `fence` changes whenever its history or rule does.
+A "verdict" is the leader's decision whether a deployment may take its environment's lock and run. `is_stale = 1` marks
+a deployment that awaits a verdict. `age` orders deployments by their creation, so a lower value is an older deployment.
+An environment's `fence` changes whenever its history or rule does. A task's `key.id` is its run's id and its position.
 """
 
 from __future__ import annotations
@@ -27,13 +28,18 @@ UPDATE deployment SET approved_by = (SELECT decided_by FROM approval WHERE run_i
     SELECT fence FROM environment WHERE {OF_DEPLOYMENT}))
 WHERE run_id = ?1 AND position = ?2
 """
-# Newer deployments that wait for the lock are excluded, because they are checked when their turn comes.
-# ?1 to ?3 identify the environment, and ?4 is the age of the lock's holder. With ?5, rollbacks are never excluded.
+# Asks for a new verdict on an environment's waiting deployments. The parameters are:
+# - ?1 to ?3: the environment's project, name and scope
+# - ?4: the age of the deployment that holds the lock
+# - ?5: whether queued rollbacks are always included
+# A `queued` deployment only waits for the lock. It is included if it is older than the lock's holder. A newer one is
+# checked when its turn comes.
 _COMPARE_AGAIN: Final = f"""
 UPDATE deployment SET is_stale = 1 WHERE {HERE} AND state IN {WAITING}
 AND (state != 'queued' OR age < ?4 OR is_rollback AND ?5)
 """
-# Selects the deployment that an attempt belongs to, if exactly one step of the attempt has started.
+# Selects the deployment that an attempt belongs to, if exactly one step of the attempt has started. A matrix job
+# belongs to the deployment of its matrix, `leg_of`.
 _OF_ATTEMPT: Final = """
 SELECT project, environment, scope, age FROM attempt JOIN task USING (run_id, position)
 JOIN deployment ON deployment.run_id = task.run_id AND deployment.position = COALESCE(task.leg_of, task.position)
@@ -57,11 +63,12 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
     The first call asks the leader to decide whether the deployment may proceed.
     """
     row = tx.db.execute(_STATE, key.id).fetchone()
-    if row is not None and row[0] == DeploymentState.PLANNED:
+    state = None if row is None else row[0]  # None if the task does not deploy
+    if state == DeploymentState.PLANNED:
         environment_scopes.assign(tx, key.id, may_adopt=True)
         _ask_leader(tx, key)
     deployment_tests.note_progress(tx, key.run_id)
-    return row is not None and row[0] != DeploymentState.RUNNING
+    return state is not None and state != DeploymentState.RUNNING
 
 
 def note_approval(tx: Transaction, key: TaskKey) -> bool:
@@ -85,8 +92,9 @@ def note_approval(tx: Transaction, key: TaskKey) -> bool:
 def set_wait_reason(tx: Transaction, key: TaskKey, reason: Reason | str) -> bool:
     """Set the reason that is shown for a waiting task, and return whether it has changed."""
     tx.runs[key.run_id] = None  # adds the run to the ordered set of changed runs
+    run_id, position = key.id
     sql = "UPDATE task SET reason = ?3 WHERE run_id = ?1 AND position = ?2 AND reason != ?3"
-    return tx.db.execute(sql, (*key.id, stored_reason(tx, reason))).rowcount > 0
+    return tx.db.execute(sql, (run_id, position, stored_reason(tx, reason))).rowcount > 0
 
 
 def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
@@ -94,7 +102,9 @@ def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
 
     `place` is the environment's project, name and scope, and `age` is that of the lock's holder.
     """
-    tx.has_due_tasks |= tx.db.execute(_COMPARE_AGAIN, (*place, age, environment_scopes.is_scoped(tx.db))).rowcount > 0
+    includes_rollbacks = environment_scopes.is_scoped(tx.db)  # older masters do not include them
+    marked_count = tx.db.execute(_COMPARE_AGAIN, (*place, age, includes_rollbacks)).rowcount
+    tx.has_due_tasks |= marked_count > 0
 
 
 def note_step(tx: Transaction, attempt_id: str) -> None:
@@ -112,6 +122,7 @@ def mark_history_unknown(tx: Transaction) -> list[str]:
     The leader must then decide again whether each waiting deployment may proceed. Return the ids of the runs that hold
     an environment's lock.
     """
+    # Deployments from before RESTORED_AT may be lost. Adding 1 ms makes that include the current instant.
     meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
     for statement in _AFTER_RESTORE:
         tx.db.execute(statement)

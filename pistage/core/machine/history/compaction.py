@@ -1,5 +1,7 @@
 """Decides which finished runs are compacted, and which ones a command needs unpacked.
 
+Compacting a run compresses its "details", such as its tasks, steps and events, into one row. Unpacking reverses that.
+
 An unfinished run reads the tasks of the runs that it retries, and of the runs whose tasks it carried over or reused.
 Those runs are unpacked when the reference is made, and stay unpacked until the unfinished run ends.
 """
@@ -67,20 +69,22 @@ SELECT 1 FROM task WHERE run_id = ? AND instr(spec, '"password":"') AND EXISTS (
   SELECT 1 FROM json_tree(IIF(json_valid(spec), spec, '{{}}'))
   WHERE key = 'password' AND path GLOB '*auth' AND atom != '' AND atom NOT GLOB '{KEPT_PASSWORD}*')
 """
-# Selects the runs that the query `{}` selects, and all earlier runs in their chains of retries.
+# A template for `str.format`, where `{}` is a query for run ids. It selects those runs, the runs that they retry
+# (`retry_of`), the runs that those retry, and so on.
 _RETRIED: Final = """
 WITH RECURSIVE retried (id) AS (
   {} UNION SELECT retry_of FROM retried JOIN run USING (id) WHERE retry_of IS NOT NULL)
 SELECT id FROM retried
 """
-# Selects the column `{}` of the unfinished runs.
+# A template for `str.format`, where `{}` is a column. It selects that column of the unfinished runs.
 _UNFINISHED: Final = "SELECT {} FROM run WHERE state IN ('pending', 'queued', 'running')"
 # Selects the runs that unfinished runs read: those that they retry, and those whose tasks they have taken over.
 _IN_USE: Final = f"""
 {_RETRIED.format(_UNFINISHED.format("retry_of") + " AND retry_of IS NOT NULL")}
 UNION SELECT kept_from FROM kept_task WHERE run_id IN ({_UNFINISHED.format("id")})
 """
-# Selects the runs that a retry of the run ?1 will read.
+# Selects the runs that a retry of the run with the id ?1 will read: that run, the earlier runs in its chain of retries,
+# and the runs whose tasks it has taken over (`kept_from`).
 _READ_BY_RETRY: Final = f"""
 {_RETRIED.format("SELECT ?1")} UNION SELECT kept_from FROM kept_task WHERE run_id = ?1 ORDER BY 1
 """
@@ -97,7 +101,7 @@ def compact(tx: Transaction, command: c.CompactRuns) -> dict[str, object]:
         if run_id in in_use:
             _postpone(tx, run_id, tx.at)  # try again after the usual wait
         elif size > limits.COMPACTED_BYTES_MAX or tx.db.execute(_HAS_PLAIN_PASSWORD, (run_id,)).fetchone():
-            _postpone(tx, run_id, INSTANT_MAX)
+            _postpone(tx, run_id, INSTANT_MAX)  # until `reconsider` is called
         else:
             details.pack(tx.db, run_id, task_counts=task_counts, keeps_source=has_passwords(source))
             compacted += 1

@@ -46,6 +46,7 @@ _PACKED: Final = """
 SELECT details, definition.packed FROM compacted_run JOIN definition ON definition.id = specs_id WHERE run_id = ?
 """
 _ADD_DEFINITION: Final = "INSERT INTO definition (sha256, secret_inputs, packed) VALUES (?, ?, ?) RETURNING id"
+# Deletes the definition with the id ?1, unless a compacted run still refers to it.
 _DELETE_UNUSED: Final = """
 DELETE FROM definition WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM compacted_run WHERE source_id = ?1)
 AND NOT EXISTS (SELECT 1 FROM compacted_run WHERE specs_id = ?1)
@@ -77,7 +78,8 @@ class CompactedRun:
         if table == "task":
             columns["spec"] = json.loads(text_of(self._specs))
         sql = f"INSERT INTO {schema}.{table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
-        db.executemany(sql, zip(*columns.values(), strict=True))
+        rows = zip(*columns.values(), strict=True)
+        db.executemany(sql, rows)
 
     def columns_of(self, table: str) -> Columns:
         """Return the run's rows of `table`, without `run_id` and `spec`."""
@@ -90,7 +92,8 @@ def pack(db: sqlite3.Connection, run_id: str, *, task_counts: str, keeps_source:
     db.execute(f"UPDATE artifact SET task_name = {ARTIFACT_TASK} WHERE run_id = ?", (run_id,))
     tables = {table: _select(db, table, run_id) for table in TABLES}
     _delete_rows(db, run_id)
-    specs_id = _store_definition(db, json.dumps(tables["task"].pop("spec", ()), ensure_ascii=False))
+    specs = tables["task"].pop("spec", ())  # removes the column, which is stored in `definition` instead
+    specs_id = _store_definition(db, json.dumps(specs, ensure_ascii=False))
     (source,) = db.execute("SELECT source FROM run WHERE id = ?", (run_id,)).fetchone()
     source_id = None if keeps_source else _store_definition(db, source)
     db.execute(
@@ -111,7 +114,8 @@ def unpack(db: sqlite3.Connection, run_id: str) -> None:
     # `packed_source` is None if the file has stayed in `run.source`, which COALESCE then leaves unchanged.
     (packed_source,) = db.execute(f"SELECT {PACKED_SOURCE} FROM run WHERE id = ?", (run_id,)).fetchone()
     sql = "UPDATE run SET task_counts = NULL, source = COALESCE(?, source) WHERE id = ?"
-    db.execute(sql, (text_of(packed_source) if packed_source else packed_source, run_id))
+    source = text_of(packed_source) if packed_source else packed_source
+    db.execute(sql, (source, run_id))
     _delete_packed(db, run_id, run)
 
 
@@ -175,7 +179,8 @@ def _delete_packed(db: sqlite3.Connection, run_id: str, run: CompactedRun) -> No
 def _count_tasks(db: sqlite3.Connection, states: Counter[str], sign: int) -> None:
     """Add compacted tasks to `task_count` if `sign` is 1, or subtract them if it is -1.
 
-    That table must count them too, but its triggers see only the rows of `task`.
+    The table `task_count` has the number of tasks in each state, including compacted ones. Its triggers see only the
+    rows of `task`, so the compacted tasks are counted here.
     """
     sql = "UPDATE task_count SET count = count + ? WHERE state = ?"
     db.executemany(sql, [(sign * count, state) for state, count in states.items()])

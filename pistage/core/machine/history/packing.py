@@ -1,7 +1,13 @@
 """The stored format of a compacted run's rows.
 
-The format is one zlib stream with a line per table. Each line is a JSON object that maps column names to lists of
-values. A column that a later schema adds gets its default value when the rows are unpacked.
+The format is one zlib stream with a line per table. Each line has the table's name, a space, and a JSON object that
+maps column names to lists of values:
+
+    event {"+id":[100,1,2],"kind":["a","b","c"]}
+
+A column whose name starts with "+" holds differences, so the ids above are 100, 101 and 103. A null stays null, and
+does not affect the next difference. A column that a later schema adds gets its default value when the rows are
+unpacked.
 """
 
 from __future__ import annotations
@@ -56,8 +62,11 @@ def _encoded(columns: Columns) -> Iterator[tuple[str, Sequence[Any]]]:
 def _differences(values: Sequence[int | None]) -> Iterator[int | None]:
     previous = 0
     for value in values:
-        yield None if value is None else value - previous
-        previous = previous if value is None else value
+        if value is None:
+            yield None
+        else:
+            yield value - previous
+            previous = value
 
 
 def _sums(differences: Sequence[int | None]) -> Iterator[int | None]:

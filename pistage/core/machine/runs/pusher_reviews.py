@@ -1,4 +1,8 @@
-"""Updates the approvals of unfinished runs when it becomes known whose Git provider account caused them."""
+"""Updates the approvals of unfinished runs when it becomes known whose Git provider account caused them.
+
+A run's "starters" are the users who caused it, and who may therefore be barred from approving it. For example, the
+GitHub account `ada-l` pushes a commit, and is later linked to the user `ada`. She then becomes a starter of that run.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +21,9 @@ from pistage.core.machine.runs.debug_marks import load_mark
 from pistage.core.machine.runs.initiators import starters_of
 from pistage.value import replace
 
-# The approvals of unfinished runs whose `causes` mention an account anywhere, by id or by lowercase login. An equal
-# id at another provider matches too, which costs only a needless review. The unary `+` keeps SQLite from scanning all
-# runs in the order of their ids.
+# Selects the approvals of the unfinished runs that an account has caused. The parameters are the account's id and its
+# lowercase login, and `json_tree` searches for them at any depth of `run.causes`. An equal id at another provider
+# matches too, which costs only a needless review. The unary `+` keeps SQLite from scanning all runs in id order.
 _CAUSED_BY: Final = """
 SELECT run.id, position, task, approval.state FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.state IN ('pending', 'queued', 'running') AND approval.state IN ('waiting', 'approved') AND EXISTS (
@@ -39,23 +43,24 @@ AND first_approver IN (SELECT value FROM json_each(terms, '$.starters'))
 
 @contextmanager
 def around(tx: Transaction, command: c.Command) -> Iterator[None]:
-    """Review the approvals of the runs that an account caused, if the command in the `with` block gives it a user.
+    """Apply `command` inside this `with` block. If it connects an account to a user, review the affected approvals.
 
-    That user becomes a starter. The authors of pull requests who counted only because an unknown account merged them
-    stop counting.
+    The user becomes a starter of the runs that the account has caused. Other users may cease to be starters: the author
+    of a pull request counts as one while the account that merged it is unknown.
     """
     account = _account_in(tx, command)
     is_due = account is not None and command_version(tx.db) >= versions.SELF_LINKS_SINCE
     rows = tx.db.execute(_CAUSED_BY, account or ()).fetchall() if is_due else []
     states = {TaskKey(run_id, position, task): state for run_id, position, task, state in rows}
-    before = {key: _starters_of(tx, key) for key, state in states.items() if state == ApprovalState.WAITING}
+    starters_before = {key: _starters_of(tx, key) for key, state in states.items() if state == ApprovalState.WAITING}
     yield
-    for key in states:
-        if key in before:
-            _clear(tx, key, before[key] - _starters_of(tx, key))
+    for key, state in states.items():
+        is_waiting = state == ApprovalState.WAITING
+        if is_waiting:
+            _clear(tx, key, starters_before[key] - _starters_of(tx, key))
         approval_requests.review(tx, key)
-        if key in before and tx.db.execute(_DROP_FIRST, key.id).rowcount:
-            approval_requests.review(tx, key)  # the reason names the first approver
+        if is_waiting and tx.db.execute(_DROP_FIRST, key.id).rowcount:
+            approval_requests.review(tx, key)  # again, because the task's reason still names the dropped approver
 
 
 def _account_in(tx: Transaction, command: c.Command) -> tuple[str, str] | None:

@@ -23,7 +23,9 @@ IS_FOLLOWED: Final = "EXISTS (SELECT 1 FROM after_due WHERE after_due.run_id = r
 IS_UNPOSTED: Final = "EXISTS (SELECT 1 FROM commit_status WHERE commit_status.run_id = run.id AND NOT is_final)"
 #: SQL expression: the latest expiry time of the artifacts of `run` that have a `keep` period, or NULL if none do.
 KEPT_UNTIL: Final = "(SELECT MAX(kept_until) FROM artifact WHERE artifact.run_id = run.id)"
+# Selects what may prevent the deletion of a run. The parameters are the current time and the run's id.
 _RUN = f"SELECT state, is_pinned, {IS_SHOWN}, {IS_FOLLOWED}, {IS_UNPOSTED}, {KEPT_UNTIL} > ? FROM run WHERE id = ?"
+# Selects the title, such as "Build#7", of the newest run that reuses a task's result from the given run.
 _REUSED_BY = """
 SELECT run.name || '#' || number FROM kept_task JOIN run ON run.id = run_id
 WHERE kept_from = ? AND kept_position IS NOT NULL ORDER BY run_id DESC LIMIT 1
@@ -59,6 +61,7 @@ def remove(tx: Transaction, command: c.RemoveRuns) -> dict[str, object]:
 
 
 def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:  # noqa: PLR0911 - one return per reason
+    """Return why a run cannot be deleted, and a hint for the user. Return None if it can be deleted."""
     row = tx.db.execute(_RUN, (tx.at, run_id)).fetchone()
     if row is None:
         return "it is not there", "see pistage ps"

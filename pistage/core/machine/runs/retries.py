@@ -73,8 +73,8 @@ FROM run WHERE id = :source
 """
 # Every task starts as pending, unless the plan skips it (`is_skip_planned = 1`). `:split` is a JSON list of matrices
 # whose jobs are copied too, so their runtime expressions are already 'known'. All others are evaluated again.
-# The original run may have set `is_skip_planned` or `fails_fast` to 2 while it ran. The comparisons restore the planned
-# values: 0 for the former, and 1 for the latter.
+# Two columns are 0 or 1 in the plan, but the original run may have changed them to 2 while it ran. The comparisons undo
+# that: `is_skip_planned = 1` turns 2 back into 0, and `fails_fast > 0` turns 2 back into 1.
 _COPY_TASKS = """
 INSERT INTO task (run_id, position, name, state,
                   reason,
@@ -160,7 +160,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     source = tx.db.execute(_SOURCE, (command.retry_of,)).fetchone()
     if source is None:
         raise PistageError(Code.NOT_FOUND, f"no run {command.retry_of}", hint="see pistage ps")
-    name, old_number, state, head, started_by, repository_id = source
+    name, old_number, state, plan_json, started_by, repository_id = source
     # A rollback, or the retry of one, ignores its concurrency group and later edits of its pull request.
     is_exempt = environment_scopes.has_pauses(tx.db) and _is_rollback(tx, command)
     may_be_unfinished = is_exempt and bool(command.rolls_back)  # only a new rollback may repeat an active run
@@ -170,7 +170,7 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
             f"{name}#{old_number} is {state}: only a run that has ended is retried",
             hint="cancel it first",
         )
-    plan: Plan = codec.from_json(Plan, head)
+    plan: Plan = codec.from_json(Plan, plan_json)
     _refuse_unless_repeatable(tx, command.retry_of, plan, f"{name}#{old_number}", repository_id)
     if plan.git is not None and not is_exempt and commit_statuses.precedes_edit(tx, repository_id, plan.git):
         message = f"{name}#{old_number} was planned before its pull request was edited"
@@ -270,16 +270,19 @@ def _prepare_rollback(
         tx.db.execute(_GO_FIRST, (command.run_id,))
         if rollback.name not in command.kept:
             pauses.note_rollback(tx, rollback)
-        # Also skip the tasks that did not succeed in the original run, unless a task that will run needs them. A
-        # follower will not run if it is skipped itself, or depends on a follower that is.
-        skipped_followers = with_followers & {one.name for one in to_skip}
-        will_run = with_followers - skipped_followers - dependents_of(skipped_followers, needs)
-        required = all_needs_of(will_run, needs)
+        # Also skip the tasks that did not succeed in the original run, unless a task that will run needs them.
+        required = all_needs_of(_tasks_that_will_run(with_followers, to_skip, needs), needs)
         required |= {call for name in required for call in calls_around(name, callers)}
         for position, name in tx.db.execute(_LEFT_BEHIND, (command.retry_of,)).fetchall():
             if name not in required:
                 to_skip.append(TaskKey(command.run_id, position, name))
     _skip_beside_rollback(tx, rollback, list(dict.fromkeys(to_skip)))
+
+
+def _tasks_that_will_run(names: set[str], to_skip: list[TaskKey], needs: dict[str, list[str]]) -> set[str]:
+    """Return `names` without the tasks in `to_skip`, and without the tasks that depend on those removed."""
+    skipped = names & {one.name for one in to_skip}
+    return names - skipped - dependents_of(skipped, needs)
 
 
 def _skip_beside_rollback(tx: Transaction, rollback: TaskKey, others: list[TaskKey]) -> None:
@@ -340,7 +343,7 @@ def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
 
 def _keep(tx: Transaction, command: c.RetryRun, reason: str) -> None:
     """Give the tasks in `command.kept` their results from the original run."""
-    # A rollback also keeps failures, because another attempt might give the deployment other contents.
+    # A rollback also keeps failed results. If such a task ran again and succeeded, it could change what is deployed.
     keeps_failures = _is_rollback(tx, command) and environment_scopes.is_scoped(tx.db)
     rows = {name: row for name, *row in tx.db.execute(_KEEPABLE, (command.retry_of, keeps_failures)).fetchall()}
     for task in command.kept:

@@ -1,4 +1,9 @@
-"""Admits a retry or a rollback under the rules that a new run of the same pipeline would meet."""
+"""Admits a retry or a rollback under the rules that a new run of the same pipeline would meet.
+
+An `Origin` says who and what starts a run. Its `stranger` is the external contributor whose code the run executes. Runs
+with different values of `stranger` share neither caches nor concurrency groups. A "remote" run executes a working tree
+that a user has uploaded.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
     if head.remote is not None:
         uploaded_trees.refuse_if_name_taken(tx, origin.project, head.remote)
     if head.remote is not None and origin.stranger != untrusted.remote_contributor(tx.db, command.owner, head.remote):
-        # One user wrote the code and another starts it, so its caches and concurrency groups serve neither of them.
+        # One user uploaded the code, and another retries it. A unique `stranger` isolates the run from both of them.
         origin = replace(origin, stranger=f"run {command.run_id}")
     if command_version(tx.db) < versions.ENVIRONMENT_RULES_SINCE:
         # Older masters treat every pipeline file outside a repository as the project's own, like that of a run that
@@ -58,7 +63,7 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
             head = replace(head, git=git)
     if not command.rolls_back or command_version(tx.db) < versions.PAUSES_SINCE:
         schedule_results.refuse_if_running(tx, head.scheduled)
-    origin, admitted = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])
+    origin, admitted = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])  # takes a list of runs
     _, draft = admitted[0]
     if draft.plan.refusal:
         hint = "start a new run without it, or open it with pistage action put FILE --untrusted"
@@ -91,7 +96,9 @@ def _marked(tx: Transaction, origin: Origin, git: GitFacts, rules: UntrustedRule
     """Apply the rules for untrusted runs to a Git context, with the account that pushed its commit."""
     if git.event is not GitEvent.MANUAL:
         return rules.marked(git)
-    (pusher,) = tx.db.execute(PUSHER, (origin.repository_id, git.ref, git.commit, None)).fetchone() or ("",)
+    any_former_commit = None
+    row = tx.db.execute(PUSHER, (origin.repository_id, git.ref, git.commit, any_former_commit)).fetchone()
+    pusher = row[0] if row else ""
     # In a manual run, `sender` is the user who started it. The rules must judge the pusher instead.
     marked = rules.marked(replace(git, sender=pusher or ""))
     return replace(marked, sender=git.sender)

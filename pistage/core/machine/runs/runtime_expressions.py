@@ -2,6 +2,9 @@
 
 A task with runtime expressions ("late" in identifiers) stays pending until they are resolved. It is then queued, or
 waits for approval. The values are stored separately, and never change the task's plan.
+
+The column `late_state` is 'due' while a task waits for the leader's values, and 'known' once they are applied. If the
+expressions define a matrix, the resolution has `legs`: one for each job, or for each item of a call.
 """
 
 from __future__ import annotations
@@ -56,10 +59,7 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         elif not one.legs and not task.call_kind:  # matrix jobs and called tasks are queued later, by `settle`
             tx.db.execute(_KEEP_VALUES, (*key.id, json.dumps(one.values, ensure_ascii=False)))
             _constrain(tx, key, task.spec, one.constraints)
-            if task.reuse_state is not None:
-                states.ask_for_keys(tx, *key.id)
-            elif not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
-                states.release_task(tx, key)
+            _proceed(tx, key, has_reuse=task.reuse_state is not None)
     for run_id in dict.fromkeys(one.run_id for one in command.resolutions):
         states.settle(tx, run_id, [one.position for one in command.resolutions if one.run_id == run_id])
     return {"refused": refused}
@@ -74,6 +74,14 @@ class _TaskRow(NamedTuple):
     spec: str
     reuse_state: str | None
     call_kind: str | None
+
+
+def _proceed(tx: Transaction, key: TaskKey, *, has_reuse: bool) -> None:
+    """Queue a task whose values are known, unless it must first wait for a reuse check, a deployment or an approval."""
+    if has_reuse:
+        states.ask_for_keys(tx, *key.id)
+    elif not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
+        states.release_task(tx, key)
 
 
 def _constrain(tx: Transaction, key: TaskKey, spec: str, constraints: tuple[Constraint, ...]) -> None:

@@ -1,9 +1,11 @@
 """Stores what `split` learns from runs: the durations of files, and partitions.
 
-A partition assigns each file to a job, and a share is the files of one job.
+A task with `split` divides its test files among several jobs, so that the jobs take about equally long. A partition
+assigns each file to a job, and a share is the files of one job. Durations and partitions only affect which job gets a
+file, never whether it runs.
 
-Durations and partitions only affect which job gets a file, never whether it runs. The column `rerun` is read only by
-masters of 0.5.0, and is written so that every master has the same state.
+The column `rerun` holds what a job's next attempt must run. Only masters of version 0.5.0 read it. Newer masters still
+write it, so that all masters have the same state.
 """
 
 from __future__ import annotations
@@ -22,14 +24,16 @@ from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.core.plans.splits import UNMEASURED, Rerun, ShareReport
 from pistage.core.splitting.partition import timing_key
 
-#: SQL expression: the columns of `split_timing` that identify the pipeline of `run`.
+#: SQL: the three values that identify the pipeline of `run` in `split_timing`. They are the repository's id (or ''),
+#: the project, and the pipeline's file in that repository (or its name, if it has no repository).
 PIPELINE: Final = f"""
 COALESCE({home_repository_sql()}, ''), run.project, IIF({home_repository_sql()} IS NULL, run.name, run.git_file)
 """
 #: Selects the durations for a pipeline and the title of a share.
 TIMES: Final = "SELECT times_ms FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)"
-# Selects the job of an attempt. The fifth column says whether its durations count: the run must be trusted, must not
-# have been debugged, and must be of the default branch if it has a repository.
+# Selects the job of an attempt: its run id, position, definition and runtime values, whether its durations count, and
+# the three values of `PIPELINE`. Durations count only if the run is trusted, was not debugged, and either has no
+# repository or is of the default branch.
 _JOB: Final = f"""
 SELECT task.run_id, task.position, {SPEC}, task_values.late,
   run.is_untrusted IS NULL AND run.debugged IS NULL AND (run.repository_id IS NULL
@@ -41,6 +45,7 @@ _SET_RERUN: Final = "UPDATE task_values SET rerun = ? WHERE run_id = ? AND posit
 _PUT_TIMES: Final = """
 INSERT OR REPLACE INTO split_timing (repository_id, project, pipeline, title, times_ms, at) VALUES (?, ?, ?, ?, ?, ?)
 """
+# Stores a partition, unless the run is untrusted. The parameters are the key, the partition, the time and the run's id.
 _PUT_PARTITION: Final = """
 INSERT OR REPLACE INTO split_partition (key, numbers, at) SELECT ?, ?, ? FROM run WHERE id = ? AND is_untrusted IS NULL
 """
@@ -73,7 +78,7 @@ def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
 
 
 def _store_times(tx: Transaction, key: tuple[object, ...], new: dict[str, int]) -> None:
-    """Merge `new` into the stored durations of one split task. Files that were not measured for longest drop out."""
+    """Merge `new` into the stored durations of one split task. Past the limit, the oldest measurements are dropped."""
     (text,) = tx.db.execute(TIMES, key).fetchone() or ("{}",)
     older = [(unit, time_ms) for unit, time_ms in json.loads(text).items() if unit not in new]
     latest = [*older, *new.items()][-limits.SPLIT_FILES_MAX :]

@@ -10,8 +10,11 @@ Before a ready task is queued, the leader may have to evaluate its runtime expre
 reuse key (`reuse_state`). Either column is NULL if the task has no such work. Otherwise it starts as 'waiting', and
 setting it to 'due' asks the leader. Once the expressions are evaluated, `late_state` is 'known'.
 
-A skipped task normally blocks its dependents. It does not if `is_skip_planned` is 1 (skipped by the plan) or 2 (skipped
-during the run, which a retry decides again). In SQL, a unary `+` keeps SQLite from using an index on that column.
+A skipped task normally blocks its dependents, and has `is_skip_planned` 0. Two other values mark a skip that does not
+block them: 1 if the plan has skipped the task, and 2 if the task's condition was false during the run. A retry
+evaluates that condition again.
+
+In SQL, a unary `+` before a column keeps SQLite from using an index on that column.
 """
 
 from __future__ import annotations
@@ -50,6 +53,8 @@ from pistage.core.model import State, check_transition
 from pistage.core.plans.plan import When
 from pistage.core.reasons import Reason, ReasonCode
 from pistage.errors import Code, PistageError
+
+_COUNTS_AS_SUCCESS = 1  # the value of the column `may_fail` for a task whose own failure is allowed
 
 
 def expire(tx: Transaction, command: c.ExpireTask) -> dict[str, object]:
@@ -93,12 +98,14 @@ def settle(tx: Transaction, run_id: str, changed: Sequence[int] = ()) -> None:
     # Read all tasks only if one is pending, so that finishing one of 2,000 independent tasks does not read 2,000 rows.
     states = _states_in(tx, run_id)
     if State.PENDING in states:
-        leaves_root_alone = [_settle_upward(tx, run_id, position) for position in changed]
-        needs_pass = not changed or not all(leaves_root_alone)  # without `changed`, any task may have changed
+        # For each change, whether it stays within a call and so cannot affect the tasks of the root pipeline.
+        are_contained = [_settle_upward(tx, run_id, position) for position in changed]
+        needs_pass = not changed or not all(are_contained)  # without `changed`, any task may have changed
         while needs_pass:
             needs_pass = _settle_tasks(tx, run_id)
         states = _states_in(tx, run_id)
-    # A late command may name a run that has been compacted (`task_counts` is set) or removed. Skip such a run.
+    # A command that arrives late may name a run that was removed, or whose tasks were compacted (`task_counts` is then
+    # set). Such a run has no task rows, so `states` is empty, and it must be left alone.
     if states or tx.db.execute("SELECT 1 FROM run WHERE id = ? AND task_counts IS NULL", (run_id,)).fetchone():
         _settle_run(tx, run_id, states)
 
@@ -234,7 +241,8 @@ def _end_members(tx: Transaction, call: TaskKey, state: State) -> None:
         end_task(tx, key, old, new, ReasonCode.CALL_ENDED.of(task=call.name, state=state))
 
 
-# If the skip of the call ?3 does not block its dependents, then neither does the skip of its member ?2.
+# Copies a non-blocking skip from a call to one of its members. ?1 is the run's id, ?2 the member's position, and ?3 the
+# call's position. The member is only updated if the call's `is_skip_planned` is not 0.
 _INHERIT_SKIP = """
 UPDATE task SET is_skip_planned = 2 WHERE run_id = ?1 AND position = ?2
 AND (SELECT is_skip_planned FROM task WHERE run_id = ?1 AND position = ?3)
@@ -251,16 +259,28 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     if moved_calls:
         return True
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
+    _settle_matrices(tx, run_id, rows, states)
+    has_failed = _move_pending_tasks(tx, run_id, rows, states)
+    # The members of a call that has just been skipped end in the next pass.
+    has_skipped_call = any(states[row.name] is State.SKIPPED and row.state != State.SKIPPED for row in call_rows)
+    return has_failed or has_skipped_call
+
+
+def _settle_matrices(tx: Transaction, run_id: str, rows: Sequence[_TaskRow], states: dict[str, State]) -> None:
+    """Settle each matrix among `rows` that is waiting for its jobs, and store its new state in `states`."""
     for row in rows:
         if row.is_split and row.call_kind is None:
             if row.reuse_state is not None:
                 ask_for_keys(tx, run_id, row.position)
             states[row.name] = _settle_matrix(tx, TaskKey(run_id, row.position, row.name), row.may_fail)
+
+
+def _move_pending_tasks(tx: Transaction, run_id: str, rows: Sequence[_TaskRow], states: dict[str, State]) -> bool:
+    """Advance or end each pending task whose dependencies decide its fate. Return whether one has failed.
+
+    `states` maps each task's name to its state as its dependents see it. `transitions_of` updates that mapping.
+    """
     excused = {row.name for row in rows if row.is_skip_planned}  # the skips that do not block dependents
-    # The tasks whose runtime expressions the leader must evaluate. A task that is still pending after that is waiting
-    # for approval.
-    late = {row.position for row in rows if row.late_state is not None}
-    with_reuse = {row.position for row in rows if row.reuse_state is not None}
     pending = [
         PendingTask(row.position, row.name, row.needs_among(states), When(row.run_when))
         for row in rows
@@ -270,24 +290,29 @@ def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool
     # first command version never used the graph.
     needs_graph = State.CANCELLED in states.values() or any(task.run_when is When.FAILURE for task in pending)
     uses_graph = needs_graph and command_version(tx.db) != versions.FIRST
-    losses = {row.position: row.fatal_volume_loss for row in rows}
+    row_at = {row.position: row for row in rows}
     has_failed = False
     for move in transitions_of(pending, states, excused, _needs_in(rows) if uses_graph else None):
         key = TaskKey(run_id, move.position, move.name)
-        if move.to is State.QUEUED and (loss := losses[move.position]):
+        if move.to is not State.QUEUED:
+            end_task(tx, key, State.PENDING, move.to, move.reason)
+        elif loss := row_at[move.position].fatal_volume_loss:
             end_task(tx, key, State.PENDING, State.FAILED, Reason.load(loss))
             has_failed = True
-        elif move.to is State.QUEUED and move.position in late:
-            _ask_for_values(tx, key)
-        elif move.to is State.QUEUED and move.position in with_reuse:
-            ask_for_keys(tx, run_id, move.position)
-        elif move.to is State.QUEUED:
-            queue_task(tx, key)
         else:
-            end_task(tx, key, State.PENDING, move.to, move.reason)
-    # `transitions_of` has updated `states`. The members of a call that it has just skipped end in the next pass.
-    has_skipped_call = any(states[row.name] is State.SKIPPED and row.state != State.SKIPPED for row in call_rows)
-    return has_failed or has_skipped_call
+            _advance_ready_task(tx, key, row_at[move.position])
+    return has_failed
+
+
+def _advance_ready_task(tx: Transaction, key: TaskKey, row: _TaskRow) -> None:
+    """Queue a task whose dependencies allow it to run, unless the leader has work to do for it first."""
+    if row.late_state is not None:
+        # If the expressions are already evaluated, this does nothing. The task is then waiting for approval.
+        _ask_for_values(tx, key)
+    elif row.reuse_state is not None:
+        ask_for_keys(tx, key.run_id, key.position)
+    else:
+        queue_task(tx, key)
 
 
 def _cancel_if_unapproved(tx: Transaction, run_id: str, rows: Sequence[_TaskRow]) -> bool:
@@ -309,7 +334,9 @@ def _needs_approval(tx: Transaction, run_id: str) -> bool:
 
 
 def _state_for_others(state: State, may_fail: int | None) -> State:
-    return State.SUCCEEDED if may_fail == 1 and state in {State.FAILED, State.LOST} else state
+    """Return a task's state as its dependents see it, for whom an allowed failure is a success."""
+    is_allowed_failure = may_fail == _COUNTS_AS_SUCCESS and state in {State.FAILED, State.LOST}
+    return State.SUCCEEDED if is_allowed_failure else state
 
 
 def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State:
@@ -364,16 +391,13 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
     state, cancel_reason, idle_since, must_run_steps, deploys = tx.db.execute(_RUN, (has_ended, run_id)).fetchone()
     if deploys:
         good_releases.update(tx, run_id)
-    is_idle = idle_time.is_idle(tx.db, run_id, states) and command_version(tx.db) >= versions.IDLE_TIME_SINCE
-    if is_idle and idle_since is None:
-        idle_time.begin(tx, run_id)
-    elif not is_idle and idle_since is not None:
-        idle_time.end(tx, run_id, idle_since)
+    _update_idle_time(tx, run_id, states, idle_since)
     if State.PENDING in states and State.QUEUED not in states and State.RUNNING not in states:
         waits.park_if_idle(tx, run_id)
     old = State(state)
     new = run_state(old, states)
-    if new is old or old.is_terminal:  # a late command may name a run that has failed without a failed task
+    # A finished run keeps its state, even if its tasks suggest another: a run can fail although none of its tasks did.
+    if new is old or old.is_terminal:
         return
     if new is State.CANCELLED and not cancel_reason:
         # If `run_timeout` expired but let a deployment continue, the cause is in the column `reason` instead.
@@ -386,6 +410,15 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     else:
         move_run(tx, run_id, old, new, reason=_run_reason(tx, run_id, new, cancel_reason))
+
+
+def _update_idle_time(tx: Transaction, run_id: str, states: Collection[State], idle_since: int | None) -> None:
+    """Begin or end a period in which the run only waits. `idle_since` is None unless such a period is in progress."""
+    is_idle = idle_time.is_idle(tx.db, run_id, states) and command_version(tx.db) >= versions.IDLE_TIME_SINCE
+    if is_idle and idle_since is None:
+        idle_time.begin(tx, run_id)
+    elif not is_idle and idle_since is not None:
+        idle_time.end(tx, run_id, idle_since)
 
 
 def _run_reason(tx: Transaction, run_id: str, new: State, cancel_reason: str | None) -> Reason | str:
@@ -419,14 +452,14 @@ _RUN = f"""
 SELECT state, cancel_reason, idle_since, IIF(?, {empty_runs.MUST_RUN_STEPS}, NULL),
   EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id) FROM run WHERE id = ?
 """
-# Selects the first task whose approval was rejected or has expired, or whose deployment was superseded.
+# Selects the first task of the run ?1 whose approval was rejected or has expired, or whose deployment was superseded.
 _NOT_APPROVED = """
 SELECT name, reason FROM task WHERE run_id = ?1 AND position IN (
   SELECT position FROM approval WHERE run_id = ?1 AND state IN ('rejected', 'expired')
   UNION ALL SELECT position FROM deployment WHERE run_id = ?1 AND +state = 'superseded')
 ORDER BY position LIMIT 1
 """
-# Selects the first cancelled task, if the run has begun a deployment or has kept one from an earlier run.
+# Selects the first cancelled task of the run ?1, if the run has begun a deployment or has kept one from an earlier run.
 _CANCELLED_AFTER_DEPLOYING = """
 SELECT name, reason FROM task WHERE run_id = ?1 AND state = 'cancelled'
 AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND (begun IS NOT NULL OR state = 'kept'))
@@ -445,15 +478,17 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
     check_transition(f"run {run_id}", old, new)
     reason = stored_reason(tx, reason)
     output_bytes = logs.stored_log_bytes(tx.db, run_id) if new.is_terminal else None
-    # The statement returns whether the run belongs to a scheduled time: a schedule created it (`nominal`), or it is
-    # downstream of such a run. It returns no row if the run was not in the state `old`.
+    has_started = new is State.RUNNING
+    # The two CASE expressions set `started_at` only if the run starts, and `finished_at` only if it finishes.
+    # RETURNING gives whether the run belongs to a scheduled time: a schedule created it (`nominal`), or it is
+    # downstream of such a run (`time_follower`). There is no row if the run was not in the state `old`.
     scheduled_rows = tx.db.execute(
         "UPDATE run SET state = ?, reason = ?, started_at = CASE WHEN ? THEN ? ELSE started_at END,"
         " finished_at = CASE WHEN ? THEN ? ELSE finished_at END, output_bytes = ? WHERE id = ? AND state = ?"
         " RETURNING nominal IS NOT NULL OR id IN (SELECT run_id FROM time_follower)",
-        (new, reason, new is State.RUNNING, tx.at, new.is_terminal, tx.at, output_bytes, run_id, old),
+        (new, reason, has_started, tx.at, new.is_terminal, tx.at, output_bytes, run_id, old),
     ).fetchall()
-    if new is State.RUNNING:
+    if has_started:
         tx.record(run_id, "run_started")
         tx.changes.append(RunActivated(*tx.db.execute(f"{STARTED_RUNS} WHERE id = ?", (run_id,)).fetchone()))
     if new is State.CANCELLED:
@@ -463,7 +498,7 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
         tx.changes.append(RunEnded(run_id))
         tx.record(run_id, "run_finished", state=new, reason=reason)
         afters = mark_due_afters(tx, run_id)
-        is_known_unscheduled = scheduled_rows == [(0,)]
+        is_known_unscheduled = scheduled_rows == [(False,)]
         if not is_known_unscheduled:
             schedule_results.run_ended(tx, run_id, new, afters)
         agents = tx.db.execute(
@@ -489,7 +524,8 @@ def ask_for_keys(tx: Transaction, run_id: str, position: int) -> None:
     tx.has_due_tasks |= tx.db.execute(_ASK_FOR_KEYS, (run_id, position)).rowcount > 0
 
 
-# Marks the task ?2 or, if that is a matrix, its jobs. `legs_max IS NULL` leaves out the row of the matrix itself.
+# Marks the task at the position ?2 of the run ?1 or, if that task is a matrix, its jobs. `legs_max IS NULL` leaves out
+# the row of the matrix itself.
 _ASK_FOR_KEYS = """
 UPDATE task SET reuse_state = 'due' WHERE run_id = ?1 AND (position = ?2 OR leg_of = ?2)
 AND state = 'pending' AND reuse_state = 'waiting' AND legs_max IS NULL

@@ -14,13 +14,16 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.model import COUNT_MAX
 from pistage.core.plans.git import STORED_CHECKOUT
 
-# Users cannot remove the checkouts that are stored for rollbacks, so these must not fill a quota.
+# An SQL condition for the artifacts that count. It excludes the checkouts that are stored for rollbacks: users cannot
+# remove these, so they must not fill a quota.
 _COUNTS: Final = f"artifact.name NOT GLOB '{STORED_CHECKOUT}*'"
+# Selects the size of the logs of the run ?1, unless they were deleted, and the size of each of its artifacts.
 _OF_RUN: Final = f"""
 SELECT output_bytes FROM run WHERE id = ?1 AND output_dropped_at IS NULL AND output_bytes IS NOT NULL
 UNION ALL SELECT size FROM artifact WHERE run_id = ?1 AND {_COUNTS}
 """
 # Selects the bytes of each project. The parameter says whether to count everything, or only what untrusted runs stored.
+# `TOTAL` adds in floating point, so it cannot overflow. The sum is capped, and then converted back to an integer.
 _SUMS: Final = f"""
 SELECT project, CAST(MIN(TOTAL(size), {COUNT_MAX}) AS INTEGER) FROM (
   SELECT project, output_bytes AS size, is_untrusted FROM run WHERE output_dropped_at IS NULL
@@ -50,6 +53,7 @@ def count_for_run(tx: Transaction, run_id: str, added_bytes: int) -> None:
 
 def forget(tx: Transaction, project: str) -> None:
     """Reset a project's storage usage to zero."""
+    # Subtract the largest possible amount from both totals. They cannot go below zero.
     count(tx, project, -COUNT_MAX, is_untrusted=True)
 
 
@@ -69,9 +73,13 @@ def count_again(db: sqlite3.Connection) -> None:
 
 
 def _add(db: sqlite3.Connection, table: str, project: str, added_bytes: int) -> int:
-    """Add to a project's total in `table`, within 0 and `COUNT_MAX`, and return the new total. Zero has no row."""
+    """Add to a project's total in `table`, and return the new total, which stays between 0 and `COUNT_MAX`.
+
+    A project whose total is 0 has no row.
+    """
     row = db.execute(f"SELECT stored_bytes FROM {table} WHERE project = ?", (project,)).fetchone()
-    total = max(0, min(COUNT_MAX, added_bytes + (0 if row is None else int(row[0]))))
+    previous = 0 if row is None else int(row[0])
+    total = max(0, min(COUNT_MAX, previous + added_bytes))
     if added_bytes and total:
         db.execute(f"INSERT OR REPLACE INTO {table} (project, stored_bytes) VALUES (?, ?)", (project, total))
     elif added_bytes:

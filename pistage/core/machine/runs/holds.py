@@ -18,6 +18,7 @@ from pistage.core.machine.runs.cancellation import CANCEL_REASON
 from pistage.core.model import HoldOutcome
 from pistage.errors import Code, PistageError
 
+# Selects the pauses that have not ended, as `_Hold` rows. `{}` stands for a further condition.
 _HOLDS: Final = """
 SELECT hold.run_id, hold.attempt_id, hold.number, hold.task, hold.step, hold.outcome, attempt.agent_id
 FROM attempt JOIN hold ON hold.run_id = attempt.run_id AND hold.attempt_id = attempt.id
@@ -67,7 +68,7 @@ def begin(tx: Transaction, event: c.StepHeld, *, run_id: str, task: str) -> None
     reason = result.reason[: limits.REASON_CHARS_MAX]
     key = (run_id, event.attempt_id, event.number)
     row = (*key, task, event.step, event.at, event.until, result.failure, result.exit_code, name, reason)
-    if not tx.db.execute(_BEGIN, row).rowcount:
+    if not tx.db.execute(_BEGIN, row).rowcount:  # the pause is already recorded
         return
     about = {"number": event.number, "hold_s": (event.until - event.at) // 1000, "exit_code": result.exit_code}
     tx.record(run_id, "step_held", task=task, attempt=event.attempt_id, step=event.step, reason=reason, **about)
@@ -150,7 +151,7 @@ def _decide_and_send(
 
 def _end(tx: Transaction, hold: _Hold, outcome: HoldOutcome, at: int) -> None:
     if outcome != hold.outcome:
-        _record_outcome(tx, hold, outcome, None, None)
+        _record_outcome(tx, hold, outcome, by=None, request_key=None)
     tx.db.execute(_END, (at, *hold.key))
 
 

@@ -3,10 +3,14 @@
 An initiator does not count as the independent second person for the run's approvals. Naming too many is therefore
 safe, and naming too few is not.
 
-Initiators come from two sources. The run's row names Pistage users: its `owner`, the others who have seen the owner's
-credential (`known_by`), and the initiators of the runs that it retries or follows (`earlier_owners`). Its `Causes` name
-the accounts at the Git provider that pushed, and the authors of the pull requests that those merged. Accounts are
-mapped to users, and one that maps to no user is a "stranger".
+Initiators come from two sources:
+
+- The run's row names Pistage users: its `owner`, the other users who have seen the owner's credential (`known_by`), and
+  the initiators of the runs that it retries or follows (`earlier_owners`).
+- The run's `Causes` name accounts at the Git provider: the accounts that pushed, and the authors of the pull requests
+  that were merged by those pushes.
+
+Accounts are mapped to users. An account that maps to no user is a "stranger".
 """
 
 from __future__ import annotations
@@ -45,8 +49,9 @@ FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND sc
 # Selects who asked for a rollback. ?1 is the rollback's run, and ?2 a task's position.
 #
 # For example, run A deployed a release, run B rolls back to it, and run C retries B. The `retry_of` of C is B, and that
-# of B is A, the "original" run. For ?1 = C, `chain` has C and B. It stops at B, the first rollback run, which
-# `is_first` marks: a deployment's `age` is the id of the first deployment in its chain of retries.
+# of B is A, the "original" run. For ?1 = C, `chain` has C and B. It stops at B, the first rollback run, which has
+# `is_first`. That run is recognized by `age = deployment.id`, because a deployment's `age` is the id of the first
+# deployment in its chain of retries.
 #
 # The result has the owners of each run in the chain. The third column is the original run's id in the row of B, and
 # NULL in the others. There are no rows unless the task succeeded in the original run.
@@ -60,8 +65,9 @@ WITH RECURSIVE chain (retry_of, owner, known_by, is_first) AS (
 SELECT owner, known_by, IIF(is_first, retry_of, NULL) FROM chain WHERE EXISTS (
   SELECT 1 FROM chain JOIN task ON run_id = retry_of WHERE is_first AND position = ?2 AND state = 'succeeded')
 """
-# The approval of the task at position ?2 in the original run ?3, if that task is a rollback in the run ?1. An approval
-# with inputs does not count, because its next approver would choose new contents.
+# Selects the approval that a deployment got in the original run. ?1 is the rollback's run, ?2 is the task's position in
+# both runs, and ?3 is the original run. There is no row unless the task is a rollback in ?1. An approval with inputs
+# does not count, because the next approver could enter different inputs.
 _EARLIER_APPROVAL: Final = """
 SELECT approver, terms FROM approval WHERE run_id = ?3 AND position = ?2 AND state = 'approved' AND inputs = '{}'
 AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND position = ?2 AND is_rollback)
@@ -108,37 +114,31 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))
     accounts = list(causes.accounts)
-    if is_of_fork:
+    if is_of_fork:  # only the accounts of the pull request's author count
         accounts = [one for one in accounts if one.login.lower() in logins]
     is_of_bot = pushes.has_service_account(db, causes.forge_url, accounts)
     if is_of_bot and command_version(db) >= versions.POSITIVE_ANSWERS_SINCE:
-        accounts += causes.authors  # they must be known too
+        accounts += causes.authors  # added this early so that an author who matches no user counts as a stranger
     unmatched = _unmatched(db, causes, accounts)
-    stranger_logins = sorted({one.login or "(deleted)" for one in unmatched})
-    unknown = ""
-    if not is_of_fork:
-        unknown = _unknown_closer(git) or _unknown_text(causes, stranger_logins)
-    # The user who merges a pull request is an initiator. If a bot or an unknown account merged it, the author counts
-    # too, because they may have triggered the merge. While the provider may still report who merged, the authors are
-    # not added yet: a later report would not remove them again, as only linking an account removes an initiator.
-    if is_of_bot or (unknown and at >= causes.awaited_until):
+    unknown = "" if is_of_fork else _why_incomplete(git, causes, unmatched)
+    if _do_authors_count(causes, at, is_of_bot=is_of_bot, is_incomplete=bool(unknown)):
         accounts += causes.authors
     users_by_alias = _users_by_alias(db, causes, logins, accounts)
     users_by_account = [_users_of(db, causes, one) for one in accounts]
     found = frozenset(names - {""}).union(*users_by_account, users_by_alias)
     # A user can rule out being one of the strangers (`are_other_than`). That helps only if nothing else is unknown.
-    is_more_unknown = bool(_unknown_closer(git) or _unknown_text(causes, strangers=[]))
+    is_more_unknown = bool(_why_incomplete(git, causes, strangers=()))
     strangers = () if is_more_unknown else unmatched
     awaited_until = 0 if is_of_fork else causes.awaited_until
     return Starters(found, unknown=unknown, awaited_until=awaited_until, causes=causes, strangers=strangers)
 
 
 def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> Starters | None:
-    """Return the users who asked for a rollback, if a task of it only repeats what has succeeded in the original run.
+    """Return the initiators for a task of a rollback, which repeats an earlier run (the "original").
 
-    Return None for any other task. Its approval may never have been given, so the original starters still count.
-
-    If a second person approved the task in the original run, return no starters, so that anyone may approve it again.
+    - If the task succeeded in the original run, only the users who asked for the rollback are initiators.
+    - If, in addition, a second person approved it there, nobody is an initiator, so that anyone may approve it again.
+    - For any other task, return None. It may never have been approved, so the original run's initiators still count.
     """
     version = command_version(db)
     if version < versions.ENVIRONMENT_RULES_SINCE:
@@ -148,7 +148,10 @@ def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> St
         return None
     if version >= versions.PAUSES_SINCE and any(_was_approved(db, task_id, original) for _, _, original in rows):
         return Starters(frozenset())
-    return Starters(frozenset(name for owner, known_by, _ in rows for name in credential_holders(owner, known_by)))
+    requesters: set[str] = set()
+    for owner, known_by, _original in rows:
+        requesters.update(credential_holders(owner, known_by))
+    return Starters(frozenset(requesters))
 
 
 def _was_approved(db: sqlite3.Connection, task_id: tuple[str, int], original: str | None) -> bool:
@@ -276,6 +279,24 @@ def _is_known(db: sqlite3.Connection, causes: Causes, account: ForgeAccount) -> 
         not has_other_account(db, user, forge_url=causes.forge_url, account_id=account.id, login=account.login)
         for user in find(db, forge_url=causes.forge_url, account_id=account.id, login=account.login)
     )
+
+
+def _do_authors_count(causes: Causes, at: int, *, is_of_bot: bool, is_incomplete: bool) -> bool:
+    """Return whether the authors of merged pull requests are initiators, in addition to whoever merged them.
+
+    They are if a bot or an unknown account merged, because an author may have triggered that merge.
+    """
+    if is_of_bot:
+        return True
+    # While the provider may still report who merged, do not add the authors. That report could not remove them again.
+    may_still_be_reported = at < causes.awaited_until
+    return is_incomplete and not may_still_be_reported
+
+
+def _why_incomplete(git: GitFacts | None, causes: Causes, strangers: Sequence[ForgeAccount]) -> str:
+    """Explain why some initiators may be unknown, or return "" if all are known."""
+    stranger_logins = sorted({one.login or "(deleted)" for one in strangers})
+    return _unknown_closer(git) or _unknown_text(causes, stranger_logins)
 
 
 def _unknown_closer(git: GitFacts | None) -> str:

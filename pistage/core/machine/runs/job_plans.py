@@ -1,4 +1,8 @@
-"""Gives a matrix job a plan of its own, if it runs a variant or has matrix values in the names of its steps."""
+"""Gives a matrix job a plan of its own, if it cannot share the plan of its matrix.
+
+That is the case if the names of its steps contain matrix values, or if it runs a "variant": one of several plans that
+the matrix has for jobs with different values.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +23,8 @@ from pistage.core.plans.variants import step_name_for, task_of_job
 from pistage.core.values.parameters import loads
 from pistage.value import replace
 
+#: Stores a job's plan (`spec`), and the columns derived from it. `demand` is what the job requires of an agent,
+#: and stays unchanged if its parameter is NULL.
 SET: Final = """
 UPDATE task SET spec = ?, demand = COALESCE(?, demand), queue_timeout_ms = ?, cpus_milli = ?, memory_bytes = ?,
   gpus = ?, slot = ?
@@ -47,12 +53,18 @@ def rows_of(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg], first: int) ->
             return None if task.variants else []  # jobs that differ only in step names can share the matrix's plan
         own_demand = None  # `SET` then keeps the job's current demand
         if task.variants:
-            own_demand = demands.to_json(demands.demand_of_variant(job, leg.constraints, demands.from_json(demand)))
+            matrix_demand = demands.from_json(demand)
+            own_demand = demands.to_json(demands.demand_of_variant(job, leg.constraints, matrix_demand))
         timeout_ms = None if job.queue_timeout_s is None else round(job.queue_timeout_s * 1000)
-        resources = (job.resources.cpus_milli or 0, job.resources.memory_bytes or 0, job.resources.gpus)
-        rows.append((text, own_demand, timeout_ms, *resources, slot_column(job), key.run_id, position))
+        cpus_milli = job.resources.cpus_milli or 0
+        memory_bytes = job.resources.memory_bytes or 0
+        gpus = job.resources.gpus
+        slot = slot_column(job)
+        rows.append((text, own_demand, timeout_ms, cpus_milli, memory_bytes, gpus, slot, key.run_id, position))
     return rows
 
 
 def _with_step_names(job: Task, values: object) -> Task:
-    return replace(job, body=with_steps(job.body, lambda step: replace(step, name=step_name_for(step.name, values))))
+    """Fill the job's matrix `values` into the names of its steps."""
+    body = with_steps(job.body, lambda step: replace(step, name=step_name_for(step.name, values)))
+    return replace(job, body=body)

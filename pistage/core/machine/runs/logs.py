@@ -1,6 +1,10 @@
 """Stores the metadata of run logs: size, retention policies, pins, deletion and archiving.
 
-The logs themselves are in files.
+The logs themselves are in files. Names in the database and in commands call them a run's "output".
+
+A run can take over a task's result from an earlier run, in a retry or through `reuse`. It then shows the earlier run's
+logs for that task. The table `kept_task` records this, with the earlier run in `kept_from`. The queries below call the
+later run the `reader`.
 """
 
 from __future__ import annotations
@@ -15,13 +19,14 @@ from pistage.core.machine.runs import artifacts_and_caches, stored_bytes
 from pistage.core.model import COUNT_MAX
 from pistage.errors import Code, PistageError
 
-#: SQL expression: whether the logs of `run` are still needed, because a pinned or unfinished run carried over its
-#: tasks, or because a rollback may need it.
+#: SQL expression: whether the logs of `run` are still needed. They are if a pinned or unfinished run has taken over one
+#: of its tasks, or if `run` deployed a release that a rollback may return to.
 ARE_LOGS_NEEDED: Final = f"""
 (EXISTS (SELECT 1 FROM kept_task JOIN run AS reader ON reader.id = kept_task.run_id
          WHERE kept_from = run.id AND (reader.finished_at IS NULL OR reader.is_pinned = 1)) OR {IS_RELEASE})
 """
-#: SQL expression: whether a run that still has its logs reused a task of `run`, and so shows that task's logs.
+#: SQL expression: whether another run, whose own logs still exist, has taken over a task of `run` through `reuse`.
+#: `kept_position` is set only for a reused result.
 IS_REUSED: Final = """
 EXISTS (SELECT 1 FROM kept_task JOIN run AS reader ON reader.id = kept_task.run_id
         WHERE kept_from = run.id AND kept_position IS NOT NULL AND reader.output_dropped_at IS NULL)
@@ -34,7 +39,8 @@ STEP_LOG_BYTES: Final = """
 TOTAL(MAX(0, COALESCE(step.stdout_bytes, 0) - COALESCE(step.stdout_missing, 0))
     + MAX(0, COALESCE(step.stderr_bytes, 0) - COALESCE(step.stderr_missing, 0)))
 """
-# The log size of the run ?1. `probe_log_bytes` counts the logs of old probes, whose steps have been deleted.
+# Selects the size of a run's logs. ?1 is the run's id. A task that polls a condition makes many attempts ("probes"),
+# and the steps of the older ones are deleted. `probe_log_bytes` holds the size of their logs.
 _TOTAL = f"""
 SELECT {STEP_LOG_BYTES} + (SELECT TOTAL(probe_log_bytes) FROM run WHERE id = ?1)
 FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?1
@@ -120,11 +126,10 @@ def archive(tx: Transaction, command: c.ArchiveOutput) -> dict[str, object]:
     Logs that were deleted in the meantime are removed from the archive later.
     """
     for run_id in command.run_ids:
-        place = (run_id, command.url, command.place, tx.at)
         removed = tx.db.execute("SELECT 1 FROM removed_run WHERE id = ?", (run_id,)).fetchone()
         ended = tx.db.execute("SELECT 1 FROM run WHERE id = ? AND finished_at IS NOT NULL", (run_id,)).fetchone()
         if removed or ended:
-            added = tx.db.execute(_ARCHIVED, place)
+            added = tx.db.execute(_ARCHIVED, (run_id, command.url, command.place, tx.at))
             if ended and added.rowcount:
                 tx.record(run_id, "output_archived", url=command.url)
     return {}

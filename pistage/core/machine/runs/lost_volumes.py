@@ -19,8 +19,10 @@ from pistage.core.machine.runs import states
 from pistage.core.model import State
 from pistage.core.reasons import Reason, ReasonCode
 
-# The gangs of running runs that have used volumes on the agent ?1. A finished task has used them if it succeeded or,
-# if tasks are marked (?2), if any of its steps has started.
+# Selects the gangs of running runs that have used volumes on an agent. ?1 is the agent's id, and ?2 is the result of
+# `_marks_tasks`. A gang has used its volumes if one of its finished tasks has succeeded. If ?2 is true, it is enough
+# that a step of such a task has started. `COLOCATION_AGENT` is the agent on which the gang runs. CROSS JOIN fixes the
+# join order, so that only running runs are read.
 _ON_AGENT: Final = f"""
 SELECT run_id, gang FROM (
   SELECT DISTINCT task.run_id, task.gang FROM run CROSS JOIN task ON task.run_id = run.id
@@ -32,10 +34,11 @@ WHERE ?1 = {COLOCATION_AGENT} ORDER BY run_id, gang
 _MARK: Final = """
 UPDATE task SET volume_loss = ? WHERE run_id = ? AND gang = ? AND has_volumes AND finished_at IS NULL
 """
-# The tasks of a run that fail at once. The second parameter says whether tasks are marked:
-# - If so, the queued tasks and the matrix jobs for which the loss is fatal. Other pending tasks fail only once their
-#   dependencies have finished, so that no cleanup task starts before those.
-# - If not, all of them, except a matrix whose jobs already exist.
+# Selects the waiting tasks with volumes that fail at once. The parameters are the run's id and the result of
+# `_marks_tasks`, which chooses the branch of IIF:
+# - If true: the tasks for which the loss is fatal, provided that they are queued or are matrix jobs (`leg_of`). Other
+#   pending tasks fail only once their dependencies have finished, so that no cleanup task starts too early.
+# - If false (the old behavior): all of them, except a matrix (`legs_max`) whose jobs already exist (`late_state`).
 _TO_FAIL: Final = f"""
 SELECT position, name, state, gang FROM task
 WHERE run_id = ? AND has_volumes AND state IN ('pending', 'queued') AND IIF(?,
@@ -51,7 +54,10 @@ def lose_with_agent(tx: Transaction, agent_id: str, cause: Reason) -> None:
     for run_id, gang in tx.db.execute(_ON_AGENT, (agent_id, _marks_tasks(tx))).fetchall():
         gangs.setdefault(run_id, []).append(gang)
     why = ReasonCode.VOLUMES_LOST.of(agent_id=agent_id, cause=cause)
-    changed_runs = [run_id for run_id, gangs_of_run in gangs.items() if lose(tx, run_id, gangs_of_run, why)]
+    changed_runs = []
+    for run_id, gangs_of_run in gangs.items():
+        if lose(tx, run_id, gangs_of_run, why):
+            changed_runs.append(run_id)
     for run_id in changed_runs:
         states.settle(tx, run_id)
 
@@ -69,4 +75,5 @@ def lose(tx: Transaction, run_id: str, gangs: list[str], why: Reason) -> bool:
 
 
 def _marks_tasks(tx: Transaction) -> bool:
+    """Return whether a loss is recorded in `task.volume_loss`, instead of failing all affected tasks at once."""
     return command_version(tx.db) >= versions.VOLUME_CHECKS_SINCE

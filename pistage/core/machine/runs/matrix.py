@@ -2,8 +2,12 @@
 
 The matrix task stays pending while its jobs run, so its dependents wait. A job's result affects only its matrix.
 
-The matrix and its jobs are rows of `task`. A matrix has `legs_max`, its `max_parallel`; so does a call, which also has
-`call_kind`. Only a job has `leg_of`, the position of its matrix.
+The matrix and its jobs are rows of `task`, in which these columns matter:
+
+- `legs_max` is the matrix's `max_parallel`. A call of another pipeline has it too, but also has `call_kind`.
+- `leg_of` is set only for a job, and is the position of its matrix.
+- `spec` is the task's plan, and `demand` is what the task requires of an agent. Both are JSON.
+- `may_fail` is 1 if the task itself may fail, and 2 if only the call around it may. Within a matrix, only 1 counts.
 """
 
 from __future__ import annotations
@@ -64,8 +68,7 @@ ON other.run_id = task.run_id AND (other.position = task.position OR other.gang 
 WHERE task.run_id = ? AND task.position = ? ORDER BY other.position
 """
 _OPEN: Final = "('pending', 'queued', 'running')"
-# Selects a job's matrix, whether the job may fail, and whether any job of the matrix is unfinished. `may_fail` is 1 if
-# the task itself may fail, and 2 if only its call may. Only 1 counts within the matrix.
+# Selects a job's matrix, whether the job itself may fail, and whether any job of the matrix is unfinished.
 _MATRIX_OF: Final = f"""
 SELECT matrix.position, matrix.name, matrix.fails_fast, leg.may_fail IS 1,
   EXISTS (SELECT 1 FROM task WHERE run_id = leg.run_id AND leg_of = leg.leg_of AND state IN {_OPEN})
@@ -89,6 +92,7 @@ SELECT position, name FROM task WHERE run_id = ? AND leg_of = ? AND state = 'pen
 AND COALESCE(reuse_state, 'miss') = 'miss' ORDER BY position LIMIT ?
 """
 _ENDS: Final = "SELECT name, state, reason, may_fail IS 1 FROM task WHERE run_id = ? AND leg_of = ? ORDER BY position"
+_MAY_FAIL_ITSELF: Final = 1  # a value of the column `may_fail`
 _NAMED_MAX: Final = 5  # how many failed jobs the reason of a failed matrix names
 
 
@@ -130,9 +134,9 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
                 "reason": stored_reason(tx, ReasonCode.SKIPPED.of(message=leg.skip_reason) if leg.skip_reason else ""),
                 "is_skipped": int(is_skipped),
                 "finished_at": tx.at if is_skipped else None,
-                # The demand of a variant is set below, with `own_plans`.
+                # A job with a `variant` has a plan of its own. `job_plans.SET` below replaces its demand.
                 "demand": demand_of(leg.constraints if leg.variant is None else ()),
-                "may_fail": 1 if leg.may_fail else matrix_may_fail,
+                "may_fail": _MAY_FAIL_ITSELF if leg.may_fail else matrix_may_fail,
             }
         )
         values.append((key.run_id, position, codec.canonical_json(leg.values), leg.matrix))

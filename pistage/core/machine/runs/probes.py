@@ -1,4 +1,8 @@
-"""Makes a task with `wait.every` wait for its next probe, and deletes the records of its older probes."""
+"""Makes a task with `wait.every` wait for its next probe, and deletes the records of its older probes.
+
+A "probe" is one attempt of such a task. It checks a condition, and exits with the code `NOT_YET` if the task should be
+tried again later.
+"""
 
 from __future__ import annotations
 
@@ -19,10 +23,16 @@ UPDATE task SET state = 'pending', failures = '{}' WHERE run_id = ? AND position
 _IS_OVERDUE: Final = """
 SELECT 1 FROM task WHERE run_id = ? AND position = ? AND wait_due_at IS NOT NULL AND wait_until <= ?
 """
-# The "not yet" attempts of the task ?2 in the run ?1, up to number ?3, that can be deleted. Each row has the attempt's
-# id, its fence and the next attempt's fence. Fences are Raft log indexes, so the two enclose the attempt's events.
-# An attempt with artifacts stays. So does the last one on each agent, unless the run has no volumes or networks: an
-# agent removes those only if it has an attempt of that run.
+# Selects the "not yet" attempts of a task that can be deleted. The parameters are:
+#   ?1  the run's id
+#   ?2  the task's position
+#   ?3  the highest attempt number to consider
+# Each row has the attempt's id, its fence and the next attempt's fence. A fence is the Raft log index at which an
+# attempt was assigned, so the attempt's events lie between the two fences.
+# An attempt is selected only if both of these hold:
+# 1. It has no artifacts (NOT EXISTS).
+# 2. Its agent also ran a later attempt (EXISTS), or the run has no volumes or networks (json_array_length). An agent
+#    removes a run's volumes and networks only if one of its attempts in that run is still recorded.
 # The unary `+` keeps SQLite from using an index on `agent_id`.
 _OLD: Final = f"""
 SELECT id, fence, (SELECT MIN(fence) FROM attempt WHERE run_id = ?1 AND position = ?2 AND number > old.number)
@@ -34,6 +44,7 @@ AND (EXISTS (SELECT 1 FROM attempt WHERE run_id = ?1 AND position = ?2 AND numbe
       WHERE id = ?1 AND json_valid(plan)))
 ORDER BY number
 """
+# The statements that delete one probe. The first adds the size of its logs to the run, because the files remain.
 _FORGET: Final = (
     f"""UPDATE run SET probe_log_bytes = COALESCE(probe_log_bytes, 0)
       + (SELECT {STEP_LOG_BYTES} FROM step WHERE attempt_id = :id) WHERE id = :run_id""",

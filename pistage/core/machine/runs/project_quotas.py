@@ -21,8 +21,10 @@ CROSS JOIN attempt ON attempt.id = task.attempt_id AND attempt.state IN ('queued
 _RESERVED: Final = f"""
 SELECT TOTAL(task.cpus_milli), TOTAL(task.memory_bytes), TOTAL(task.gpus) FROM {RESERVING} WHERE run.project = ?
 """
-# Counts a project's runs that hold a slot. A parked run only waits, and holds none. Runs that are counted separately
-# are included only if the second parameter is true, which it is when the run to be started is untrusted.
+# Counts a project's runs against its quota on concurrent runs. The parameters are the project, and whether the run to
+# be started is untrusted.
+# - A "parked" run, which does nothing but wait, never counts.
+# - Untrusted runs and backfills (`IS_COUNTED_SEPARATELY`) count only if the run to be started is untrusted.
 _RUNNING: Final = f"""
 SELECT COUNT(*) FROM run WHERE project = ? AND state = 'running' AND is_parked IS NULL
 AND (? OR NOT {IS_COUNTED_SEPARATELY})

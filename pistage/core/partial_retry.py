@@ -79,16 +79,17 @@ def kept_when_rolling_back(
 
     A rollback repeats the deployment task `start` of that run. The returned tasks are those that succeeded and that
     repeating `start` does not affect. They keep their results. With `keeps_failures`, so do the failed tasks that
-    `start` depends on, so that it receives exactly what it received then.
+    `start` depends on, so that `start` gets exactly the inputs that it had in the earlier run.
 
     Raise a `conflict` error if the rollback needs artifacts that have been removed. `title` names the earlier run in
     that error.
     """
-    seeds = [start, *(task.name for task in tasks if task.leg_of == start)]
+    seeds = [start, *(task.name for task in tasks if task.leg_of == start)]  # `start` and its matrix jobs
     # A retry would rebuild removed artifacts, but a rollback must deploy the originals. So their producers are not
     # rerun for that reason, and the rollback is refused instead.
     again = _run_again([replace(task, lacks_files_of=()) for task in tasks], seeds)
     repeated = [task for task in tasks if task.name in again]
+    # The tasks whose removed artifacts the rollback needs, and which do not run again anyway.
     producers = sorted({producer for task in repeated for producer in task.lacks_files_of} - again)
     if producers:
         message = f"the artifacts of {producers[0]!r} in {title} were removed, so that run cannot be deployed again"

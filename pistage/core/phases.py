@@ -39,6 +39,8 @@ class Phase(StrEnum):
 
 
 _RANKS: Final = {phase: rank for rank, phase in enumerate(Phase)}
+#: An interval as (rank, -start, end, step, phase). The smallest has the highest precedence, and then the latest start.
+_HeapEntry = tuple[int, int, int, str, Phase]
 
 
 class PhaseInterval(Frozen, kw_only=False):
@@ -80,18 +82,16 @@ def partition(whole: PhaseInterval, intervals: Iterable[PhaseInterval]) -> list[
     The phase with the highest precedence wins. Among steps, the one that started last wins, so that a background step
     does not hide the others.
     """
-    pending = sorted((whole, *intervals), key=lambda one: -one.start)
+    pending = sorted((whole, *intervals), key=lambda one: -one.start)  # the next interval to start is the last item
     times = {at for one in pending for at in (one.start, one.end)}
     bounds = {at for at in times if whole.start <= at <= whole.end}
-    active: list[tuple[int, int, int, str, Phase]] = []  # a heap of (rank, -start, end, step, phase)
+    active: list[_HeapEntry] = []  # the intervals that have started, with the winner on top
     parts: list[PhaseInterval] = []
     for start, end in pairwise(sorted(bounds)):
         while pending and pending[-1].start <= start:
             one = pending.pop()
             heappush(active, (_RANKS[one.phase], -one.start, one.end, one.step, one.phase))
-        while active[0][2] <= start:  # the winner has ended
-            heappop(active)
-        *_, step, phase = active[0]
+        phase, step = _winner_at(start, active)
         if parts and (parts[-1].phase, parts[-1].step) == (phase, step):
             parts[-1] = PhaseInterval(phase, parts[-1].start, end, step)
         else:
@@ -107,6 +107,15 @@ def totals_ms(parts: Iterable[PhaseInterval]) -> Counter[str]:
     return totals
 
 
+def _winner_at(time: int, active: list[_HeapEntry]) -> tuple[Phase, str]:
+    """Return the phase and step of the top interval in the heap `active`, after removing those that have ended."""
+    while True:
+        _rank, _negated_start, end, step, phase = active[0]
+        if end > time:
+            return phase, step
+        heappop(active)
+
+
 def _intervals_of(attempt: AttemptTimes, until: int) -> Iterator[PhaseInterval]:
     """Yield the intervals of an attempt that was over at `until` on the masters' clock.
 
@@ -119,12 +128,15 @@ def _intervals_of(attempt: AttemptTimes, until: int) -> Iterator[PhaseInterval]:
     least_shift = attempt.assigned_at - started_at  # the start must not come before the assignment
     shift = max(least_shift, shift_to_end_in_time)
     yield PhaseInterval(Phase.SETUP, attempt.assigned_at, min(started_at + shift, until))
-    # A newer agent may report phases that this version does not know.
-    known = ((Phase(name), started_at + at, ms) for name, at, ms in attempt.reported if name in _RANKS)
-    for phase, start, end, step in (
-        (Phase.OTHER, started_at, attempt.finished_at, ""),
-        *((phase, start, start + ms, "") for phase, start, ms in known),
-        *((Phase.STEP, start, end, step) for step, start, end in attempt.steps),
-        *((Phase.PAUSED, start, end, "") for start, end in attempt.pauses),
-    ):
-        yield PhaseInterval(phase, max(start + shift, attempt.assigned_at), min(end + shift, until), step)
+
+    def on_masters_clock(phase: Phase, start: int, end: int, step: str = "") -> PhaseInterval:
+        return PhaseInterval(phase, max(start + shift, attempt.assigned_at), min(end + shift, until), step)
+
+    yield on_masters_clock(Phase.OTHER, started_at, attempt.finished_at)
+    for name, offset_ms, duration_ms in attempt.reported:
+        if name in _RANKS:  # a newer agent may report phases that this version does not know
+            yield on_masters_clock(Phase(name), started_at + offset_ms, started_at + offset_ms + duration_ms)
+    for step, start, end in attempt.steps:
+        yield on_masters_clock(Phase.STEP, start, end, step)
+    for start, end in attempt.pauses:
+        yield on_masters_clock(Phase.PAUSED, start, end)

@@ -35,9 +35,10 @@ def reached_submodules(patterns: Sequence[str], submodules: Sequence[str]) -> li
     wanted = Selection(one for one in patterns if not one.startswith(NOT))
     # Only the exclusions at the end are certain, since a later pattern can include a file again.
     final_exclusions = takewhile(lambda one: one.startswith(NOT), reversed(patterns))
-    unwanted = Selection(one[1:] for one in final_exclusions)
+    unwanted = Selection(one.removeprefix(NOT) for one in final_exclusions)
 
     def is_reached(path: str) -> bool:
+        """Return whether the submodule matches as a whole, or may contain a wanted file and is not excluded."""
         return bool(passes(path)) or (wanted.enters(path) and not unwanted.takes(path))
 
     return [path for path in submodules if is_reached(path)]

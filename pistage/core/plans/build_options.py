@@ -64,12 +64,7 @@ def build_options(build: Build, workdir: str, env: Mapping[str, str]) -> BuildOp
     """Resolve a build's options. `env` has the step's variables and secrets."""
     secrets = {name: env[variable] for name, variable in build.secrets}
     logins = dict(_login(one, env) for one in build.logins)
-    # Hide the secrets and passwords from here on. An entry of `args` without a value takes it from `env`, and the
-    # caller of an action could use that to turn a password into a build argument.
-    secret_variables = dict(build.secrets).values()
-    password_variables = (one.password for one in build.logins)  # `password` is the name of a variable
-    private = {*secret_variables, *password_variables}
-    env = {name: value for name, value in env.items() if name not in private}
+    env = _without_credentials(env, build)
     context = workspace_path(workdir, _text(build.context, env))
     dockerfile = _text(build.dockerfile, env)
     cache = _text(build.cache, env).strip()  # "false" for no cache, "" or "true" for the default, or an image's name
@@ -148,6 +143,18 @@ def workspace_path(workdir: str, text: str) -> str:
         hint = f"a build reads only files in {_WORKSPACE}: copy them there"
         raise PistageError(Code.INVALID, f"{_quoted(path)} is outside the workspace", hint=hint)
     return path
+
+
+def _without_credentials(env: Mapping[str, str], build: Build) -> dict[str, str]:
+    """Return `env` without the variables that hold the build's secrets and passwords.
+
+    An entry of `args` without a value takes its value from `env`. The caller of an action could otherwise use that to
+    turn a password into a build argument.
+    """
+    secret_variables = dict(build.secrets).values()
+    password_variables = (one.password for one in build.logins)  # `password` is the name of a variable
+    private = {*secret_variables, *password_variables}
+    return {name: value for name, value in env.items() if name not in private}
 
 
 def _may_push_to(task: Task, registry: str) -> bool:

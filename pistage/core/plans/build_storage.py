@@ -14,7 +14,8 @@ from pistage.core.plans.secrets import ID_TOKEN
 STORED: Final = "0"
 #: The prefix of the artifacts that hold images. No pipeline can use such a name.
 IMAGE_ARTIFACT: Final = ".image-"
-#: The key of the caches that hold layers, and the prefix of their `files_hash`, which no step's cache has.
+#: A cache is identified by a key and a `files_hash`. A cache of layers has this key, and its `files_hash` starts with
+#: this text too. No step's cache has such a `files_hash`, so the two kinds cannot be confused.
 LAYERS_KEY: Final = "build-layers"
 #: Marks the `files_hash` of layers that no other ref may read.
 OWN_REF: Final = "-own"
@@ -36,7 +37,10 @@ def secrets_in_layers(step: Step) -> list[StepSecret]:
 
 
 def content_secrets(task: Task) -> list[str]:
-    """Return the names of the secrets that a task's images can hold, since any step can write to the context."""
+    """Return the names of the secrets that a task's images can hold.
+
+    The secrets of all steps count, because any step can write a secret into the files from which an image is built.
+    """
     uses = [one for service in task.services for one in service.secrets]
     for step in task.steps():
         if step.skip_reason is None:

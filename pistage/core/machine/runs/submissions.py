@@ -1,6 +1,13 @@
 """Creates runs, singly or in batches, with their tasks in their initial states.
 
 Runs with the same plan share its prepared rows (a `Draft`), so each additional run costs only its inserts.
+
+Terms used below:
+
+- A "stranger" is the external contributor who caused an untrusted run, such as the author of a fork's pull request.
+- A remote run executes a working tree that a user has uploaded with `pistage run --remote`.
+- A task with `call` runs another pipeline. The tasks of that pipeline are the members of the call.
+- A "move" is a task's change of state, and a task's "demand" is what it requires of an agent.
 """
 
 from __future__ import annotations
@@ -58,8 +65,9 @@ INSERT INTO run ({", ".join(_RUN_COLUMNS)}, identity)
 SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name in _RUN_COLUMNS)}) AS run
 """
 _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
-# Links the run ?3 to the repository ?1. `IDENTITY_IN_DOUBT` also reads ?1. It is NULL, so that the run keeps its
-# `identity`, unless the repository's identity is in doubt.
+# Links the run ?3 to the repository ?1, and stores in ?2 whether the run needs approval.
+# `IDENTITY_IN_DOUBT` is normally NULL, so the run keeps its `identity`. If the repository ?1 may no longer be the one
+# that was added to the project, the expression gives the repository's `standing`, which replaces the run's `identity`.
 _MARK_RUN = f"""
 UPDATE run SET repository_id = ?1, needs_approval = ?2, identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?3
 """
@@ -71,8 +79,11 @@ INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :coun
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
 RETURNING last_number, short_name
 """
-# Sets two counters to ?1: that of a working tree's pipeline ?3, such as `TREE/CI`, and that of its short name ?4, such
-# as `CI`. The IIF stores the short name only in the row of ?3.
+# Gives two pipelines the same counter of runs (see `take_numbers`).
+#   ?1  the new value of both counters
+#   ?2  the project
+#   ?3  the full name of a working tree's pipeline, such as `TREE/CI`
+#   ?4  its short name, such as `CI`. The IIF stores the short name only in the row of ?3.
 _SHARE_NUMBERS = """
 UPDATE pipeline SET last_number = ?1, short_name = IIF(name = ?3, ?4, short_name)
 WHERE project = ?2 AND name IN (?3, ?4)
@@ -163,7 +174,10 @@ def _make_once(
 
 
 def _checked_origin(tx: Transaction, command: c.SubmitRun, origin: Origin) -> Origin:
-    """Add to `origin` what only a single run can have. Raise PistageError if its upload or time is refused."""
+    """Return `origin` with the details that batches lack: whether the run is untrusted, and its scheduled time.
+
+    Raise PistageError if the run's uploaded working tree or its scheduled time is refused.
+    """
     if command.is_untrusted:
         origin = replace(origin, is_untrusted=True)
     remote = command.plan.remote
@@ -240,7 +254,7 @@ def _publish_run(tx: Transaction, origin: Origin, run_id: str, number: int, draf
             tx.changes.append(TaskQueued(_waiting(origin, tx.at, run_id, draft, task)))
         else:  # the draft lacks the task's slot in its concurrency group, which `announce` reads from the database
             announce(tx, run_id, task.position)
-    tasks_with_rows = draft.plan.tasks[: len(draft.tasks)]  # all but the templates
+    tasks_with_rows = draft.plan.tasks[: len(draft.tasks)]  # template tasks come last in a plan, and get no rows
     calls.link(tx, run_id, enumerate(tasks_with_rows))
     tx.record(run_id, "run_submitted", name=draft.name, number=number, owner=origin.owner)
     for kind, fields in draft.events:
@@ -255,7 +269,8 @@ def _publish_run(tx: Transaction, origin: Origin, run_id: str, number: int, draf
         schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
         notices.run_ended(tx, run_id)
     elif draft.plan.fingerprints:
-        # The run may rely on a deployment of an earlier run. If that has been replaced since, its tests must not run.
+        # The run may skip an unchanged deployment and only test what an earlier run has deployed. If a newer
+        # deployment has replaced that one in the meantime, those tests are cancelled.
         stale_tests = deployments.tie_tests_to_kept(tx, run_id, draft.plan)
         if stale_tests:
             cancellation.cancel_unstarted(tx, stale_tests, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
@@ -291,7 +306,8 @@ def _without_private_files(tx: Transaction, draft: Draft) -> Draft:
 def _confined(tx: Transaction, origin: Origin, draft: Draft) -> Draft:
     """Restrict an untrusted run to the queues, notification channels and actions that allow such runs."""
     plan, notes = untrusted.confined(tx.db, origin.project, draft.plan)
-    submitted = origin.source if origin.repository_id is None and plan.remote is None else None
+    is_from_repository = origin.repository_id is not None or plan.remote is not None
+    submitted = None if is_from_repository else origin.source
     if action := untrusted.closed_action(tx.db, origin.project, plan, submitted):
         plan = plan.refused(f"an untrusted run may not use the action {action!r}")
     return draft if plan == draft.plan else replace(draft_of(tx, plan), notes=notes)
@@ -465,50 +481,65 @@ def draft_of(tx: Transaction, plan: Plan) -> Draft:
 
     Any number of runs can be created from the result, but only in the same transaction.
     """
-    whole = plan  # with the template tasks, which the draft keeps although they get no rows
-    plan = _without_templates(whole)
-    # With `needs` set to None, `transitions_of` applies the simpler rules of command version 1. Later versions use them
-    # too, unless a task has `when: failure`.
-    has_failure_task = any(task.when is When.FAILURE for task in plan.tasks)
-    uses_first_rules = not has_failure_task or command_version(tx.db) == versions.FIRST
-    needs = None if uses_first_rules else {task.name: task.needs for task in plan.tasks}
-    task_states = {task.name: State.PENDING for task in plan.tasks}
-    all_moves = {move.name: move for move in _first_moves(plan, task_states, needs)}
+    stored_plan = _without_templates(plan)  # only the tasks that get rows
+    needs = _needs_for_transitions(tx, stored_plan)
+    task_states = {task.name: State.PENDING for task in stored_plan.tasks}
+    all_moves = {move.name: move for move in _first_moves(stored_plan, task_states, needs)}
     ready = {name for name, move in all_moves.items() if move.to is State.QUEUED}
     # A ready task that needs the leader is not queued. It stays pending, and is marked as due for the leader.
-    due = {task.name for task in plan.tasks if task.name in ready and _needs_leader(task)}
+    due = {task.name for task in stored_plan.tasks if task.name in ready and _needs_leader(task)}
     moved = {name: move for name, move in all_moves.items() if name not in due}
     for move in moved.values():
         check_transition(f"task {move.name!r}", State.PENDING, move.to)
-    state = State.FAILED if plan.refusal else run_state(State.QUEUED, task_states.values())
-    reason = stored_reason(tx, ReasonCode.REFUSED.of(message=plan.refusal) if plan.refusal else "")
+    state, reason = _first_run_state(tx, stored_plan, task_states, moved)
     reasons = {name: stored_reason(tx, move.reason) for name, move in moved.items()}
-    if state is State.SUCCEEDED and plan.must_run_steps:
-        state = State.FAILED
-        reason = stored_reason(tx, empty_runs.describe((move.name, move.reason) for move in moved.values()))
     events = [_event_of(move, reasons[move.name]) for move in moved.values()]
-    demands = demands_of(whole)
+    demands = demands_of(plan)
     if state is not State.QUEUED:
         check_transition("a new run", State.QUEUED, state)
         events.append(("run_finished", {"state": state, "reason": reason}))
     return Draft(
-        plan=whole,
+        plan=plan,
         concurrency=plan.concurrency,
-        head=codec.to_json(Plan, whole.head),
+        head=codec.to_json(Plan, plan.head),
         state=state,
         tasks=tuple(
             _task_row(n, task, moved.get(task.name), demands[n], reasons.get(task.name, ""), is_due=task.name in due)
-            for n, task in enumerate(plan.tasks)
+            for n, task in enumerate(stored_plan.tasks)
         ),
         events=tuple((kind, codec.canonical_json(fields)) for kind, fields in events),
-        queued=tuple(_queued(move, plan, demands) for move in moved.values() if move.to is State.QUEUED),
+        queued=tuple(_queued(move, stored_plan, demands) for move in moved.values() if move.to is State.QUEUED),
         has_due_tasks=bool(due),
         reason=reason,
     )
 
 
+def _needs_for_transitions(tx: Transaction, plan: Plan) -> Mapping[str, Sequence[str]] | None:
+    """Return the argument `needs` of `transitions_of`: the dependencies of each task, or None for its simpler rules.
+
+    The simpler rules are those of command version 1. Later versions use them too, unless a task has `when: failure`.
+    """
+    has_failure_task = any(task.when is When.FAILURE for task in plan.tasks)
+    if not has_failure_task or command_version(tx.db) == versions.FIRST:
+        return None
+    return {task.name: task.needs for task in plan.tasks}
+
+
+def _first_run_state(
+    tx: Transaction, plan: Plan, task_states: Mapping[str, State], moved: Mapping[str, Transition]
+) -> tuple[State, str]:
+    """Return the state in which a new run starts, and the stored reason for that state."""
+    if plan.refusal:
+        return State.FAILED, stored_reason(tx, ReasonCode.REFUSED.of(message=plan.refusal))
+    state = run_state(State.QUEUED, task_states.values())
+    if state is State.SUCCEEDED and plan.must_run_steps:  # all of its tasks are skipped
+        why_nothing_runs = empty_runs.describe((move.name, move.reason) for move in moved.values())
+        return State.FAILED, stored_reason(tx, why_nothing_runs)
+    return state, stored_reason(tx, "")
+
+
 def _without_templates(plan: Plan) -> Plan:
-    """Remove the tasks that are only copied for each item of a call, because they get no rows."""
+    """Remove the template tasks, which get no rows. A call copies them for each of its items during the run."""
     templates = {task.name for task in plan.tasks if task.is_template}
     if not templates:
         return plan
@@ -558,25 +589,40 @@ def _first_moves(
 ) -> Iterator[Transition]:
     """Yield the state changes of a new run's tasks: which are skipped and which can be queued at once.
 
-    The tasks that the plan skips come first. `states` maps each task's name to its state, and is updated in place.
+    `states` maps each task's name to its state, and is updated in place.
     """
     excused = set()  # the tasks that the plan skips, which do not block their dependents
+    for move in _planned_skips(plan, states):
+        excused.add(move.name)
+        yield move
+    yield from transitions_of(_tasks_outside_calls(plan), states, excused, needs)
+    yield from _skips_of_call_members(plan, states)
+
+
+def _planned_skips(plan: Plan, states: dict[str, State]) -> Iterator[Transition]:
+    """Skip the tasks that have a `skip_reason` in the plan. Update `states`, and yield each change."""
     codes = {one.task: ReasonCode.UNCHANGED for one in plan.fingerprints if one.relies_on}
     codes |= {one.task: ReasonCode.WITHHELD for one in plan.withheld}
     for position, task in enumerate(plan.tasks):
         if task.skip_reason is not None:
             states[task.name] = State.SKIPPED
-            excused.add(task.name)
             code = codes.get(task.name, ReasonCode.SKIPPED)
             yield Transition(position, task.name, State.SKIPPED, code.of(message=task.skip_reason))
-    # The members of a call are not queued here. They are only skipped, below, if their call is.
+
+
+def _tasks_outside_calls(plan: Plan) -> list[PendingTask]:
+    """Return the tasks that are not members of a call. Only these can be queued when the run is created."""
     called = {task.name for task in plan.tasks if task.called_by is not None}
     waiting = []
     for position, task in enumerate(plan.tasks):
         if task.name not in called:
             own_needs = [name for name in task.needs if name not in called]
             waiting.append(PendingTask(position, task.name, own_needs, task.when))
-    yield from transitions_of(waiting, states, excused, needs)
+    return waiting
+
+
+def _skips_of_call_members(plan: Plan, states: dict[str, State]) -> Iterator[Transition]:
+    """Skip the pending members of each skipped call. Update `states`, and yield each change."""
     for position, task in enumerate(plan.tasks):
         if task.called_by and states[task.called_by] == State.SKIPPED and states[task.name] == State.PENDING:
             states[task.name] = State.SKIPPED
@@ -642,5 +688,7 @@ def _leader_states(task: Task, *, is_due: bool) -> tuple[str | None, str | None]
     """
     first_step = "due" if is_due else "waiting"
     if _is_late(task):
-        return first_step, None if task.reuse is None else "waiting"
-    return None, None if task.reuse is None else first_step
+        reuse_state = None if task.reuse is None else "waiting"  # waits for the evaluation
+        return first_step, reuse_state
+    reuse_state = None if task.reuse is None else first_step
+    return None, reuse_state

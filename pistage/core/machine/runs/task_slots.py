@@ -1,4 +1,8 @@
-"""Derives the slots of the concurrency groups of tasks from live attempts, so that nothing has to release them."""
+"""Enforces the `concurrency` key of tasks.
+
+A concurrency group with the limit 2 has two slots, and each queued or running attempt of a task in the group holds one.
+The held slots are not stored. They are computed from the attempts, so a slot is free as soon as its attempt ends.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +18,20 @@ from pistage.core.plans.runtime_expressions import LateKind
 from pistage.core.task_slots import TaskSlot, TaskSlots
 from pistage.errors import Code, PistageError
 
-#: SQL expression for queries on `task` and `run`: the argument of `slot_in`. It is NULL for a task without a slot, and
-#: otherwise the JSON array [project, stranger, group, limit, holder]. A group that is a runtime expression is read from
-#: the task's evaluated values, at the path that `slot_column` has stored.
+#: SQL expression for queries on `task` and `run`: the slot that the task needs, or NULL. Decode it with `slot_in`.
+#: The value is a JSON array of:
+#:
+#: - the project;
+#: - `stranger`: the external contributor who caused the run, or NULL;
+#: - the group's name, in one of the two forms that `slot_column` describes;
+#: - the group's limit;
+#: - the holder, which names the task in messages, such as "deploy of CI#12".
 SLOT: Final = """CASE WHEN task.slot IS NOT NULL THEN json_array(run.project, run.stranger,
   COALESCE(json_extract(task.slot, '$.group'), (
     SELECT json_extract(late, json_extract(task.slot, '$.late')) FROM task_values
     WHERE run_id = task.run_id AND position = task.position)),
   json_extract(task.slot, '$.limit'), task.name || ' of ' || run.name || '#' || run.number) END"""
+# Selects the tasks that hold a slot. `INDEXED BY` and `CROSS JOIN` make SQLite start from the few such tasks.
 _HELD: Final = f"""
 SELECT task.run_id, task.position, {SLOT} FROM task INDEXED BY task_with_slot
 CROSS JOIN attempt ON attempt.id = task.attempt_id CROSS JOIN run ON run.id = task.run_id
@@ -30,11 +40,16 @@ WHERE task.slot IS NOT NULL AND task.state = 'running' AND attempt.state IN ('qu
 
 
 def slot_column(task: Task) -> str | None:
-    """Return the value of `task.slot`: the limit, and the group or its path in the task's runtime values."""
+    """Return the JSON for the column `task.slot`, or None if the task has no `concurrency`.
+
+    A fixed group gives `{"group": "db", "limit": 1}`. A group that is computed during the run gives, for example,
+    `{"late": "$[2]", "limit": 1}`. "$[2]" is the JSON path of the group's name in `task_values.late`, the list of the
+    values of the task's runtime expressions.
+    """
     if task.concurrency is None:
         return None
-    late = next((index for index, one in enumerate(task.late) if one.kind is LateKind.GROUP), None)
-    group = {"group": task.concurrency.group} if late is None else {"late": f"$[{late}]"}
+    late_index = next((index for index, one in enumerate(task.late) if one.kind is LateKind.GROUP), None)
+    group = {"group": task.concurrency.group} if late_index is None else {"late": f"$[{late_index}]"}
     return codec.canonical_json({**group, "limit": task.concurrency.limit})
 
 
@@ -67,9 +82,15 @@ class FreeSlots:
 
 
 def refuse_to_abandon(db: sqlite3.Connection, agent_id: str, name: str) -> None:
-    """Raise PistageError `conflict` if an agent holds a slot. Once removed, it would work until its lease expires."""
+    """Raise PistageError `conflict` if an agent that is about to be removed runs a task that holds a slot.
+
+    The removal would free the slot, but the agent would keep running the task until its lease expires.
+    """
     row = db.execute(f"{_HELD} AND attempt.agent_id = ? ORDER BY 1, 2", (agent_id,)).fetchone()
-    if row is not None and (slot := slot_in(row[2])):
+    if row is None:
+        return
+    _run_id, _position, slot_json = row
+    if slot := slot_in(slot_json):
         message = f"agent {name} may still be running {slot.holder}, which has a concurrency limit"
         hint = "cancel that task, or stop the agent and wait until it is lost; then remove the agent"
         raise PistageError(Code.CONFLICT, message, hint=hint)

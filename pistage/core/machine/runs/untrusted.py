@@ -18,16 +18,21 @@ from pistage.core.plans.git import RemoteTree
 from pistage.core.plans.plan import Plan
 
 #: SQL expression: whether `run` is counted separately for run limits, because it is untrusted or part of a backfill.
+#: `is_untrusted` is 1 or NULL. The subquery tests that all masters are recent enough to count such runs separately.
 IS_COUNTED_SEPARATELY: Final = f"""(run.is_backfill OR run.is_untrusted IS NOT NULL AND EXISTS (
   SELECT 1 FROM meta WHERE key = 'command_version' AND CAST(value AS INTEGER) >= {versions.ALLOW_LISTS_SINCE}))"""
 #: Selects the fields of `RunActivated`.
 STARTED_RUNS: Final = f"SELECT id, queue, concurrency, project, {IS_COUNTED_SEPARATELY} FROM run"
+# Selects a project's notification channels that allow untrusted runs. A channel with corrupt JSON does not.
 _OPEN_RECEIVERS: Final = """
 SELECT name FROM receiver WHERE project = ? AND IIF(json_valid(spec), json_extract(spec, '$.allows_untrusted'), 0)
 """
 _CLOSED_QUEUE: Final = "SELECT 1 FROM queue WHERE name = ? AND NOT allows_untrusted"
-# Selects a row if the action ?2 of the project ?1 is closed to untrusted runs, unless the submitted pipeline file ?3 is
-# the text of a registered action.
+# Selects a row if an untrusted run is forbidden to use an action.
+#   ?1  the project
+#   ?2  the action's name
+#   ?3  the text of the run's pipeline file, or NULL. If the project has registered this text as an action, the file is
+#       the project's own, and the query selects nothing.
 _CLOSED_ACTION: Final = """
 SELECT 1 FROM action WHERE project = ?1 AND name = ?2 AND NOT allows_untrusted
 AND NOT EXISTS (SELECT 1 FROM action WHERE project = ?1 AND text = ?3)
@@ -50,11 +55,12 @@ def confined(db: sqlite3.Connection, project: str, plan: Plan) -> tuple[Plan, tu
 def closed_action(db: sqlite3.Connection, project: str, plan: Plan, submitted: str | None) -> str | None:
     """Return the name of a registered action that the plan uses although it is closed to untrusted runs, or None.
 
-    `submitted` is the pipeline file, unless it comes from a repository. If that file is itself a registered action, it
-    belongs to the project and may use any action.
+    `submitted` is the text of the pipeline file, or None if the file comes from a repository. If the submitted file is
+    itself a registered action, it belongs to the project and may use any action.
     """
-    if command_version(db) < versions.ENVIRONMENT_RULES_SINCE:
+    if command_version(db) < versions.ENVIRONMENT_RULES_SINCE:  # older masters do not restrict actions
         return None
+    # A pin records an action or file that the plan uses. Only the pins of registered actions have a version above 0.
     names = (pin.name for pin in plan.pins if pin.version)
     return next((name for name in names if db.execute(_CLOSED_ACTION, (project, name, submitted)).fetchone()), None)
 
@@ -72,10 +78,11 @@ def contributor_key(tx: Transaction, *, is_untrusted: bool, known: str | None, r
 
 
 def remote_contributor(db: sqlite3.Connection, user: str, remote: RemoteTree) -> str:
-    """Return the label that groups a user's remote runs of one repository.
+    """Return the contributor label for a user's remote runs (`pistage run --remote`) of one repository.
 
-    A later user or repository can get the same name, so the label ends with a digest of the time at which the user was
-    added and of the repository's id.
+    An example is "remote runs of shop by ann (3f2a9c1b7d4e)". A later user or repository can get the same name, and
+    must not inherit the label. The label therefore ends with a digest of the user's creation time (0 if the user has no
+    row) and the repository's id.
     """
     added = db.execute("SELECT at FROM user WHERE name = ?", (user,)).fetchone()
     identity = f"{0 if added is None else added[0]} {remote.repository_id}"

@@ -45,11 +45,14 @@ def save(tx: Transaction, record: Backfill) -> None:
 
     The backfill is marked as finished if no dates are left and all of its runs have finished.
     """
+    # The dates that are left lie after `cursor`, up to `until`. `running` has the backfill's unfinished runs.
     if record.state is BackfillState.RUNNING and record.cursor >= record.until and not record.running:
         record = replace(record, state=BackfillState.FINISHED, total=record.started)
     tx.db.execute(_PUT, (record.schedule_id, record.owner, record.has_room, codec.to_json(Backfill, record)))
     tx.schedules.append(record.schedule_id)
-    if _command_version(tx.db) >= versions.ACCEPTED_RUNS_SINCE:  # waits depend on the dates that it has still to run
+    # A task that waits for a run of this schedule depends on which dates the backfill has left, so the leader must
+    # check such tasks again. Masters of older releases do not do this.
+    if _command_version(tx.db) >= versions.ACCEPTED_RUNS_SINCE:
         waiting_tasks.wake(tx, record.schedule_id)
 
 

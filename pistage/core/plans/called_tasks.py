@@ -1,7 +1,12 @@
 """Gives the tasks of a called pipeline their names and their storage in the calling run.
 
-If the items of a call are known only during the run, the plan has templates: the tasks of one item with the label `*`.
-The state machine copies them for each item. An "item" is one combination of matrix values of a call with a matrix.
+A task with `call` adds the tasks of another pipeline to the run. If that task also has a matrix, the pipeline is called
+once for each combination of matrix values. Each combination is an "item", such as `deploy:eu` or `deploy:us`.
+
+The items may be known only during the run. The plan then has the called tasks just once, under the placeholder item
+`deploy:*`. These tasks are "templates", and the state machine later copies them for each real item.
+
+In identifiers, "late" refers to runtime expressions, which are evaluated during the run.
 """
 
 from __future__ import annotations
@@ -56,8 +61,9 @@ def with_private_storage(task: Task, call: str, volumes: Sequence[Volume], netwo
     """Return the task with its volumes and networks replaced by those of `call`."""
     if not task.has_storage:
         return task
-    of_volumes = {one.name: private_to(call, one).name for one in volumes}
-    return with_storage_names(task, of_volumes, {one.name: private_to(call, one).name for one in networks})
+    volume_names = {one.name: private_to(call, one).name for one in volumes}
+    network_names = {one.name: private_to(call, one).name for one in networks}
+    return with_storage_names(task, volume_names, network_names)
 
 
 def copy_for_item(template: Task, item: int, names: Mapping[str, str], values: str) -> Task:
@@ -68,7 +74,9 @@ def copy_for_item(template: Task, item: int, names: Mapping[str, str], values: s
 
     def bound(text: LateText) -> LateText:
         """Give a runtime expression the item's values as `.matrix`, and point it at the copy of its call."""
-        given = dumps({"matrix": loads(values), **loads(text.given)}) if text.reads_item else text.given
+        given = text.given  # the values that the expression can read, as a JSON object
+        if text.reads_item:
+            given = dumps({"matrix": loads(values), **loads(given)})
         inner = {name: bound(one) for name, one in text.late.items()}
         call = names.get(text.call, text.call) if text.call else text.call
         return replace(text, call=call, given=given, late=inner)

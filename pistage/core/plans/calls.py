@@ -3,8 +3,9 @@
 The calling task never runs itself. Its members are named `CALL/TASK`, and start once its dependencies and its condition
 allow it. With a matrix, its members are items named `CALL:LABEL`, each of which is a call without a matrix.
 
-`needs` describes one acyclic graph for the whole run: a call also needs its members, and its first members need what
-the call declares. The state machine follows only the edges between the members of the same call.
+The `needs` of all tasks form one acyclic graph for the whole run. Suppose that the call `deploy` needs `build`, and its
+pipeline has the tasks `push` and then `verify`. In the plan, `deploy/push` also needs `build`, and `deploy` also needs
+its members. The state machine ignores these added edges, and follows only those between members of the same call.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from pistage.core.field_versions import Since
 from pistage.value import Frozen, field
 
 K = TypeVar("K")
-#: Maps the name under which a caller reads an output or artifact to the member that has it, and its name there.
+#: The outputs or artifacts that a call offers to its caller. Each key is the name that the caller reads. Its value is
+#: a pair: the member that produces the output or artifact, and the name that it has in that member.
 Exports = Mapping[str, tuple[str, str]]
 
 

@@ -85,11 +85,12 @@ def _variables_of(compat: Compat, git: GitFacts, own: Mapping[str, str]) -> dict
 
 def _of_github(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
     pull = git.pull_request if git.is_of_pull_request else None
+    github_event, _gitlab_event = EVENTS[GitEvent.PULL_REQUEST if pull else git.event]
     return {
         "GITHUB_ACTIONS": "true",
         "GITHUB_ACTOR": git.sender,
         "GITHUB_BASE_REF": pull.base if pull else "",
-        "GITHUB_EVENT_NAME": EVENTS[GitEvent.PULL_REQUEST if pull else git.event][0],
+        "GITHUB_EVENT_NAME": github_event,
         "GITHUB_HEAD_REF": pull.branch if pull else "",
         "GITHUB_JOB": own.get("PISTAGE_TASK", "").partition(":")[0],  # without the label of a matrix job
         "GITHUB_REF": f"{pull.ref}/merge" if pull else git.ref,
@@ -111,6 +112,7 @@ def _of_gitlab(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
     """Return GitLab's variables. The slug follows its rule: lower case, `-` for other characters, at most 63 long."""
     pull = git.pull_request if git.is_of_pull_request else None
     ref = pull.branch if pull else git.tag or git.branch
+    _github_event, gitlab_event = EVENTS[GitEvent.PULL_REQUEST if pull else git.event]
     return {
         "CI_COMMIT_BRANCH": git.branch or None,
         "CI_COMMIT_MESSAGE": git.message,
@@ -129,7 +131,7 @@ def _of_gitlab(git: GitFacts, own: Mapping[str, str]) -> dict[str, str | None]:
         "CI_MERGE_REQUEST_TITLE": pull.title if pull else None,
         "CI_PIPELINE_ID": own.get("PISTAGE_RUN_NUMBER"),
         "CI_PIPELINE_IID": own.get("PISTAGE_RUN_NUMBER"),
-        "CI_PIPELINE_SOURCE": EVENTS[GitEvent.PULL_REQUEST if pull else git.event][1],
+        "CI_PIPELINE_SOURCE": gitlab_event,
         "CI_PIPELINE_URL": own.get("PISTAGE_RUN_URL"),
         "CI_PROJECT_NAME": git.repository.rpartition("/")[2],
         "CI_PROJECT_NAMESPACE": git.repository.rpartition("/")[0],

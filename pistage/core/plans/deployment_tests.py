@@ -16,22 +16,32 @@ def tests_of(
 ) -> set[str]:
     """Return the tasks whose result may depend on what the task `deployment` has deployed.
 
-    These are the tasks that need it, directly or indirectly. The search ends at the other `deployments`, so a release
-    can still be promoted to production after staging has moved on.
+    These are the tasks that need `deployment`, directly or indirectly. The search stops at the other `deployments`.
+    In the chain staging -> smoke -> production -> announce, the only test of `staging` is `smoke`. A release can
+    therefore still be promoted to production after staging has received a newer one.
 
-    `callers` maps each called task to its call. A call that contains a deployment is never returned. It normally needs
-    all its members, but here it needs only its last ones. Otherwise the search could bypass a later deployment within
-    the call, and reach the tasks after the call.
+    A "call" is a task that adds another pipeline's tasks, its "members", to the run. `callers` maps each member to its
+    call. A call that contains a deployment is never returned.
     """
     callers = callers or {}
     calls = {call for name in deployments for call in calls_around(name, callers)}
-    # The tasks that another member of the same call needs are not the last of that call.
-    followed: set[str] = set()
+    # A call normally needs all its members. If the chain above were inside a call, the search could then go from
+    # `staging` straight to the call and the tasks after it, bypassing `production`. So let a call need only its last
+    # members.
+    search_needs = {**needs, **_last_members(calls, needs, callers)}
+    dependents = dependents_of([deployment], search_needs, may_pass=lambda name: name not in deployments)
+    return dependents - calls
+
+
+def _last_members(
+    calls: Collection[str], needs: Mapping[str, Sequence[str]], callers: Mapping[str, str | None]
+) -> dict[str, list[str]]:
+    """Map each of `calls` to its last members, which are those that no other member of the same call needs."""
+    needed_by_sibling: set[str] = set()
     for name, needed in needs.items():
-        followed.update(one for one in needed if callers.get(one) == callers.get(name))
+        needed_by_sibling.update(one for one in needed if callers.get(one) == callers.get(name))
     last_members = {}
     for call in calls:
         members = [one for one in needs.get(call, ()) if callers.get(one) == call]
-        last_members[call] = [one for one in members if one not in followed]
-    dependents = dependents_of([deployment], {**needs, **last_members}, may_pass=lambda name: name not in deployments)
-    return dependents - calls
+        last_members[call] = [one for one in members if one not in needed_by_sibling]
+    return last_members

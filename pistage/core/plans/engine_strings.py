@@ -67,8 +67,9 @@ def problems_of(task: Task, storage: Iterable[Volume | Network] = (), *, has_ima
 
 
 def _is_placeholder(task: Task, image: str) -> bool:
-    """Return whether `image` is only a placeholder, because all steps that use it are skipped and no container is
-    created.
+    """Return whether `image` is only a placeholder, which never reaches a container engine.
+
+    A placeholder starts with `<`, and all the steps that use it are skipped.
     """
     users = [step for step in task.steps() if task.context_of(step).image == image]
     if not image.startswith("<") or not users:

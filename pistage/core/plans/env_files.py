@@ -34,7 +34,11 @@ def text_of(content: bytes, label: str) -> str:
 
 
 def names_env(steps: Iterable[Step]) -> bool:
-    """Return whether any step mentions PISTAGE_ENV in a command or variable, or uses it for `compat` or an image."""
+    """Return whether any step may use $PISTAGE_ENV.
+
+    A step does if it mentions that name in a command or variable. Steps with `compat: github`, and steps that build or
+    publish an image, use it without naming it.
+    """
     for step in steps:
         if step.compat is Compat.GITHUB or step.as_build:
             return True

@@ -15,7 +15,9 @@ from pistage.core.plans.plan import Parameter, Step
 PARAMETER_PREFIX: Final = "PISTAGE_PARAM_"
 #: Toward the total limit, Linux counts each argument and variable with a terminating NUL byte and a pointer to it.
 _POINTER_BYTES = 8
-_VARIABLE_BYTES_MAX = limits.WORD_BYTES_MAX + 1 + _POINTER_BYTES  # the NUL and the pointer count only toward the total
+#: The limit for a result of `_variable_bytes`. That result includes the NUL and the pointer, whereas `WORD_BYTES_MAX`
+#: does not, so they are added here.
+_VARIABLE_BYTES_MAX = limits.WORD_BYTES_MAX + 1 + _POINTER_BYTES
 
 
 def variable_of(name: str) -> str:
@@ -38,7 +40,8 @@ def environment_of(step: Step) -> dict[str, str]:
 def omitted_parameters(step: Step) -> Sequence[Parameter]:
     """Return the parameters that are omitted from the step's environment because of the kernel's size limits.
 
-    These are all that exceed the limit for one variable, and then the longest until the total is small enough.
+    First, each parameter that exceeds the limit for a single variable is omitted. If the total size is still too large,
+    further parameters are omitted, starting with the longest.
     """
     omitted = []
     kept = []

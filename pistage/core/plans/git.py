@@ -84,7 +84,12 @@ class SimulatedEvent(Frozen):
 
     @staticmethod
     def of(event: GitEvent, name: str, tree: GitFacts) -> SimulatedEvent:
-        """Describe an event of a working tree. `name` is the branch, the tag or a pull request's base, or ""."""
+        """Build the simulated `event` for a run of the working tree `tree`.
+
+        `name` is the tag for a tag event, the base branch for a pull request, and otherwise the branch. If it is empty,
+        a pull request targets the default branch, and an event of a branch uses the tree's current branch.
+        """
+        # The repository is named after the directory: "My App" gives "local/my-app".
         words = re.findall("[a-z0-9]+", PurePath(tree.directory).name.lower())
         repository = "local/" + ("-".join(words) or "tree")
         known = SimulatedEvent(event=event, default_branch=tree.default_branch, repository=repository)
@@ -121,6 +126,7 @@ class GitFacts(Frozen):
     """
 
     repository: str  # the name in the project; "" for a working tree
+    # `Since(N)` marks a field that masters understand from command version N. Here it applies to two of the values.
     event: Annotated[GitEvent, Since(5, _is_manual), Since(6, _is_closing)]
     commit: str
     branch: str = ""

@@ -28,7 +28,7 @@ class JobAliases:
     """Chooses the further names under which one task sees the directories of matrix jobs."""
 
     def __init__(self, task: Task) -> None:
-        """`task` must have the values of its runtime expressions, and a matrix job must have its own name."""
+        """`task` must be ready to run: its runtime expressions are evaluated, and a matrix job has the job's name."""
         self._task = task
 
     def alias_of(self, matrix: str, leg: str) -> str:
@@ -38,7 +38,11 @@ class JobAliases:
 
     @cached_property
     def _text(self) -> str:
-        """Join the task's strings. Every task inherits all parameters, so one counts only if the task names it."""
+        """Return all strings of the task's definition as one text, in which to search for a directory's name.
+
+        Every task inherits all of the run's parameters, even those that it never reads. A parameter's value is
+        therefore included only if the task mentions the parameter's variable, such as PISTAGE_PARAM_TARGET.
+        """
         parts = list(_parts_of(self._task))
         text = "\0".join(part for part in parts if isinstance(part, str))
         parameters = (part for part in parts if isinstance(part, Parameter))
@@ -46,6 +50,7 @@ class JobAliases:
 
 
 def _former_directory_of(matrix: str, leg: str) -> str:
+    """Return the directory name that releases up to 0.5.0 used, which may start with a dot."""
     values = leg.removeprefix(f"{matrix}:").replace("%", "%25").replace("/", "%2F")
     return values.replace(".", "%2E") if values in {".", ".."} else values
 

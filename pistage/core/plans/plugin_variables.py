@@ -37,7 +37,7 @@ FROM_PARAMETERS: Final[tuple[tuple[tuple[str, ...], tuple[str, ...]], ...]] = (
 )
 #: Parameters that also apply in a run with a Git context, because they are not properties of the commit.
 _NOT_OF_COMMIT: Final = ("deploy_to", "forge")
-#: The variables of all other rows of `FROM_PARAMETERS`. A row is identified by its first parameter.
+#: The variables of each row of `FROM_PARAMETERS`, except the rows whose first parameter is in `_NOT_OF_COMMIT`.
 _OF_COMMIT_ONLY: Final = [variables for names, variables in FROM_PARAMETERS if names[0] not in _NOT_OF_COMMIT]
 #: The variables that a pipeline file cannot set in a run with a Git context.
 OF_COMMITS: Final = frozenset(
@@ -167,21 +167,25 @@ def _with_ref(details: Mapping[str, str]) -> dict[str, str]:
     For example, the branch `main` gives the `ref` `refs/heads/main`. Conversely, a full `ref` gives the branch, tag or
     pull request.
     """
-    ref = details.get("ref", "")
-    # A `tag` parameter is a Git tag if there is no event, or an event about tags. Otherwise it is more likely the tag
-    # of a container image.
-    is_of_tag = "event" not in details or details["event"] in ("tag", "tag_push", "release")
-    # Build the ref if it is missing, or is only the short name of the tag or branch.
-    if is_of_tag and "tag" in details and ref in ("", details["tag"]):
-        ref = _full_ref(details, "tag")
-    elif "branch" in details and ref in ("", details["branch"]):
-        ref = _full_ref(details, "branch")
-    # Then derive the branch, tag or pull request from the ref. Details that were given take precedence.
+    ref = _ref_of(details)
     derived = {kind: ref.removeprefix(prefix) for kind, prefix in _PREFIXES.items() if ref.startswith(prefix)}
     found = _PULL_REQUEST.fullmatch(ref)
     if found and "pr" not in details:  # a derived `pull_request` would otherwise win over the given `pr`
         derived["pull_request"] = found[1]
-    return {**derived, **details, "ref": ref}
+    return {**derived, **details, "ref": ref}  # details that were given take precedence over derived ones
+
+
+def _ref_of(details: Mapping[str, str]) -> str:
+    """Return the given `ref`. If it is missing, or is only the short name of the tag or branch, build the full ref."""
+    ref = details.get("ref", "")
+    # A `tag` parameter is a Git tag if there is no event, or an event about tags. Otherwise it is more likely the tag
+    # of a container image.
+    is_of_tag = "event" not in details or details["event"] in ("tag", "tag_push", "release")
+    if is_of_tag and "tag" in details and ref in ("", details["tag"]):
+        return _full_ref(details, "tag")
+    if "branch" in details and ref in ("", details["branch"]):
+        return _full_ref(details, "branch")
+    return ref
 
 
 def _full_ref(details: Mapping[str, str], kind: str) -> str:

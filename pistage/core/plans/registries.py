@@ -106,8 +106,9 @@ def policies_of(task: Task, default: PullPolicy | None = None) -> dict[str, Pull
     Several containers may use the same image with different policies. The policy that contacts the registry most often
     then applies.
     """
+    # `_POLICIES` has the policy with the most contact last, so that policy overwrites the others in the result.
     ranked = sorted(task.containers, key=lambda one: _POLICIES.index(one.pull or default))
-    return {one.image: one.pull or default for one in ranked if one.image}  # the last container of an image wins
+    return {one.image: one.pull or default for one in ranked if one.image}
 
 
 def digest_in(image: str) -> str:

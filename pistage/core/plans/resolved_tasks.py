@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pistage.core import codec
-from pistage.core.plans.artifacts_and_caches import Cache, ReportPaths
+from pistage.core.plans.artifacts_and_caches import Artifact, Cache, ReportPaths
 from pistage.core.plans.plan import Block, Node, Parameter, Service, Step, Task
 from pistage.core.plans.reuse import Reuse
 from pistage.core.plans.runtime_expressions import LateKind
@@ -17,9 +17,11 @@ from pistage.core.plans.splits import Share, Split
 from pistage.core.values.json_writer import dumps
 from pistage.value import replace
 
-#: Values keyed by their location: kind, step or container ID, and name. The ID is "" for the task itself, and the name
-#: is "" where there is only one such setting, as in `(LateKind.IMAGE, container_id, "")`. See `LateKind`.
+#: Evaluated values, keyed by the place that they fill in: `(kind, at, name)`. `at` is the ID of a step, container or
+#: service. For example, `(LateKind.ENV, "2", "TOKEN")` is the variable TOKEN of step 2.
 _Values = Mapping[tuple[LateKind, str, str], str]
+_WHOLE_TASK = ""  # the `at` of a value that belongs to the task itself
+_UNNAMED = ""  # the `name` of a setting that exists only once, such as the image of a container
 
 
 def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
@@ -45,15 +47,12 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
         reuse=_reuse(task.reuse, known) if task.reuse else None,
         split=_split(task.split, known) if task.split else None,
         contexts=tuple(
-            replace(context, image=known.get((LateKind.IMAGE, context.id, ""), context.image))
+            replace(context, image=known.get((LateKind.IMAGE, context.id, _UNNAMED), context.image))
             for context in task.contexts
         ),
         services=tuple(_service(one, service_step(index), known) for index, one in enumerate(task.services)),
-        parameters=_filled(task.parameters, "", known),
-        artifacts=tuple(
-            replace(one, paths=_patterns(one.paths, "", known), exclude=_patterns(one.exclude, "", known))
-            for one in task.artifacts
-        ),
+        parameters=_filled(task.parameters, _WHOLE_TASK, known),
+        artifacts=tuple(_artifact(one, known) for one in task.artifacts),
         reports=_reports(task.reports, known) if task.reports else None,
         body=_block(task.body, known),
     )
@@ -65,8 +64,12 @@ def texts_of(matrix: Mapping[str, object]) -> dict[str, str]:
     Mappings are flattened: the key `cc` of the mapping `os` becomes `os_cc`.
     """
     mappings = {name: value for name, value in matrix.items() if isinstance(value, Mapping)}
-    inner = {f"{name}_{key}": one for name, value in mappings.items() for key, one in texts_of(value).items()}
-    return {name: _text_of(value) for name, value in {**inner, **matrix}.items() if name not in mappings}
+    flattened: dict[str, object] = {}
+    for name, mapping in mappings.items():
+        for key, text in texts_of(mapping).items():
+            flattened[f"{name}_{key}"] = text
+    flattened.update(matrix)  # a value that is really named `os_cc` wins over the flattened one
+    return {name: _text_of(value) for name, value in flattened.items() if name not in mappings}
 
 
 def _text_of(value: object) -> str:
@@ -86,7 +89,7 @@ def _block(block: Block, known: _Values) -> Block:
 
 def _step(step: Step, known: _Values) -> Step:
     env = {name: known.get((LateKind.ENV, step.id, name), value) for name, value in step.env.items()}
-    skip_reason = known.get((LateKind.WHEN, step.id, "")) or step.skip_reason
+    skip_reason = known.get((LateKind.WHEN, step.id, _UNNAMED)) or step.skip_reason
     return replace(
         step,
         env=env,
@@ -98,25 +101,33 @@ def _step(step: Step, known: _Values) -> Step:
 
 def _service(service: Service, at: str, known: _Values) -> Service:
     env = {name: known.get((LateKind.ENV, at, name), value) for name, value in service.env.items()}
-    return replace(service, image=known.get((LateKind.IMAGE, at, ""), service.image), env=env)
+    return replace(service, image=known.get((LateKind.IMAGE, at, _UNNAMED), service.image), env=env)
 
 
 def _reuse(reuse: Reuse, known: _Values) -> Reuse:
-    return replace(reuse, paths=_patterns(reuse.paths, "", known, LateKind.CHECKOUT_PATTERN))
+    return replace(reuse, paths=_patterns(reuse.paths, _WHOLE_TASK, known, LateKind.CHECKOUT_PATTERN))
 
 
 def _reports(reports: ReportPaths, known: _Values) -> ReportPaths:
-    return replace(reports, junit=_patterns(reports.junit, "", known), coverage=_patterns(reports.coverage, "", known))
+    junit = _patterns(reports.junit, _WHOLE_TASK, known)
+    coverage = _patterns(reports.coverage, _WHOLE_TASK, known)
+    return replace(reports, junit=junit, coverage=coverage)
+
+
+def _artifact(artifact: Artifact, known: _Values) -> Artifact:
+    paths = _patterns(artifact.paths, _WHOLE_TASK, known)
+    exclude = _patterns(artifact.exclude, _WHOLE_TASK, known)
+    return replace(artifact, paths=paths, exclude=exclude)
 
 
 def _split(split: Split, known: _Values) -> Split:
-    text = known.get((LateKind.SHARE, "", ""))
-    patterns = _patterns(split.patterns, "", known, LateKind.CHECKOUT_PATTERN)
+    text = known.get((LateKind.SHARE, _WHOLE_TASK, _UNNAMED))  # the job's share of the test files, as JSON
+    patterns = _patterns(split.patterns, _WHOLE_TASK, known, LateKind.CHECKOUT_PATTERN)
     return replace(split, patterns=patterns, share=codec.from_json(Share, text) if text else None)
 
 
 def _cache(cache: Cache, at: str, known: _Values) -> Cache:
-    key = known.get((LateKind.CACHE, at, ""), cache.key)
+    key = known.get((LateKind.CACHE, at, _UNNAMED), cache.key)
     return replace(cache, key=key, paths=_patterns(cache.paths, at, known), files=_patterns(cache.files, at, known))
 
 

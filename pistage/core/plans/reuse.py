@@ -31,5 +31,6 @@ class ObservedInputs(Frozen):
     """
 
     files: str = ""  # digest of the attempt's copy of a working tree
-    # By image name: `NAME@DIGEST`, or the ID of a local image. Also the bundles of `tools`, by their `files_hash`.
+    # Maps each image name to the image that was used: `NAME@DIGEST`, or the ID of a local image. The task's `tools` are
+    # listed here too. For those, it maps the hash that identifies an installation to the name of its cached copy.
     images: Mapping[str, str] = field(default_factory=dict)

@@ -1,7 +1,8 @@
 """Stores encrypted secrets and their data keys. A data key is deleted once no secret uses it.
 
 "Sealed" means encrypted. A "given" secret is a value that was supplied with a run or written in a pipeline file. A
-secret can have several values with different rules, such as one per environment. Each value is a row of `secret`.
+secret can have several values with different rules, such as one per environment. Each value is a row of `secret`, whose
+`name` is the secret's name with an optional number, such as `TOKEN` or `TOKEN#2`.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ _PUT: Final = """
 INSERT OR REPLACE INTO secret (project, name, version, data_key, owner, at, rule, sealed)
 VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
+# Selects all values of the secret named ?2 in the project ?1.
 _VALUES: Final = f"SELECT name, rule FROM secret WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
 _VALUE_INDEX: Final = "SELECT value_index FROM secret WHERE project = ? AND name = ?"
 _SET_VALUE_INDEX: Final = "UPDATE secret SET value_index = ? WHERE project = ? AND name = ?"
@@ -64,7 +66,7 @@ def carry_out(
                 _keep_given(tx, one, command.owner)
             tx.db.execute(_FORGET_KEYS)
         case c.ForgetGiven():
-            tx.db.executemany(_FORGET_GIVEN, [(*name, command.since) for name in command.names])
+            tx.db.executemany(_FORGET_GIVEN, [(project, name, command.since) for project, name in command.names])
             tx.db.execute(_FORGET_KEYS)
         case _:
             assert_never(command)
@@ -79,29 +81,32 @@ def put(tx: Transaction, secret: SealedSecret, rule: SecretRule, owner: str, new
         "SELECT version FROM secret WHERE project = ? AND name = ?", (secret.project, secret.name)
     ).fetchone()
     stored_version = 0 if known is None else known[0]
-    next_version = max(stored_version, meta.counted_from(tx.db)) + 1  # a restore skips versions that may have existed
+    # After a backup is restored, versions continue above `counted_from`, since lower ones may have been used already.
+    next_version = max(stored_version, meta.counted_from(tx.db)) + 1
     if secret.version != next_version:
         raise PistageError(Code.CONFLICT, f"the secret {secret.name!r} was changed just now", hint="try again")
     if known is None:
         _LIMIT.refuse_unless_room(tx, secret.project, most=limits.SECRETS_MAX)
-    head = (secret.project, secret.name, secret.version, secret.data_key, owner, tx.at)
-    tx.db.execute(_PUT, (*head, codec.to_json(SecretRule, rule), secret.sealed))
+    tx.db.execute(_PUT, _row_of(secret, rule, owner, tx.at))
     tx.db.execute(_FORGET_KEYS)
 
 
 def _put_secret(tx: Transaction, command: c.PutSecret) -> None:
-    if command.create_key:
-        if not begin_creation(tx, command.create_key):
+    if command.create_key:  # the request may only create a value, not replace one
+        is_first_try = begin_creation(tx, command.create_key)
+        if not is_first_try:  # the client is repeating a request that has succeeded
             return
         _refuse_unless_new(tx, command.secret, command.rule)
     key = (command.secret.project, command.secret.name)
-    suspended = suspensions.branches_of(tx, *key)
+    suspended_in_old_rule = suspensions.branches_of(tx, *key)
     _set(tx, command)
+    # A branch that was deleted and created again is "suspended": it loses the secrets that are restricted to it. With
+    # `is_renewal`, an admin confirms that the branch can be trusted again.
     if command.is_renewal:
         suspensions.renew(tx, *key)
-        # Renew only the suspended branches that both the old and the new rule name. By adding a branch to the rule or
-        # removing one, the admin does not confirm that it is still the original.
-        for repository_id, branch in sorted(suspended & suspensions.branches_of(tx, *key)):
+        suspended_in_new_rule = suspensions.branches_of(tx, *key)
+        # Adding a branch to the rule, or removing it from the rule, does not count as a confirmation.
+        for repository_id, branch in sorted(suspended_in_old_rule & suspended_in_new_rule):
             suspensions.renew_branch(tx, repository_id, branch)
 
 
@@ -121,16 +126,23 @@ def _set(tx: Transaction, command: c.PutSecret) -> None:
     makes later changes detectable.
     """
     key = (command.secret.project, command.secret.name)
-    kept = tx.db.execute(_VALUE_INDEX, key).fetchone() if command.keeps_value else None
+    value_index = tx.index
+    if command.keeps_value and (row := tx.db.execute(_VALUE_INDEX, key).fetchone()):
+        (value_index,) = row  # the value is unchanged, so it keeps its index
     put(tx, command.secret, command.rule, command.owner, command.new_key)
     if command_version(tx.db) >= versions.GUARDED_CODE_SINCE:  # every master must store the same rows
-        tx.db.execute(_SET_VALUE_INDEX, (kept[0] if kept else tx.index, *key))
+        tx.db.execute(_SET_VALUE_INDEX, (value_index, *key))
 
 
 def _keep_given(tx: Transaction, secret: SealedSecret, owner: str) -> None:
     _refuse_unknown_key(tx, secret)
-    head = (secret.project, secret.name, secret.version, secret.data_key, owner, tx.at)
-    tx.db.execute(_PUT, (*head, codec.to_json(SecretRule, SecretRule(allows_untrusted=True)), secret.sealed))
+    tx.db.execute(_PUT, _row_of(secret, SecretRule(allows_untrusted=True), owner, tx.at))
+
+
+def _row_of(secret: SealedSecret, rule: SecretRule, owner: str, at: int) -> tuple[object, ...]:
+    """Return the parameters of `_PUT`."""
+    rule_json = codec.to_json(SecretRule, rule)
+    return (secret.project, secret.name, secret.version, secret.data_key, owner, at, rule_json, secret.sealed)
 
 
 def delete(tx: Transaction, project: str, name: str) -> bool:

@@ -17,7 +17,9 @@ from pistage.core.machine.history import compaction
 from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.secrets import securely_deleting
 
-#: Where each kind of source is stored: the table, the column, and key columns that change whenever the source does.
+#: Where each kind of source is stored, as (table, column with the source, key columns).
+#: The key identifies a row, and no longer matches once the row's source has been replaced. For example, a schedule's
+#: `fence` is the Raft log index of its last change. A redaction of an outdated source therefore changes nothing.
 SOURCE_COLUMNS: Final = {
     TextOf.RUN: ("run", "source", ("id",)),
     TextOf.TASK: ("task", "spec", ("run_id", "position", "memory_bytes")),
@@ -65,6 +67,8 @@ def _replace(tx: Transaction, stored: c.StoredText) -> None:
         sha256 = hashlib.sha256(stored.text.encode()).hexdigest()
         tx.db.execute(f"UPDATE {table} SET sha256 = ? WHERE {where}", (sha256, *stored.key))
     if stored.of is TextOf.TASK:
-        compaction.reconsider(tx, stored.key[0])
+        run_id = stored.key[0]
+        compaction.reconsider(tx, run_id)
     if changed and stored.of is TextOf.SCHEDULE:
-        tx.schedules.append(stored.key[0])  # the leader has cached plans for this schedule
+        schedule_id = stored.key[0]
+        tx.schedules.append(schedule_id)  # makes the leader read the schedule again, since it has cached its plans

@@ -7,8 +7,10 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
-# Git providers treat paths as case-insensitive. Avoid lower(): with ICU it folds more characters, so masters could
-# diverge.
+# Selects the scopes of the other repositories that have a Git provider (`forge`) and the same URL as the given one.
+#
+# Git providers ignore the case of paths. The query uses NOCASE rather than lower(), whose result depends on whether
+# SQLite was built with the ICU library. All masters must compute the same result.
 _OTHERS: Final = """
 SELECT other.status_scope FROM repository AS own JOIN repository AS other ON other.id != own.id AND other.forge != ''
 WHERE own.id = ? AND json_extract(other.spec, '$.url') = json_extract(own.spec, '$.url') COLLATE NOCASE
@@ -30,11 +32,13 @@ def assign(db: sqlite3.Connection, repository_id: str) -> None:
     name, that becomes part of the status names. The current scope is retained if possible, because required checks at
     the Git provider refer to statuses by name.
     """
-    project, name, own = db.execute(
+    project, name, current_scope = db.execute(
         "SELECT project, name, status_scope FROM repository WHERE id = ?", (repository_id,)
     ).fetchone()
     taken = {scope.casefold() for (scope,) in db.execute(_OTHERS, (repository_id,))}
-    scope = next((one for one in (own, project, f"{project}/{name}") if one.casefold() not in taken), repository_id)
+    candidates = (current_scope, project, f"{project}/{name}")
+    free = [candidate for candidate in candidates if candidate.casefold() not in taken]
+    scope = free[0] if free else repository_id
     db.execute("UPDATE repository SET status_scope = ? WHERE id = ?", (scope, repository_id))
 
 

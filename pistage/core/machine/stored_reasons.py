@@ -1,4 +1,9 @@
-"""Encodes the reasons of runs, tasks and deployments as every master of the cluster stores them."""
+"""Converts the reason for the state of a run, task or deployment to and from the string that the database stores.
+
+A `Reason` is a code with fields, such as `FAIL_FAST` with `job="lint"`. All masters must store the same string, so the
+format depends on the command version that all of them support. From version 7, they store the code and its fields.
+Before that, they store an English sentence, such as "'lint' failed".
+"""
 
 from __future__ import annotations
 
@@ -13,6 +18,8 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.reasons import Reason, ReasonCode, Wordings
 
 #: What masters store before command version 7. Never edit or extend this; views use `core.reason_sentences`.
+#: Each function gets the reason `r`. Two idioms add a text only if the field `x` is set: `text * bool(r.x)`, and
+#: `r.x and text`.
 RELEASED_TEXT: Final[Wordings] = {
     ReasonCode.TASK_ENDED: lambda r: f"task {r.task!r}: {r.cause}",
     ReasonCode.ALLOWED_FAILURES: lambda r: f"{r.count} that may fail did: {', '.join(r.tasks)}",
@@ -63,16 +70,16 @@ def stored_reason(tx: Transaction, reason: Reason | str) -> str:
     if not reason:
         return ""
     coded = ReasonCode.TEXT.of(message=reason) if isinstance(reason, str) else reason
-    return coded.dump() if command_version(tx.db) >= versions.REASON_CODES_SINCE else coded.worded(RELEASED_TEXT)
+    if command_version(tx.db) >= versions.REASON_CODES_SINCE:
+        return coded.dump()
+    return coded.worded(RELEASED_TEXT)
 
 
 def loaded_reason(db: sqlite3.Connection, stored: str) -> Reason:
     """Reverse `stored_reason`. Before command version 7, text that resembles a code is still text."""
-    return (
-        Reason.load(stored)
-        if command_version(db) >= versions.REASON_CODES_SINCE
-        else ReasonCode.TEXT.of(message=stored)
-    )
+    if command_version(db) >= versions.REASON_CODES_SINCE:
+        return Reason.load(stored)
+    return ReasonCode.TEXT.of(message=stored)
 
 
 def task_ended(db: sqlite3.Connection, task: str, stored: str) -> Reason:

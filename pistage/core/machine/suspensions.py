@@ -1,8 +1,8 @@
 """Suspends a branch or repository whose name may have been reused, until an admin renews it.
 
 A branch that was deleted and created again may belong to someone else. A suspended branch does not satisfy the rules
-of secrets, environments and cloud providers that name it exactly. A branch pattern is meant to cover all matching
-branches, including new ones.
+of secrets, environments and cloud providers that name it exactly, such as `main`. It still satisfies a pattern such as
+`release/*`, because a pattern is meant to cover new branches too.
 
 A branch is also suspended if it was once protected at the Git provider and no longer is. That kind of suspension
 applies to rules with patterns too.
@@ -41,7 +41,8 @@ NAMES_BRANCH: Final = """
 repository_id IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.repository_ids'))
 AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.branches'))
 """
-#: SQL table and condition that find the unconfirmed moves of the repository ?1, without reading its deletions.
+#: SQL table and condition that find the unconfirmed moves of the repository ?1. The condition matches every open
+#: suspension whose cause is not a deletion.
 MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
 #: SQL condition: whether a suspension is for a missing protection, or a missing answer about it. The `*` matches the
@@ -59,10 +60,13 @@ ON CONFLICT (project, secret, repository_id, branch) DO UPDATE SET reason = :rea
 _OPEN: Final = "repository_id = :id AND branch = :branch AND renewed_at IS NULL"
 _OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
 _PROTECT: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
+# Deletes the branch's open "unanswered" suspension.
 _ANSWER: Final = f"DELETE FROM branch_suspension WHERE {_OPEN} AND former_id = 'unanswered' RETURNING trusted_until"
+# Ends the branch's suspensions for a missing protection.
 _RESUME: Final = f"UPDATE branch_suspension SET renewed_at = :at WHERE {_OPEN} AND {LACKS_PROTECTION}"
-# Appends the log index to the cause of an ended suspension, so that a new one with that cause gets its own row. The
-# commits between the two suspensions then keep their rights.
+# Appends the Raft log index to the cause of an ended suspension: "unprotected" becomes "unprotected 4711". A new
+# suspension with the same cause then gets its own row instead of reopening the old row. That way, the commits that
+# arrived between the two suspensions keep their rights.
 _ARCHIVE: Final = f"""
 UPDATE branch_suspension SET former_id = former_id || ' ' || :index
 WHERE {_OF_BRANCH} AND former_id = :before AND renewed_at IS NOT NULL
@@ -97,11 +101,14 @@ ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :after,
   trusted_until = MIN(trusted_until, excluded.trusted_until), is_named = MAX(is_named, excluded.is_named),
   at = :at, renewed_at = NULL
 """
+# Makes the branch's unconfirmed move end at the commit :after.
 _EXTEND: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN} AND former_id != ''"
 _UNCONFIRMED: Final = f"SELECT branch, former_id, commit_id FROM {MOVES} WHERE {IS_UNCONFIRMED} ORDER BY branch"
+# ?1 is the repository and ?2 the current time.
 _AWAIT_AGAIN: Final = f"UPDATE {MOVES} SET at = ?2 WHERE {IS_UNCONFIRMED}"
 _CONFIRM: Final = "DELETE FROM branch_suspension WHERE repository_id = ? AND branch = ? AND former_id = ?"
-# Follows the pushes to the ref ?2 of the repository ?1 backwards from the commit ?3.
+# Follows the pushes to the ref ?2 of the repository ?1 backwards from the commit ?3. For example, after the pushes
+# a -> b and b -> c, starting from c selects b and a.
 _EARLIER: Final = """
 WITH RECURSIVE earlier (id) AS (
   SELECT former_id FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3
@@ -127,10 +134,9 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_
         parameters = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
         already_suspended = set(tx.db.execute(_SUSPENDED, parameters))
         if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
-            tx.db.execute(
-                _SUSPEND_BRANCH, parameters | {"before": "", "after": "", "until": trusted_until, "at": tx.at}
-            )
-        else:
+            deletion = {"before": "", "after": "", "until": trusted_until, "at": tx.at}
+            tx.db.execute(_SUSPEND_BRANCH, parameters | deletion)
+        else:  # earlier command versions suspend each secret instead
             tx.db.execute(_SUSPEND, parameters)
         newly_suspended = set(tx.db.execute(_SUSPENDED, parameters)) - already_suspended
         for project, key in sorted(newly_suspended):
@@ -143,14 +149,17 @@ def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_prot
 
     `is_protected` is None if the Git provider has not answered.
     """
-    parameters = {"id": repository_id, "branch": branch, "at": tx.at, "after": "", "until": tx.at - 1}
-    # Remove an open "unanswered" suspension. If another takes its place below, trust still ends at the earlier time.
+    just_before_now = tx.at - 1  # commits that arrive at this very time are already affected
+    parameters = {"id": repository_id, "branch": branch, "at": tx.at, "after": "", "until": just_before_now}
+    # Remove an open "unanswered" suspension. If a new suspension is opened below, it inherits `trusted_until`.
     for (until,) in tx.db.execute(_ANSWER, parameters).fetchall():
         parameters["until"] = until
     if is_protected:
         tx.db.execute(_PROTECT, parameters)
         tx.db.execute(_RESUME, parameters)
-    elif tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", parameters).fetchone():
+        return
+    was_ever_protected = tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", parameters).fetchone()
+    if was_ever_protected:
         if is_protected is None:
             kind = "unanswered"
             reason = f"the Git provider has not confirmed that branch {branch} is still protected"
@@ -166,8 +175,9 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_defau
 
     If an earlier move is still unconfirmed, the pushes must explain both.
 
-    A branch that `stays_default` is suspended only if the pushes lead back to a creation. Git providers do not delete a
-    default branch, and a rename changes the default too, so only an admin can have put another branch in its place.
+    `stays_default` says that this is the default branch both before and after the move. Only an admin can replace a
+    default branch: Git providers do not delete it, and renaming it changes the default too. It is therefore suspended
+    only if the pushes show that it was created again.
     """
     branch = move.ref.removeprefix(BRANCHES)
     parameters = {"id": repository_id, "branch": branch, "before": move.before, "after": move.after}
@@ -180,7 +190,8 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_defau
     was_extended = tx.db.execute(_EXTEND, parameters).rowcount > 0
     if not was_extended:
         reason = f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}"
-        tx.db.execute(_SUSPEND_BRANCH, parameters | {"reason": reason, "until": tx.at - 1, "at": tx.at})
+        just_before_now = tx.at - 1  # commits that arrive at this very time are already affected
+        tx.db.execute(_SUSPEND_BRANCH, parameters | {"reason": reason, "until": just_before_now, "at": tx.at})
 
 
 def confirm_moves(tx: Transaction, repository_id: str) -> None:
@@ -212,7 +223,8 @@ def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
     parameters = {"id": repository_id, "branch": branch, "at": tx.at}
     tx.db.execute(_UNPROTECT, parameters)  # the admin accepts the branch as it is
     updates = [f"UPDATE {table} SET renewed_at = :at WHERE {_OPEN}" for table in ("branch_suspension", "suspension")]
-    if not sum(tx.db.execute(update, parameters).rowcount for update in updates):
+    renewed_count = sum(tx.db.execute(update, parameters).rowcount for update in updates)
+    if renewed_count == 0:
         message = f"branch {branch} is not suspended" if branch else "the repository as a whole is not suspended"
         raise PistageError(Code.NOT_FOUND, message, hint="pistage repo show lists the suspended branches")
 

@@ -1,6 +1,8 @@
-"""Retains the history of removed schedules, and hands it to a new schedule that continues one, even under another name.
+"""Retains the history of a removed schedule, so that the schedule gets it back if it is added again or was renamed.
 
-History is stored by schedule id, so the new schedule takes over the id of the removed one.
+For example, renaming the schedule `nightly` to `daily` in a pipeline file removes one schedule and adds another. `keep`
+saves the old schedule, `find` recognizes the new schedule as its successor, and `revive` restores its counters. History
+is stored by schedule id, so the new schedule takes over the id of the removed one.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ _NAME_LINE: Final = re.compile(r"^name:[ \t]*[\"']?(.*?)[\"']?(?:[ \t]+#.*)?[ \t
 # The start of a line that does not count when files are compared: an empty line, a comment, or a schedule's time.
 _NOT_WORK: Final = re.compile(r"$|#|(?:- )?(?:schedule|cron|timezone):")
 _LINES_MAX: Final = 200
-_SIMILARITY_MIN: Final = 0.75  # stricter than Git, since a wrong match hides missing days
+# This is stricter than Git's rename detection. After a wrong match, days on which the new schedule never ran would
+# look as if they were done.
+_SIMILARITY_MIN: Final = 0.75
 _HISTORY_TABLES: Final = ("fire", "time_result", "time_follower", "backfill")
 _KEEP: Final = """
 INSERT INTO former_schedule (id, project, at, identity, created_at, decided_until, retimed_at, results, forgotten_until,
@@ -29,8 +33,10 @@ SELECT id, project, ?, ?, created_at, decided_until, retimed_at, results, forgot
 FROM schedule WHERE id = ? RETURNING project
 """
 _OF_PROJECT: Final = "SELECT id, identity, at FROM former_schedule WHERE project = ? ORDER BY at DESC, id DESC"
-# Copies the counters of the removed schedule ?1 to the new one with that id. ?2 is the current time. If the schedule
-# was removed at that very time, and so by the same command, it counts as retimed now.
+# Copies the counters of a removed schedule to its successor. ?1 is the id that both share, and ?2 is the current time.
+# - `decided_until` is the time up to which occurrences have been processed. The later of the two values is kept.
+# - `retimed_at` is when the cron expression or time zone last changed. It becomes the current time if the current
+#   command also removed the old schedule (`at = ?2`).
 _REVIVE: Final = """
 UPDATE schedule SET (created_at, decided_until, retimed_at, results, forgotten_until) = (
   SELECT created_at, MAX(decided_until, schedule.decided_until), IIF(at = ?2, ?2, retimed_at), results, forgotten_until
@@ -41,10 +47,10 @@ _DELETE: Final = "DELETE FROM former_schedule WHERE id = ? RETURNING at, paused_
 
 
 class ScheduleIdentity(Frozen):
-    """The properties by which a schedule is recognized after it was renamed or added again, so that it retains its
-    history.
+    """The properties by which a schedule is recognized after it was renamed or added again.
 
-    `key` distinguishes the schedules of one pipeline.
+    `key` distinguishes the schedules of one pipeline. `pipeline` is the pipeline's name, or "" if a repository's
+    pipeline file sets no `name`. The last three fields are empty unless the schedule comes from a repository.
     """
 
     name: str
@@ -58,21 +64,26 @@ class ScheduleIdentity(Frozen):
     def likeness(self, former: ScheduleIdentity, *, is_same_push: bool = False) -> tuple[float, ...] | None:
         """Rate how likely this schedule is to be a new version of the removed schedule `former`.
 
-        Return a tuple that sorts higher for a better match, or None if the two are unrelated.
+        Return a tuple that sorts higher for a better match, or None if the two are unrelated. `is_same_push` says that
+        the push which adds this schedule also removed `former`.
         """
-        has_content = self.content != "" and self.content == former.content
-        has_pipeline = self.pipeline != "" and self.pipeline == former.pipeline
-        has_name = self.name == former.name
-        has_key = self.key == former.key
-        has_values = self.parameters == former.parameters
-        is_same_work = has_content or has_pipeline
-        similarity = self._similarity(former) if is_same_push and has_values else 0
+        same_content = self.content != "" and self.content == former.content
+        same_pipeline = self.pipeline != "" and self.pipeline == former.pipeline
+        same_name = self.name == former.name
+        same_key = self.key == former.key
+        same_parameters = self.parameters == former.parameters
+        is_same_work = same_content or same_pipeline
+        similarity = self._similarity(former) if is_same_push and same_parameters else 0
+
         if self.repository_id != former.repository_id:  # the repository may have been removed and added again
-            is_related = has_name and is_same_work
+            is_related = same_name and is_same_work
         else:
-            is_renamed = is_same_work and (has_key or has_values)
-            is_related = has_name or is_renamed or similarity >= _SIMILARITY_MIN
-        return (has_content, has_name, has_pipeline, similarity, has_key, has_values) if is_related else None
+            is_renamed = is_same_work and (same_key or same_parameters)
+            is_related = same_name or is_renamed or similarity >= _SIMILARITY_MIN
+        if not is_related:
+            return None
+        # The strongest evidence comes first.
+        return (same_content, same_name, same_pipeline, similarity, same_key, same_parameters)
 
     def _similarity(self, former: ScheduleIdentity) -> float:
         """Return the share of lines that the pipeline files of the two schedules have in common, from 0 to 1.
@@ -87,7 +98,9 @@ class ScheduleIdentity(Frozen):
 def identity_of(name: str, definition: str, spec: str, repository_id: str | None, source: str) -> ScheduleIdentity:
     """Build the data by which a schedule is recognized when it is removed and added again, possibly under another name.
 
-    The arguments are the columns of the schedule's database row.
+    The arguments are the columns of the schedule's database row. `spec` is the schedule as JSON, and `source` is the
+    text of its pipeline file. For a repository's schedule, `definition` is the JSON list [repository id, file, key].
+    For any other schedule, it is the pipeline's name.
     """
     schedule: Schedule | None = codec.from_json_or_none(Schedule, spec)
     parameters = _digest(spec if schedule is None else codec.canonical_json(schedule.parameters))
@@ -96,9 +109,10 @@ def identity_of(name: str, definition: str, spec: str, repository_id: str | None
     named = _NAME_LINE.search(source)
     content = _NAME_LINE.sub("", source)
     lines = {zlib.crc32(line.encode()) for line in map(str.strip, content.split("\n")) if not _NOT_WORK.match(line)}
+    _repository_id, _file, key = codec.from_json(tuple[str, str, str], definition)
     return ScheduleIdentity(
         name=name,
-        key=codec.from_json(tuple[str, str, str], definition)[2],
+        key=key,
         parameters=parameters,
         pipeline=named[1] if named else "",
         repository_id=repository_id,

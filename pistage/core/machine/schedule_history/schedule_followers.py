@@ -1,8 +1,11 @@
 """Tracks the downstream runs ("followers") that `after` triggers start for a scheduled run.
 
-The result of a schedule occurrence includes their results. Each such run has a database row with these columns:
+An "occurrence" is one scheduled time of a schedule, such as Monday at 02:00. Its result includes the results of its
+followers. Each of its runs has a row in `time_follower` with these columns:
 
-- `path` lists the triggers that led to the run. It is empty for the scheduled run itself.
+- `schedule_id` and `nominal`, the scheduled time, identify the occurrence.
+- `path` lists the ids of the triggers that led to the run. It is "" for the scheduled run itself, "/A" for the run that
+  the trigger A started after it, and "/A/B" for the run that the trigger B started after that.
 - `run_id` is the run's id, or a placeholder from `due_key` until the run exists.
 - `first_run_id` is the original run, before any retry.
 """
@@ -18,6 +21,7 @@ from pistage.core.machine.outcome import Transaction
 #: Identifies a schedule occurrence by the schedule's id and the scheduled time.
 TimeKey = tuple[str, int]
 
+# Stores the run ?4, with the state ?5, at the path ?3 of the occurrence (?1, ?2). An existing row keeps `first_run_id`.
 _PUT: Final = """
 INSERT INTO time_follower (schedule_id, nominal, path, run_id, first_run_id, state) VALUES (?1, ?2, ?3, ?4, ?4, ?5)
 ON CONFLICT (schedule_id, nominal, path) DO UPDATE SET run_id = ?4, state = ?5
@@ -28,9 +32,12 @@ _PLACE: Final = """
 SELECT schedule_id, nominal, path FROM time_follower WHERE run_id = ?1
 UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
 """
-# Replaces the downstream run or placeholder ?2 with the run ?1. `retried` has ?2 and all runs that it is a retry of, so
-# the row is found even if it names another retry of the same original. ?3 says that ?2 is a placeholder, and so that ?1
-# is the original run.
+# Makes a new run take over the row of a follower.
+# ?1 is the new run, and ?2 the run or placeholder that it replaces.
+# ?3 is true if ?2 is a placeholder. The new run is then no retry, so it also becomes `first_run_id`.
+#
+# `retried` holds ?2, the run that ?2 retried, and so on back to the original run. For example, after run 7 was retried
+# as run 8, the row names run 8. If run 7 is retried once more, the row is still found by its `first_run_id`, 7.
 _HAND_OVER: Final = f"""
 WITH RECURSIVE retried (id) AS (SELECT ?2 UNION SELECT retry_of FROM retried JOIN run USING (id))
 UPDATE time_follower SET run_id = ?1, first_run_id = IIF(?3, ?1, first_run_id), state = '{TimeState.RUNNING}'
@@ -61,7 +68,8 @@ def hand_over(tx: Transaction, former: str, run_id: str) -> None:
     For a retry, `former` is the id of the original run. Otherwise `former` is the placeholder id that was used while
     the downstream run did not exist yet. Runs further downstream of `former` no longer count towards the result.
     """
-    for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former, is_due_key(former))).fetchall():
+    replaces_placeholder = is_due_key(former)
+    for schedule_id, nominal, path in tx.db.execute(_HAND_OVER, (run_id, former, replaces_placeholder)).fetchall():
         tx.db.execute(_DELETE_BELOW, (schedule_id, nominal, f"{path}/"))
         tx.db.execute(_REOPEN, (schedule_id, nominal))
 
@@ -82,16 +90,15 @@ def note_end(
         return None
     schedule_id, nominal, path = place
     key = (schedule_id, nominal)
-    if not path and not afters:
+    is_scheduled_run = not path
+    if is_scheduled_run and not afters:  # nothing follows the run, so its state is the whole result
         return key, state
     tx.db.execute(_PUT, (*key, path, run_id, state))
     for after_id, is_due in afters:
-        pending = TimeState.RUNNING if is_due else TimeState.FAILED
-        tx.db.execute(_PUT, (*key, f"{path}/{after_id}", due_key(after_id, run_id), pending))
-    states = [one for _, _, one in tx.db.execute(_OF_TIME, key)]
-    if TimeState.RUNNING in states:
-        return key, TimeState.RUNNING
-    return key, next((one for one in states if one != TimeState.SUCCEEDED), TimeState.SUCCEEDED)
+        follower_state = TimeState.RUNNING if is_due else TimeState.FAILED
+        tx.db.execute(_PUT, (*key, f"{path}/{after_id}", due_key(after_id, run_id), follower_state))
+    states = [run_state for _, _, run_state in tx.db.execute(_OF_TIME, key)]
+    return key, _combined_state(states)
 
 
 def unfinished_after(tx: Transaction, run_id: str) -> list[str]:
@@ -100,7 +107,10 @@ def unfinished_after(tx: Transaction, run_id: str) -> list[str]:
     A run that is due but has not been created yet is listed with a placeholder id.
     """
     place = tx.db.execute(_PLACE, (run_id,)).fetchone()
-    rows = tx.db.execute(_OF_TIME, place[:2]).fetchall() if place else ()
+    if place is None:
+        return []
+    schedule_id, nominal, _path = place
+    rows = tx.db.execute(_OF_TIME, (schedule_id, nominal)).fetchall()
     return [follower for _, follower, state in rows if state == TimeState.RUNNING]
 
 
@@ -110,3 +120,10 @@ def clear(tx: Transaction, key: TimeKey) -> None:
     Call this when the occurrence is rerun or its result is deleted.
     """
     tx.db.execute("DELETE FROM time_follower WHERE schedule_id = ? AND nominal = ?", key)
+
+
+def _combined_state(states: Sequence[str]) -> str:
+    """Return `running` while any run is running, then the first unsuccessful state, or else `succeeded`."""
+    if TimeState.RUNNING in states:
+        return TimeState.RUNNING
+    return next((state for state in states if state != TimeState.SUCCEEDED), TimeState.SUCCEEDED)

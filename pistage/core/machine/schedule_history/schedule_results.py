@@ -1,6 +1,7 @@
 """Stores the data interval and result of each schedule occurrence, even after its runs are deleted.
 
-The result combines the latest run for the occurrence with its downstream runs.
+An "occurrence" is one scheduled time of a schedule, such as Monday at 02:00. Its result combines the latest run for the
+occurrence with the downstream runs that `after` triggers started. A "backfill" runs a range of past occurrences.
 
 An occurrence is a row of `time_result`, identified by its schedule's id and its scheduled time, `nominal`. Its interval
 runs from `since` to `nominal`, and never changes once it is stored. `since` is NULL if no interval was recorded.
@@ -30,14 +31,16 @@ _FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until 
 _OF_BACKFILL: Final = """
 SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
 """
-# Selects the unfinished run of an occurrence, if that run or the new one (the third parameter) is of a backfill.
+# Selects the unfinished run of an occurrence, if it blocks a new run. It does so only if at least one of the two runs
+# belongs to a backfill. The third parameter says whether the new run does.
 _UNFINISHED: Final = """
 SELECT run.name, run.number FROM time_result JOIN run ON run.id = run_id
 WHERE time_result.schedule_id = ? AND time_result.nominal = ? AND run.finished_at IS NULL AND (? OR run.is_backfill)
 """
 _SET_STATE: Final = "UPDATE time_result SET state = ? WHERE schedule_id = ? AND nominal = ? RETURNING run_id"
-# Stores the interval of the occurrence ?1, ?2 unless it has one. Its cron expression is ?6, or else the one that is
-# already stored, or else the schedule's current one.
+# Stores the interval of an occurrence that has none yet. ?1 is the schedule and ?2 the scheduled time. ?3 is the start
+# of the interval, ?4 its date, ?5 the time zone and ?6 the cron expression. If ?6 is '', the occurrence keeps its
+# stored expression. If it has none, it gets the schedule's current expression.
 _SET_INTERVAL: Final = """
 UPDATE time_result SET since = ?3, day = ?4, timezone = ?5,
   cron = COALESCE(NULLIF(?6, ''), cron, (
@@ -107,12 +110,10 @@ def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
     if row := tx.db.execute(_UNFINISHED, (*key, time.is_backfill)).fetchone():
         name, number = row
         return f"{name}#{number} is for the same scheduled time, and has not ended"
-    state, _, run_id = tx.db.execute(_OF_TIME, key).fetchone() or (None, None, None)
-    # An occurrence keeps running until its downstream runs have ended. That blocks a new run if either of the two is of
-    # a backfill. `has_intervals` is false while some master is too old to track downstream runs.
-    if state == TimeState.RUNNING and backfill_rows.has_intervals(tx.db):
-        record = backfill_rows.load(tx.db, time.schedule_id)
-        if time.is_backfill or (record is not None and run_id in record.running):
+    if row := tx.db.execute(_OF_TIME, key).fetchone():
+        state, _since, earlier_run_id = row
+        # An occurrence stays `running` until its downstream runs have ended too.
+        if state == TimeState.RUNNING and _must_await_downstream(tx, time, earlier_run_id):
             return "a run that follows the run for the same scheduled time has not ended"
     return reason_to_replan(tx, time)
 
@@ -154,12 +155,25 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
         return
     key = (time.schedule_id, time.nominal)
     waiting_tasks.wake(tx, time.schedule_id)
-    if tx.db.execute(_REPLACE, (run_id, TimeState.RUNNING, *key)).rowcount:
+    has_run_before = tx.db.execute(_REPLACE, (run_id, TimeState.RUNNING, *key)).rowcount > 0
+    if has_run_before:
         schedule_followers.clear(tx, key)
     else:
         _insert(tx, run_id, key)
     if backfill_rows.has_intervals(tx.db):
         _set_interval(tx, key, time)
+
+
+def _must_await_downstream(tx: Transaction, time: ScheduledTime, earlier_run_id: str) -> bool:
+    """Return whether a new run for `time` must wait for the downstream runs of the occurrence's earlier run.
+
+    It must wait if the new run or the earlier run belongs to a backfill.
+    """
+    if not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
+        return False
+    backfill = backfill_rows.load(tx.db, time.schedule_id)
+    earlier_is_backfill = backfill is not None and earlier_run_id in backfill.running
+    return time.is_backfill or earlier_is_backfill
 
 
 def _note_retry_of_older_run(tx: Transaction, run_id: str, retry_of: str) -> None:
@@ -186,7 +200,8 @@ def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
 
     Occurrences that are still running are spared, because a backfill needs their records to track downstream runs.
     """
-    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""  # older masters spare no state
+    # While some master is too old to track downstream runs, nothing is spared: no occurrence has the state "".
+    spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
     for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
         tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
         tx.db.execute(_FORGOTTEN, (oldest, schedule_id))
@@ -223,6 +238,7 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
 
 
 def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: str) -> None:
+    """Tell the schedule's backfill, if it has one, that the occurrence of the run `run_id` has ended with `result`."""
     if (record := backfill_rows.load(tx.db, schedule_id)) is None:
         return
     if record.has_room:  # the backfill may be waiting for this occurrence, so have the leader read the schedule again

@@ -12,13 +12,13 @@ from pistage.core.machine.outcome import Transaction
 from pistage.core.machine.triggers import schedules
 from pistage.errors import Code, PistageError
 
-#: The table of each kind, and the column of its name.
+#: For each kind of object: its table, and the column that holds the object's name.
 _PLACES: Final = {
     DependentKind.REPOSITORY: ("repository", "name"),
     DependentKind.SCHEDULE: ("schedule", "name"),
     DependentKind.AFTER: ("after_rule", "definition"),
 }
-#: The kinds that `hand_over` accepts, because they have no credential that the former owner knows.
+#: The kinds that `hand_over` accepts. They are safe to transfer, because the former owner knows no credential of them.
 KINDS: Final = frozenset(_PLACES)
 _REPOSITORY_OF_SCHEDULE: Final = """
 SELECT repository.name FROM schedule JOIN repository ON repository.id = schedule.repository_id
@@ -38,20 +38,27 @@ def take_over(tx: Transaction, command: c.TakeOver) -> dict[str, object]:
 def hand_over(
     tx: Transaction, kind: DependentKind, project: str, name: str, owner: str, *, known_by: tuple[str, ...] = ()
 ) -> None:
-    """Replace the owners of an object of one of the `KINDS`, and resume the schedules that had stopped."""
+    """Make `owner` the owner of an object of one of the `KINDS`, and resume the schedules that had stopped.
+
+    `known_by` lists the other users who created the API token that `owner` used. They count as owners too.
+    """
     table, name_column = _PLACES[kind]
     row = tx.db.execute(f"SELECT id FROM {table} WHERE project = ? AND {name_column} = ?", (project, name)).fetchone()
     if row is None:
         raise PistageError(Code.NOT_FOUND, f"no {table.replace('_', ' ')} {name[:100]!r}")
+    (object_id,) = row
     if kind is DependentKind.REPOSITORY:
-        schedules.hand_over(tx, row[0], owner)
+        schedules.hand_over(tx, object_id, owner)
     elif kind is DependentKind.SCHEDULE:
-        schedules.hand_over_one(tx, row[0], owner)
-    tx.db.execute(f"UPDATE {table} SET owner = ?, known_by = ? WHERE id = ?", (owner, known_by_column(known_by), *row))
+        schedules.hand_over_one(tx, object_id, owner)
+    tx.db.execute(
+        f"UPDATE {table} SET owner = ?, known_by = ? WHERE id = ?", (owner, known_by_column(known_by), object_id)
+    )
     tx.subjects.append(Subject(kind.value, project, name))
 
 
 def _refuse_if_of_repository(tx: Transaction, project: str, name: str) -> None:
     if row := tx.db.execute(_REPOSITORY_OF_SCHEDULE, (project, name)).fetchone():
-        message = f"the schedule {name!r} belongs to the repository {row[0]!r}"
+        (repository,) = row
+        message = f"the schedule {name!r} belongs to the repository {repository!r}"
         raise PistageError(Code.CONFLICT, message, hint="take over the repository instead")

@@ -34,11 +34,12 @@ _INSERT: Final = """
 INSERT OR REPLACE INTO task_result (repository_id, ref, file, task, run_id, position, commit_id, definitions)
 """
 _RUNS: Final = f"{_INSERT} VALUES (:repository_id, :ref, :file, :task, :run_id, :position, :commit, :definitions)"
-# Copies to :ref the record of the run :relies_on, in which a task that is now skipped has passed.
+# For a task that is skipped because it passed in the run :relies_on: copies that run's record to the ref :ref.
 _RELIES: Final = f"""{_INSERT}
 SELECT repository_id, :ref, file, task, run_id, position, :commit, :definitions FROM task_result
 WHERE run_id = :relies_on AND task = :task AND key = '' ORDER BY ref LIMIT 1
 """
+# Selects a run's repository and the latest commit of the run's ref. There is no row if the ref was deleted.
 _WITH_HEAD: Final = """
 SELECT repository_id, head.commit_id FROM run JOIN head USING (repository_id)
 WHERE run.id = ? AND head.ref = run.git_ref
@@ -50,8 +51,9 @@ WHERE (task_result.repository_id, ref, file) = (:repository_id, :ref, :file) AND
 AND :retry_of NOT IN (run.id, COALESCE(retry_of, ''))
 """
 _POSITIONS: Final = "SELECT name, position FROM task WHERE run_id = ? AND leg_of IS NULL"
-#: The prefix of the pseudo-ref that holds a second record of a result, which the default branch may accept once the
-#: pull request is merged. No run reads it directly, and it outlives the real ref, which a merge usually deletes.
+#: With the repository setting `reuses_merged`, the default branch may reuse the results of a merged pull request. A
+#: merge usually deletes the branch and its results, so each result is also copied to a pseudo-ref with this prefix,
+#: such as "if-merged:refs/heads/fix". After the merge, `accept_merged` copies it from there to the default branch.
 IF_MERGED: Final = "if-merged:"
 _REUSES_MERGED: Final = """
 (SELECT json_extract(spec, '$.reuses_merged') FROM repository WHERE repository.id = result.repository_id)
@@ -72,7 +74,9 @@ AND result.ref IN (IIF({_HOME} IS NULL, '', reader.git_ref),
                    (SELECT '{BRANCHES}' || default_branch FROM repository WHERE id = {_HOME}))
 AND (result.ref IN ('', source.git_ref) OR {_REUSES_MERGED})
 """
-#: Selects the run, position and title of the results that run ?1 may reuse for key ?2 at time ?3, newest first.
+#: Selects the results that a run may reuse, newest first. The columns are the id of the result's run, the position of
+#: the task in it, and the run's title. ?1 is the id of the reading run, ?2 is the reuse key, and ?3 is the current
+#: time. `CROSS JOIN` and `INDEXED BY` only fix SQLite's query plan, here and below.
 REUSABLE: Final = f"""
 SELECT result.run_id, result.position, source.name || '#' || source.number
 FROM run AS reader CROSS JOIN task_result AS result INDEXED BY task_result_by_key
@@ -80,7 +84,8 @@ CROSS JOIN run AS source ON source.id = result.run_id
 WHERE reader.id = ?1 AND result.key = ?2 AND result.until > ?3 AND {IS_READABLE}
 ORDER BY result.until DESC, result.ref
 """
-#: SQL clauses: the results for key ?2 at time ?3 that run ?1 may accept if their pull request was merged.
+#: FROM and WHERE clauses for the `IF_MERGED` results that a trusted run of the default branch may accept, provided that
+#: their pull request was merged. ?1 is the id of that run, ?2 is the reuse key, and ?3 is the current time.
 IF_MERGED_RESULTS: Final = f"""
 FROM run AS reader JOIN repository ON repository.id = reader.repository_id
 CROSS JOIN task_result AS result INDEXED BY task_result_by_key CROSS JOIN run AS source ON source.id = result.run_id
@@ -97,14 +102,16 @@ INSERT OR REPLACE INTO task_result
 SELECT result.repository_id, {ref}, result.file, result.task, result.key, result.until, result.run_id, result.position,
   '', '[]', result.files_key, result.finished_at, result.agent_id
 """
+# Copies one of `IF_MERGED_RESULTS` to the default branch. ?4 is the id of the run that produced the result.
 _ACCEPT: Final = f"{_COPY.format(ref='reader.git_ref')} {IF_MERGED_RESULTS} AND result.run_id = ?4"
-# Copies the result with the key ?3 of the task at ?1 and ?2 to the `IF_MERGED` pseudo-ref. The conditions are:
+# Copies a task's new result to the `IF_MERGED` pseudo-ref. ?1 is the id of the task's run, ?2 is the task's position,
+# and ?3 is the reuse key. The conditions are:
 #
 # - The repository has `reuses_merged`, and the run is for a push or pull request outside the default branch.
 # - The task has no artifacts and no outputs, so that only the fact that it passed is handed on.
-# - If a step has a `cache`, the task cannot have restored it from this ref. Such a cache may come from a commit that is
-#   never merged, and may since have been replaced or deleted. A restore is possible if the ref `may_have_caches`, or if
-#   the run is older than the ref, and so belongs to a former ref of that name.
+# - The task has not restored a cache of its own branch, because that cache may come from a commit that is never merged.
+#   The query cannot see what was restored. It therefore rules out a task with a `cache` if the branch has ever had
+#   caches (`may_have_caches`), or if the run belongs to an earlier, deleted branch of the same name.
 _OFFER: Final = f"""{_COPY.format(ref=f"'{IF_MERGED}' || result.ref")}
 FROM task JOIN run ON run.id = task.run_id JOIN repository ON repository.id = run.repository_id
 JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
@@ -120,12 +127,13 @@ AND NOT ((head.may_have_caches OR run.created_at < head.created_at) AND EXISTS (
 """
 #: SQL expression: whether a step of `task` failed, even if the task itself passed.
 HAS_FAILED_STEP: Final = "EXISTS (SELECT 1 FROM step WHERE attempt_id = task.attempt_id AND step.state = 'failed')"
-# Describes the task at ?1 and ?2, if it has a reuse key and its run is trusted. The columns are:
+# Describes a task, if it has a reuse key and its run is trusted. ?1 is the id of the run, and ?2 is the task's
+# position. The columns are:
 #
 # - The reuse key, and the digest of the files that the agent must confirm.
 # - The repository and the ref, both "" without a repository, and the pipeline's name.
 # - `may_leave`: whether the task may store a result. It may not if a debug shell was opened in the run or the task was
-#   paused for debugging, because its files may have been edited. Nor may it if the run's ref was deleted.
+#   paused for debugging, because its files may have been edited. It also may not if the run's ref was deleted.
 # - `for_s`: how long the result stays valid.
 # - Whether a step failed.
 _KEYED: Final = f"""
@@ -139,7 +147,8 @@ SELECT task_key.key, task_key.files, COALESCE(run.repository_id, ''), IIF(run.re
 FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND run.is_untrusted IS NULL
 """
-# Stores a reusable result. ?7 and ?8 are the task's run and position, and ?9 is the current time.
+# Stores a reusable result. The six plain parameters fill the first six columns. ?7 is the id of the task's run, ?8 is
+# the task's position, and ?9 is the current time. The subqueries copy the task's `files_key` and its last agent.
 _PASSED: Final = """
 INSERT OR REPLACE INTO task_result
   (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key, finished_at,
@@ -161,13 +170,16 @@ UPDATE task_key SET inputs = '{}' WHERE (run_id, position) = (
 _UNUSED: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND position = ?"
 _IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
 _WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
+# Selects what `note_attempt` needs to invalidate a task's results, unless the run is untrusted. ?1 is the id of the
+# run, and ?2 is the task's position. `files_key` identifies the task's files, regardless of its other inputs.
 _FAILED: Final = f"""
 SELECT task_key.files_key, run.project, run.name, COALESCE(run.repository_id, ''), {HAS_FAILED_STEP}
 FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND NOT COALESCE(run.is_untrusted, 0)
 """
 _WITH_FILES: Final = "DELETE FROM task_result WHERE files_key != '' AND files_key = ?"
-# Deletes all reusable results of the task ?4, in the pipeline ?2 of the project ?1 and the repository ?3.
+# Deletes all reusable results of one task. ?1 is the project, ?2 is the pipeline's name, ?3 is the id of the
+# repository, and ?4 is the task's name.
 _OF_TASK: Final = """
 DELETE FROM task_result INDEXED BY task_result_by_name
 WHERE key != '' AND file = ?2 AND repository_id = ?3 AND task = ?4
@@ -187,12 +199,12 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     A later run can skip a task whose files have not changed since the baseline. The baseline is recorded for each task
     that the new run does not skip. Nothing is recorded for a deleted ref.
 
-    Some tasks must never let a later run skip them. These `unproven` tasks are recorded without `definitions`, so that
-    no later task matches the record. They are:
+    The results of some tasks must not let a later run skip those tasks. These `unproven` tasks are recorded without
+    `definitions`, so that no later task matches the record. They are:
 
     - All tasks of a manual run, whose inputs differ from those of a push.
-    - In a retry, the tasks that another run has recorded since. The retry must not hide that run's failure, and may
-      have undone its deployment.
+    - In a retry of an older run, the tasks that another run has recorded in the meantime. The retry must not hide a
+      failure of that other run. The retry may also have replaced what that run deployed.
 
     A task with `changed` uses the record to find out whether it last failed. If such a task is unproven and the run is
     not for the ref's latest commit, the existing record is therefore kept.
@@ -211,15 +223,13 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     templates = {task.name for task in plan.head.tasks}  # the tasks with `is_template`, which never run themselves
     # A skipped task `relies_on` the earlier run in which it passed.
     running = [one for one in plan.fingerprints if not one.relies_on and one.task not in templates]
-    unproven = set()
+    unproven: set[str] = set()
     if git.event is GitEvent.MANUAL:
         unproven = {one.task for one in running}
     elif retry_of is not None:
         unproven = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
-    if git.commit != head_commit:
-        running = [one for one in running if not (one.has_changed and one.task in unproven)]
-    running = [replace(one, definitions=()) if one.task in unproven else one for one in running]
-    tx.db.executemany(_RUNS, [about | _values_of(one) | {"position": positions.get(one.task)} for one in running])
+    recorded = _fingerprints_to_record(running, unproven, is_latest_commit=git.commit == head_commit)
+    tx.db.executemany(_RUNS, [about | _values_of(one) | {"position": positions.get(one.task)} for one in recorded])
     if retry_of is None:
         note_skips(tx, git.ref, git.commit, [one for one in plan.fingerprints if one.relies_on])
 
@@ -277,7 +287,8 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     if (row := tx.db.execute(_KEYED, task.id).fetchone()) is None:
         return
     key, files, repository_id, ref, pipeline, may_leave, for_s, has_failed_step = row
-    state = State.FAILED if has_failed_step else state
+    if has_failed_step:
+        state = State.FAILED
     if state is State.FAILED:
         tx.db.execute(_WITH_KEY, (key,))
     # A result is stored only if `_KEYED` allows it (`may_leave`), and the agent has confirmed the expected files.
@@ -288,10 +299,10 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     tx.db.execute(_SUPERSEDED, (*place, task.run_id))
     tx.db.execute(_EXPIRED, (*place, tx.at))
     until = min(tx.at + round(for_s * 1000), INSTANT_MAX)
-    tx.db.execute(_PASSED, (*place, key, until, *task.id, tx.at))
+    tx.db.execute(_PASSED, (*place, key, until, task.run_id, task.position, tx.at))
     tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
     tx.db.execute(_EXPIRED, (repository_id, IF_MERGED + ref, pipeline, task.name, tx.at))
-    tx.db.execute(_OFFER, (*task.id, key))
+    tx.db.execute(_OFFER, (task.run_id, task.position, key))
 
 
 def accept_merged(tx: Transaction, run_id: str, key: str, source_id: str) -> None:
@@ -330,6 +341,19 @@ def forget_ref(tx: Transaction, repository_id: str, ref: str) -> None:
     """
     tx.db.execute("DELETE FROM task_result WHERE repository_id = ? AND ref = ?", (repository_id, ref))
     tx.db.execute("DELETE FROM last_pass WHERE repository_id = ? AND ref = ?", (repository_id, ref))
+
+
+def _fingerprints_to_record(
+    running: Iterable[Fingerprint], unproven: set[str], *, is_latest_commit: bool
+) -> list[Fingerprint]:
+    """Apply the rules of `note_run` for `unproven` tasks: drop their definitions, or keep their existing record."""
+    recorded = []
+    for one in running:
+        if one.task not in unproven:
+            recorded.append(one)
+        elif is_latest_commit or not one.has_changed:
+            recorded.append(replace(one, definitions=()))
+    return recorded
 
 
 def _values_of(one: Fingerprint) -> dict[str, object]:

@@ -13,7 +13,9 @@ from pistage.core.commands import AttemptWaits, versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import AttemptTiming, Transaction
 
-#: The attempt, task and run columns that `note_step` and `note_end` need. Callers add them to an existing query.
+#: The columns that `note_step` and `note_end` need. Callers add them to an existing query. They are: whether a step of
+#: the attempt has started, when the task became ready, when the attempt got its place on an agent, and three labels
+#: for the metrics.
 COLUMNS: Final = """
 EXISTS (SELECT 1 FROM step WHERE step.attempt_id = attempt.id AND step.started_at IS NOT NULL), task.ready_at,
 COALESCE(attempt.placed_at, attempt.started_at, attempt.assigned_at), run.queue, run.project, task.demand
@@ -22,7 +24,7 @@ COALESCE(attempt.placed_at, attempt.started_at, attempt.assigned_at), run.queue,
 
 def note_wait(tx: Transaction, event: AttemptWaits) -> None:
     """Record when an attempt stopped waiting for capacity on its agent, such as a pod waiting for a node."""
-    is_wait_over = not event.reason
+    is_wait_over = not event.reason  # while the attempt waits, `reason` says what it waits for
     if is_wait_over and not event.is_pull and command_version(tx.db) >= versions.METRICS_SINCE:
         tx.db.execute("UPDATE attempt SET placed_at = ? WHERE id = ?", (event.at, event.attempt_id))
 

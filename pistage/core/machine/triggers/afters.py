@@ -1,13 +1,16 @@
 """Stores `after` triggers, which run a pipeline after other pipelines, and creates each downstream run exactly once.
 
-A row of `after_rule` is the trigger of one downstream pipeline, whose name is its `definition`. `after_pipeline` lists
-the upstream pipelines. When an upstream run finishes, it gets a row in `after_due`, whose `outcome` is "" until the
-downstream run is decided. A rule's `fence` is the log index of its last change, and reveals an outdated command.
+There are three tables:
+
+- `after_rule` has one trigger for each downstream pipeline, whose name is in the column `definition`. Its `fence` is
+  the Raft log index of its last change. A command with another fence was prepared for an older version of the trigger.
+- `after_pipeline` lists the upstream pipelines of each trigger.
+- `after_due` gets a row when an upstream run finishes. Its `outcome` is "" until the downstream run is decided.
 """
 
 from __future__ import annotations
 
-from typing import assert_never
+from typing import Any, assert_never
 
 from pistage.core import codec, limits
 from pistage.core import commands as c
@@ -45,10 +48,12 @@ SELECT after_due.depth, after_rule.project, after_rule.definition, after_rule.ow
 FROM after_due JOIN after_rule ON after_rule.id = after_due.after_id JOIN run ON run.id = after_due.run_id
 WHERE after_due.after_id = ? AND after_due.run_id = ? AND after_due.outcome = ''
 """
+_FENCE_COLUMN = 4  # the position of `after_rule.fence` in a row of `_DUE`
 _DECIDE = """
 UPDATE after_due SET outcome = ?, made_run_id = ?, at = ?, reason = ?
 WHERE after_id = ? AND run_id = ? AND outcome = ''
 """
+# Deletes a trigger's decided rows, except for the newest :kept.
 _FORGET = """
 DELETE FROM after_due WHERE after_id = :id AND outcome <> '' AND run_id NOT IN (
   SELECT run_id FROM after_due WHERE after_id = :id AND outcome <> '' ORDER BY at DESC, run_id DESC LIMIT :kept)
@@ -81,13 +86,14 @@ def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
     after_id = _id_of(tx, command.project, command.definition)
     _refuse_too_many(tx, command, after_id)
     content = (codec.to_json(AfterRule, command.rule), command.source, known_by_column(command.known_by))
+    fence = tx.index
     if after_id is None:
-        head = (command.id, command.project, command.definition, command.owner, tx.index, tx.at, tx.at)
-        tx.db.execute(_INSERT, (*head, *content))
+        identity = (command.id, command.project, command.definition)
+        tx.db.execute(_INSERT, (*identity, command.owner, fence, tx.at, tx.at, *content))
         after_id = command.id
     else:
         tx.db.execute("DELETE FROM after_pipeline WHERE after_id = ?", (after_id,))
-        tx.db.execute(_CHANGE, (command.owner, tx.index, tx.at, *content, after_id))
+        tx.db.execute(_CHANGE, (command.owner, fence, tx.at, *content, after_id))
         tx.has_due_afters = True
     for pipeline in dict.fromkeys(after.pipeline for after in command.rule.afters):
         tx.db.execute(
@@ -129,7 +135,7 @@ def fire(tx: Transaction, command: c.FireAfters) -> dict[str, object]:
         row = tx.db.execute(_DUE, (command.after_id, one.after_run)).fetchone()
         if row is None:
             verdicts.append("it was decided before")
-        elif row[4] != command.fence:  # the column is `after_rule.fence`
+        elif row[_FENCE_COLUMN] != command.fence:
             verdicts.append("the definition has changed")
         else:
             verdicts.append("")
@@ -143,25 +149,12 @@ def _decide(
     tx: Transaction, command: c.FireAfters, one: c.AfterFire, draft: Draft | None, row: tuple[object, ...]
 ) -> None:
     """Create one downstream run, and record the outcome. `draft` is None if planning failed. `row` is from `_DUE`."""
-    depth, project, definition, owner, _, source, name, number, is_untrusted, stranger = row
     outcome = _FAILED
-    made = None
+    made = None  # the id of the downstream run, once it exists
     reason = command.reason[: limits.REASON_CHARS_MAX]
     schedule_followers.hand_over(tx, schedule_followers.due_key(command.after_id, one.after_run), one.run_id)
     if draft is not None:
-        draft = owners.fail_unless_authorized(
-            tx, str(project), str(owner), draft, (DependentKind.AFTER, str(definition))
-        )
-        trigger = Trigger(kind=Starter.RUN, name=f"{name}#{number}", run_id=one.after_run, depth=int(str(depth)))
-        origin = Origin(
-            project=str(project),
-            owner=str(owner),
-            known_by=known_by_of(tx, str(project), DependentKind.AFTER, str(definition)),
-            source=str(source),
-            trigger=trigger,
-            is_untrusted=bool(is_untrusted),
-            stranger=None if stranger is None else str(stranger),
-        )
+        draft, origin = _authorized_draft_and_origin(tx, draft, one.after_run, row)
         try:
             make_runs(tx, origin, [(one.run_id, draft)])
         except PistageError as refusal:
@@ -178,13 +171,32 @@ def _decide(
         schedule_results.run_ended(tx, one.run_id, State.FAILED)
 
 
+def _authorized_draft_and_origin(
+    tx: Transaction, draft: Draft, upstream_id: str, row: tuple[Any, ...]
+) -> tuple[Draft, Origin]:
+    """Prepare the downstream run for a row of `_DUE`. It will fail if the trigger's owner has lost their role."""
+    depth, project, definition, owner, _fence, source, upstream_name, upstream_number, is_untrusted, stranger = row
+    authorized = owners.fail_unless_authorized(tx, project, owner, draft, (DependentKind.AFTER, definition))
+    origin = Origin(
+        project=project,
+        owner=owner,
+        known_by=known_by_of(tx, project, DependentKind.AFTER, definition),
+        source=source,
+        trigger=Trigger(kind=Starter.RUN, name=f"{upstream_name}#{upstream_number}", run_id=upstream_id, depth=depth),
+        # The downstream run inherits the upstream run's trust, and the external contributor behind it.
+        is_untrusted=bool(is_untrusted),
+        stranger=stranger,
+    )
+    return authorized, origin
+
+
 def cancel_due(tx: Transaction, placeholder: str, reason: str) -> None:
     """Prevent a downstream run that an `after` trigger has yet to create, and record `reason` for skipping it.
 
     `placeholder` is the temporary id of that run, from `schedule_followers.due_key`.
     """
-    # The placeholder is `AFTER_ID/UPSTREAM_RUN_ID`.
-    tx.db.execute(_DECIDE, (_SKIPPED, None, tx.at, reason, *placeholder.split("/")))
+    after_id, upstream_run_id = placeholder.split("/")
+    tx.db.execute(_DECIDE, (_SKIPPED, None, tx.at, reason, after_id, upstream_run_id))
     schedule_results.run_ended(tx, placeholder, State.CANCELLED)
 
 
@@ -200,10 +212,7 @@ def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
     while waiting:
         name = waiting.pop()
         if name in upstream:
-            chain = [name]
-            while came_from[chain[0]]:  # back to the start, which came from ""
-                chain.insert(0, came_from[chain[0]])
-            names = " → ".join(chain)
+            names = " → ".join(_chain_to(name, came_from))
             raise PistageError(
                 Code.CONFLICT,
                 f"each would come after the other without end: {names} → {command.definition}",
@@ -214,6 +223,14 @@ def _refuse_circles(tx: Transaction, command: c.PutAfter) -> None:
             if after not in came_from:
                 came_from[after] = name
                 waiting.append(after)
+
+
+def _chain_to(name: str, came_from: dict[str, str]) -> list[str]:
+    """Return the pipelines from the start of the search to `name`. `came_from` maps the start to ""."""
+    chain = [name]
+    while predecessor := came_from[chain[0]]:
+        chain.insert(0, predecessor)
+    return chain
 
 
 def _refuse_too_many(tx: Transaction, command: c.PutAfter, after_id: str | None) -> None:

@@ -25,6 +25,7 @@ from pistage.errors import Code, PistageError
 from pistage.value import replace
 
 _SCHEDULE: Final = "SELECT project, name, fence FROM schedule WHERE id = ?"
+_FENCE_COLUMN: Final = 2  # the position of `fence` in that query; the fence changes whenever the schedule does
 
 
 def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
@@ -37,7 +38,7 @@ def start(tx: Transaction, command: c.StartBackfill) -> dict[str, object]:
     if last is not None and last.id == new.id:
         return {"is_new": False}
     row = tx.db.execute(_SCHEDULE, (new.schedule_id,)).fetchone()
-    if row is None or row[2] != command.fence:  # the schedule's fence changes whenever the schedule does
+    if row is None or row[_FENCE_COLUMN] != command.fence:
         raise PistageError(Code.CONFLICT, "the schedule was changed just now", hint="try again")
     if last is not None and not last.is_over:
         message = f"the backfill by {last.owner} from {last.first_day} to {last.last_day} has not ended"
@@ -51,28 +52,26 @@ def cancel(tx: Transaction, command: c.CancelBackfill) -> dict[str, object]:
     record = backfill_rows.load(tx.db, command.schedule_id)
     if record is None:
         raise PistageError(Code.NOT_FOUND, "the schedule has had no backfill", hint="see pistage schedule show")
-    # A stopped backfill is over, but tasks may still wait for the dates that it has not run. Cancelling it ends that.
+    # A stopped backfill counts as over, but tasks may still wait for the dates that it has not run. It can therefore
+    # still be cancelled, which ends those waits.
     holds_waits = record.state is BackfillState.STOPPED and command_version(tx.db) >= versions.ACCEPTED_RUNS_SINCE
     if holds_waits or not record.is_over:
         reason = f"{command.owner} cancelled the backfill"
         backfill_rows.save(tx, replace(record, state=BackfillState.CANCELLED, reason=reason))
         for scheduled_run in record.running:
-            # If the run has unfinished downstream runs from `after` triggers, cancel those instead.
-            for run_id in schedule_followers.unfinished_after(tx, scheduled_run) or [scheduled_run]:
-                if schedule_followers.is_due_key(run_id):
-                    afters.cancel_due(tx, run_id, reason)
-                else:
-                    cancellation.cancel(tx, c.CancelRun(at=tx.at, run_id=run_id, owner=command.owner, reason=reason))
+            _cancel_run(tx, scheduled_run, command.owner, reason)
     return {}
 
 
 def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
     """Apply the leader's decision on a backfill's next scheduled time: create its run, or stop or finish the backfill.
 
-    A `one.reason` stops the backfill, and a `draft` of None finishes it. Return "" if the decision was applied, or else
-    the reason why not.
+    `one` is the decision, and `draft` is the prepared run. If `one.reason` is set, the backfill stops with that reason.
+    Otherwise, a `draft` of None means that no dates are left. Return "" if the decision was applied, or else the reason
+    why not.
     """
     record = backfill_rows.load(tx.db, one.schedule_id)
+    # The decision names the backfill and the cursor for which it was made. It is outdated if either has changed.
     if record is None or not record.has_room or (record.id, record.cursor) != (one.backfill, one.after):
         return "another leader decided meanwhile"
     project, name, _ = tx.db.execute(_SCHEDULE, (one.schedule_id,)).fetchone()
@@ -90,6 +89,15 @@ def fire(tx: Transaction, one: c.Fire, draft: Draft | None, source: str) -> str:
     return ""
 
 
+def _cancel_run(tx: Transaction, scheduled_run: str, owner: str, reason: str) -> None:
+    """Cancel one run of a backfill. If it has unfinished downstream runs from `after` triggers, cancel those."""
+    for run_id in schedule_followers.unfinished_after(tx, scheduled_run) or [scheduled_run]:
+        if schedule_followers.is_due_key(run_id):  # a placeholder for a downstream run that does not exist yet
+            afters.cancel_due(tx, run_id, reason)
+        else:
+            cancellation.cancel(tx, c.CancelRun(at=tx.at, run_id=run_id, owner=owner, reason=reason))
+
+
 def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: Origin) -> None:
     """Create the run for the next past date of a backfill, and save the backfill's progress.
 
@@ -97,6 +105,7 @@ def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: O
     """
     time = draft.plan.scheduled or ScheduledTime(at="")
     moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))
-    backfill_rows.save(tx, replace(moved, started=record.started + 1, total=max(record.total, record.started + 1)))
+    started = record.started + 1
+    backfill_rows.save(tx, replace(moved, started=started, total=max(record.total, started)))
     make_runs(tx, replace(origin, timezone=time.timezone, known_by=record.known_by), [(one.run_id, draft)])
     initiators.note_schedule(tx, one.run_id, origin.trigger.name)

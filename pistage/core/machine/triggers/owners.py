@@ -31,20 +31,10 @@ def refusal_of(tx: Transaction, project: str, maker: str, trigger: tuple[Depende
     `trigger` is its kind and name. The creators of the API token that set it up must be editors too.
     """
     if trigger is None:
-        maker = owners.first_without_role(tx, (maker,), project, Role.EDITOR)
+        leaver = owners.first_without_role(tx, (maker,), project, Role.EDITOR)
     else:
-        maker = owners.first_to_stop(tx, project, maker, *trigger)
-    if not maker:
-        return ""
-    # `maker` is now the user who lacks the role. The message is stored, so its wording depends on the command version.
-    is_removed = rows.account_of(tx.db, maker) is None
-    is_repository = trigger is not None and trigger[0] is DependentKind.REPOSITORY
-    if is_repository and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:  # views add the remedy
-        return f"its trigger has stopped: {owners.stop_cause(maker, is_removed=is_removed)}"
-    if trigger is not None and command_version(tx.db) >= versions.OFFBOARDING_SINCE:
-        return f"its trigger has stopped: {owners.stop_message(*trigger, maker, is_removed=is_removed)}"
-    why = "was removed" if is_removed else "is no editor of the project any more"
-    return f"its trigger was set up by {maker}, who {why}; an editor takes it over by setting it up again"
+        leaver = owners.first_to_stop(tx, project, maker, *trigger)
+    return _stop_text(tx, leaver, trigger) if leaver else ""
 
 
 def refused(tx: Transaction, draft: Draft, refusal: str) -> Draft:
@@ -65,3 +55,21 @@ def fail_unless_authorized(
     """
     refusal = refusal_of(tx, project, maker, trigger)
     return refused(tx, draft, refusal) if refusal else draft
+
+
+def _stop_text(tx: Transaction, leaver: str, trigger: tuple[DependentKind, str] | None) -> str:
+    """Explain that a trigger has stopped because the user `leaver` lacks the editor role.
+
+    All masters must store the same text, so the wording depends on the cluster's command version.
+    """
+    is_removed = rows.account_of(tx.db, leaver) is None
+    if trigger is not None:
+        kind, name = trigger
+        if kind is DependentKind.REPOSITORY and command_version(tx.db) >= versions.ORGANIZATIONS_SINCE:
+            # This text has only the cause. What to do about it is added when the text is displayed.
+            return f"its trigger has stopped: {owners.stop_cause(leaver, is_removed=is_removed)}"
+        if command_version(tx.db) >= versions.OFFBOARDING_SINCE:
+            return f"its trigger has stopped: {owners.stop_message(kind, name, leaver, is_removed=is_removed)}"
+    # The legacy wording, which is also used if the trigger is not named.
+    why = "was removed" if is_removed else "is no editor of the project any more"
+    return f"its trigger was set up by {leaver}, who {why}; an editor takes it over by setting it up again"

@@ -77,22 +77,23 @@ def parse_markdown(text: str) -> list[MarkdownNode]:
     from markdown_it import MarkdownIt  # noqa: PLC0415 - slow to import, and most runs have no summary
 
     text = _CONTROL.sub("\ufffd", re.sub(r"\r\n?", "\n", text))
-    columns = max((row.count("|") for row in _DELIMITER_ROW.findall(text)), default=0)
     # Without `text_join`, escapes and entities stay tokens of their own, so `\<b>` is not taken for an HTML tag.
     parser = MarkdownIt("commonmark", {"html": False}).enable("strikethrough").disable("text_join")
-    possible_cells = columns * text.count("\n")
-    if possible_cells <= _CELLS_PER_CHAR_MAX * len(text):
+    if _has_few_table_cells(text):
         parser.enable("table")
     builder = _TreeBuilder(parser, _URL_CHARS_PER_CHAR_MAX * len(text))
     builder.add(parser.parse(text))
-    return builder.open[0]["children"]
+    root = builder.open[0]
+    return root["children"]
 
 
 def inert_markdown(text: str) -> str:
     """Rewrite Markdown so that it looks the same at a Git provider, but has no effect there.
 
     The result has no HTML, image, mention, issue reference or slash command. It closes every block that it opens, so
-    text may follow after a blank line. Escapes make it longer than `text`, and cutting it voids these promises.
+    text may follow after a blank line. Escapes make the result longer than `text`. Do not truncate it, because these
+    guarantees would no longer hold.
+
     Parsing 64 KiB of hostile text can take seconds, so a server calls this on a thread.
     """
     return _blocks(parse_markdown(text))
@@ -216,6 +217,13 @@ class _TreeBuilder:
         return MarkdownElement(tag="a", children=[text.strip() or url], href=url)
 
 
+def _has_few_table_cells(text: str) -> bool:
+    """Return whether tables are safe to parse, even if every line were a row of the widest table in `text`."""
+    columns = max((row.count("|") for row in _DELIMITER_ROW.findall(text)), default=0)
+    possible_cells = columns * text.count("\n")
+    return possible_cells <= _CELLS_PER_CHAR_MAX * len(text)
+
+
 def _strip_breaks(nodes: list[MarkdownNode]) -> None:
     """Remove the empty lines that dropped HTML tags leave in a paragraph."""
     kept: list[MarkdownNode] = []
@@ -223,7 +231,9 @@ def _strip_breaks(nodes: list[MarkdownNode]) -> None:
         follows_content = bool(kept) and not _is_break(kept[-1])
         if not _is_break(node) or follows_content:
             kept.append(node)
-    nodes[:] = kept[:-1] if kept and _is_break(kept[-1]) else kept
+    if kept and _is_break(kept[-1]):
+        kept.pop()
+    nodes[:] = kept
 
 
 def _is_break(node: MarkdownNode) -> bool:
@@ -246,7 +256,7 @@ def _block(element: MarkdownElement) -> str:  # noqa: PLR0911 - one branch per e
         case "blockquote":
             return "> " + _blocks(children).replace("\n", "\n> ")
         case "ul" | "ol":
-            # Markdown allows nine digits in an item's number, and the later items count up from the first.
+            # Markdown allows nine digits in an item's number. Starting at 10**8 at most leaves room for later items.
             first = min(element.get("start", 1), 10**8)
             items = enumerate(elements_in(children), first)
             return "\n".join(_item(item, f"{at}. " if element["tag"] == "ol" else "- ") for at, item in items)
@@ -289,7 +299,8 @@ def _one_line(element: MarkdownElement) -> str:
 def _inline(nodes: Sequence[MarkdownNode]) -> str:
     pieces = [""]  # so that the first piece has a predecessor
     for piece in filter(None, map(_span, _with_joined_text(nodes))):
-        if piece[0] in "`*~" and pieces[-1].endswith(piece[0]):  # touching markers would form a different one
+        # Keep equal markers apart. For example, `*a*` directly followed by `*b*` would contain the marker `**`.
+        if piece[0] in "`*~" and pieces[-1].endswith(piece[0]):
             pieces.append(" ")
         pieces.append(piece)
     return "".join(pieces)

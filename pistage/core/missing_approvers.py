@@ -17,11 +17,13 @@ from pistage.core.access import Role, UserKind, is_user_name
 from pistage.core.approvals import GROUP, ApprovalTerms, Approver, describe_demander, refusal_of
 from pistage.value import Frozen, replace
 
+_ANYBODY = "NAME"  # the placeholder in a suggested command if any user would do
+
 
 class NewApprover(Frozen):
     """A person who could approve after getting `role` and, if there are `groups`, joining one of them."""
 
-    name: str  # "NAME" if anybody would do
+    name: str  # `_ANYBODY` if any user would do
     role: Role
     groups: tuple[str, ...]
     is_new: bool  # the project does not know the user
@@ -33,7 +35,9 @@ class ApproverPool(Frozen):
     project: str
     users: Sequence[Approver]
     has_people: bool  # the cluster has a human user
-    has_released_wording: bool = False  # suggest `self` although it cannot help, as older masters store it
+    # Produce the same message as older masters, because the message is stored. They suggest `self: true` even if there
+    # are `demands`, although that cannot help then.
+    has_released_wording: bool = False
 
     def allowed(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> Iterator[Approver]:
         """Yield the users who may approve a task."""
@@ -43,6 +47,7 @@ class ApproverPool(Frozen):
         """Explain that too few users can approve a task, and what to do. Return "" if there are enough."""
         needed = 2 if takes_two else 1
         found = list(islice(self.allowed(terms, demands), needed))
+        # In a cluster without human users, the holder of the cluster token may approve, unless there are `demands`.
         cluster_token_approves = not self.has_people and not demands
         if len(found) >= needed or cluster_token_approves:
             return ""
@@ -55,11 +60,12 @@ class ApproverPool(Frozen):
         found = list(self.allowed(terms, demands))
         entries = _entries_of(terms, demands)
         known = {name: user for user in self.users for name in (user.name, *user.former_names)}
-        names = (*filter(is_user_name, entries), "NAME")
+        names = (*filter(is_user_name, entries), _ANYBODY)
         people = [known.get(name) or Approver(name=name, kind=UserKind.LOCAL) for name in names]
         groups = tuple(one.removeprefix(GROUP) for one in entries if one.startswith(GROUP))
         # Try the smallest changes first: no new group, a user whom the rules name, and the lowest role.
-        for joined, who, role in product(((), groups), people, (Role.RUNNER, Role.EDITOR, Role.ADMIN)):
+        no_groups: tuple[str, ...] = ()
+        for joined, who, role in product((no_groups, groups), people, (Role.RUNNER, Role.EDITOR, Role.ADMIN)):
             changed = replace(who, role=role, groups=(*who.groups, *joined))
             if who not in found and any(_allowed([changed], terms, demands)):
                 return NewApprover(name=who.name, role=role, groups=joined, is_new=who.name not in known)
@@ -67,9 +73,10 @@ class ApproverPool(Frozen):
 
     def keys_to_change(self, terms: ApprovalTerms, demands: Mapping[str, Sequence[str]]) -> list[str]:
         """Return the keys of the task's `approve` whose change could allow more approvers."""
-        keys = [] if all(one.startswith("role:") for one in terms.by) else ["by"]
-        has_effect = self.has_released_wording or not demands
-        if has_effect and not terms.allows_self and any(self.allowed(replace(terms, allows_self=True), demands)):
+        names_users_or_groups = not all(one.startswith("role:") for one in terms.by)
+        keys = ["by"] if names_users_or_groups else []
+        may_suggest_self = not terms.allows_self and (self.has_released_wording or not demands)
+        if may_suggest_self and any(self.allowed(replace(terms, allows_self=True), demands)):
             keys.append("self")
         return keys
 

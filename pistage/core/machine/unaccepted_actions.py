@@ -16,7 +16,8 @@ from pistage.core.plans.calls import calls_around
 
 #: For a file of another repository, this prefix and the commit take the place of the SHA-256.
 AT_COMMIT: Final = "commit "
-# The FROM and WHERE clauses for a run's unaccepted pins. A pin is the plan's record of an action that it uses.
+# The FROM and WHERE clauses for a run's unaccepted pins. A pin is the plan's record of an action that it uses. Two
+# kinds need no acceptance: a predefined action, and a file that is called at an exact commit (`is_fixed`).
 # If several versions of an action have the same text, the latest one determines whether it is accepted. Reverting to an
 # earlier text therefore needs an admin.
 _PINS: Final = """
@@ -27,9 +28,14 @@ AND NOT COALESCE((
   AND action.sha256 = json_extract(pin.value, '$.sha256') ORDER BY action.version DESC LIMIT 1), 0)
 """
 #: SQL expression for queries on `run`: the JSON input for `influencing_actions`, or NULL if all of the run's actions
-#: are accepted. A run whose calls make items has too many tasks to list, so every action influences all of them.
-#: The JSON is a pair of objects, as in `[{"Deploy": "9f86…"}, {"build": {…}}]`. The first has the SHA-256 or the commit
-#: of each unaccepted action. The second has the spec of each task, and is empty if the run's plan contains its tasks.
+#: are accepted. The JSON is a pair of objects, as in `[{"Deploy": "9f86…"}, {"build": {…}}]`:
+#:
+#: - The first maps the name of each unaccepted action to its SHA-256, or to `AT_COMMIT` and its commit.
+#: - The second maps the name of each task to its spec.
+#:
+#: A run that repeats a called pipeline for many items has too many tasks to list. Such a run is recognized by a stored
+#: plan whose `tasks` are not empty. `IIF(…, NULL, run.id)` then matches no task, so the second object is empty, and
+#: every action counts as influencing every task.
 UNACCEPTED: Final = f"""
 IIF(EXISTS (SELECT 1 {_PINS}), json_array(
   json((SELECT json_group_object(json_extract(pin.value, '$.name'), COALESCE(
@@ -56,18 +62,26 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
     sources = {task} if is_isolated else _with_sources(tasks, task)
     if not sources <= tasks.keys():  # the run does not list these tasks, so any action may influence them
         return dict(sorted(pins.items()))
-    if not is_isolated and any(_has_storage(tasks[name]) for name in sources):
+    if not is_isolated and any(_has_storage(tasks[name]) for name in sources):  # any action may have declared it
         return dict(sorted(pins.items()))
-    actions = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
+    actions_by_task = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
     # The actions whose steps the sources run, and the called pipelines that the sources are part of.
-    influencing = set().union(*(actions[name] for name in sources))
+    influencing = set().union(*(actions_by_task[name] for name in sources))
     influencing |= {tasks[call]["call"]["pipeline"] for name in sources for call in calls_around(name, callers)}
     if influencing:
-        # An action that contains only `dep` has no steps, so it appears in no task. Assume that it wraps these actions.
-        registered = {name for name in pins if not pins[name].startswith(AT_COMMIT)}
-        with_steps = set().union(*actions.values())
-        influencing |= registered - with_steps
+        influencing |= _possible_wrappers(pins, actions_by_task)
     return {name: pins[name] for name in sorted(influencing & pins.keys())}
+
+
+def _possible_wrappers(pins: Mapping[str, str], actions_by_task: Mapping[str, set[str]]) -> set[str]:
+    """Return the unaccepted registered actions that appear in no task.
+
+    An action that only calls other actions with `dep` has no steps of its own. It is unknown which actions it calls, so
+    it may be the caller of any action that influences a task.
+    """
+    registered = {name for name in pins if not pins[name].startswith(AT_COMMIT)}
+    with_steps = set[str]().union(*actions_by_task.values())
+    return registered - with_steps
 
 
 def _with_sources(tasks: Mapping[str, Any], name: str) -> set[str]:

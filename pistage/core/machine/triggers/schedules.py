@@ -95,7 +95,8 @@ _DECIDE = "UPDATE schedule SET decided_until = ? WHERE id = ?"
 _RECORD_FIRE = """
 INSERT INTO fire (schedule_id, nominal, until, count, outcome, run_id, at, reason) VALUES (?, ?, ?, ?, ?, ?, ?, ?)
 """
-#: Deletes the recorded occurrences of a schedule, except the newest `:kept + 1`.
+#: Deletes the recorded occurrences of a schedule, except the newest `:kept + 1`. The subquery skips `:kept` rows, and
+#: so finds the oldest occurrence that stays.
 _FORGET = """
 DELETE FROM fire WHERE schedule_id = :id AND nominal < (
   SELECT nominal FROM fire WHERE schedule_id = :id ORDER BY nominal DESC LIMIT 1 OFFSET :kept)
@@ -287,8 +288,8 @@ def drop(tx: Transaction, schedule_id: str) -> None:
     notices.forget_schedule(tx, schedule_id)
     if backfill_rows.has_intervals(tx.db):
         backfill_rows.stop(tx, schedule_id, "its schedule was renamed or removed")
-        removed_schedules.keep(tx, schedule_id)
-    else:
+        removed_schedules.keep(tx, schedule_id)  # a later schedule may take over its history
+    else:  # some master is too old to keep the history of a removed schedule
         removed_schedules.delete_history(tx, schedule_id)
     tx.db.execute(_DELETE, (schedule_id,))
     tx.schedules.append(schedule_id)
@@ -338,7 +339,7 @@ def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
         known = _known(tx, one.schedule_id)
         if known is None or known.fence != one.fence or not (known.is_enabled or one.backfill):
             verdicts.append("the schedule has changed")
-        elif one.backfill:
+        elif one.backfill:  # `one.plan` is an index into the command's plans
             draft, source = (None, "") if one.plan is None else (drafts[one.plan], sources[one.plan])
             verdicts.append(backfills.fire(tx, one, draft, source))
         elif one.after != known.decided_until or one.nominal <= one.after:
@@ -371,61 +372,94 @@ class _Known(Frozen, kw_only=False):
     source: str
 
 
+class _FireResult(NamedTuple):
+    """What became of an occurrence, as it is recorded in the table `fire`."""
+
+    outcome: str
+    run_id: str | None
+    reason: str
+
+
 def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft], sources: Sequence[str]) -> None:
     """Apply the leader's decision about an occurrence, and record the outcome.
 
     A decision with a plan creates a run, unless the overlap policy refuses it. A missed occurrence sends notifications.
     The schedule is paused if its owner has lost access, or if it was to run only once and has run.
     """
-    # `outcome`, `run_id` and `reason` start with the values for a decision without a plan.
-    outcome = _SKIPPED if one.is_covered else str(one.outcome)
-    run_id = None
-    reason = one.reason[: limits.REASON_CHARS_MAX]
     schedule: Schedule = codec.from_json(Schedule, known.spec)
     until = one.nominal if one.until is None else one.until
     dependent = _dependent_of(tx, known)
     stop_reason = "" if one.plan is None else owners.refusal_of(tx, known.project, known.owner, dependent)
     made_before = tx.db.execute(_MADE_BEFORE, (known.id, one.nominal)).fetchone()
-    is_missed_range = one.plan is None and until != one.nominal  # an earlier run covers only its first occurrence
+    # One decision may cover a range of missed occurrences. An existing run accounts only for the first of them.
+    is_missed_range = one.plan is None and until != one.nominal
     if made_before is not None and not is_missed_range:
-        outcome = _RAN
-        (run_id,) = made_before
-        reason = "it ran before its time, when a clock was ahead"
+        (earlier_run_id,) = made_before
+        result = _FireResult(_RAN, earlier_run_id, "it ran before its time, when a clock was ahead")
     elif one.plan is not None:
         draft = owners.refused(tx, drafts[one.plan], stop_reason) if stop_reason else drafts[one.plan]
-        is_refused = bool(draft.plan.refusal)  # a rejected run finishes immediately, so it cannot overlap
-        draft = draft if is_refused else _in_own_group(draft, known, schedule)
-        trigger = Trigger(kind=Starter.SCHEDULE, name=known.name, nominal=one.nominal)
-        origin = Origin(
-            project=known.project,
-            owner=known.owner,
-            known_by=known_by_of(tx, known.project, *dependent),
-            source=sources[one.plan] or known.source,
-            trigger=trigger,
-            schedule_id=known.id,
-            timezone=schedule.timezone,
-        )
-        try:
-            _refuse_if_too_many_wait(tx, known, draft)
-            make_runs(tx, origin, [(one.run_id, draft.for_time(one.scheduled))])
-        except PistageError as refusal:
-            outcome = _SKIPPED
-            reason = f"overlap: {refusal.message}"
-        else:
-            initiators.note_schedule(tx, one.run_id, known.name)
-            outcome = _FAILED if is_refused else _RAN
-            run_id = one.run_id
-            reason = draft.plan.refusal
+        result = _create_run(tx, known, schedule, one, draft=draft, source=sources[one.plan], dependent=dependent)
+    else:
+        result = _result_without_plan(one)
+    outcome, run_id, reason = result
     tx.db.execute(_DECIDE, (until, known.id))
     tx.db.execute(_RECORD_FIRE, (known.id, one.nominal, until, one.count, outcome, run_id, tx.at, reason))
     tx.db.execute(_FORGET, {"id": known.id, "kept": limits.FIRES_KEPT - 1})
-    # The leader sets `pipeline` for missed occurrences. They are reported even if a run that fails at once marks them.
-    has_failed_at_creation = bool(one.pipeline) and outcome == _FAILED
-    if (run_id is None and not one.is_covered) or has_failed_at_creation:
+    if _is_missed(one, result):
         plan = None if one.plan is None else drafts[one.plan].plan
         notices.times_missed(tx, known.id, _missed_times(known.name, schedule, one, plan, reason))
     if stop_reason or (schedule.is_once and outcome == _RAN):
         _pause(tx, known.id, stop_reason or _ONCE)
+
+
+def _create_run(
+    tx: Transaction,
+    known: _Known,
+    schedule: Schedule,
+    one: c.Fire,
+    *,
+    draft: Draft,
+    source: str,
+    dependent: tuple[DependentKind, str],
+) -> _FireResult:
+    """Create the run for an occurrence, unless the schedule's overlap policy refuses it."""
+    is_refused = bool(draft.plan.refusal)  # a rejected run finishes immediately, so it cannot overlap
+    draft = draft if is_refused else _in_own_group(draft, known, schedule)
+    trigger = Trigger(kind=Starter.SCHEDULE, name=known.name, nominal=one.nominal)
+    origin = Origin(
+        project=known.project,
+        owner=known.owner,
+        known_by=known_by_of(tx, known.project, *dependent),
+        source=source or known.source,
+        trigger=trigger,
+        schedule_id=known.id,
+        timezone=schedule.timezone,
+    )
+    try:
+        _refuse_if_too_many_wait(tx, known, draft)
+        make_runs(tx, origin, [(one.run_id, draft.for_time(one.scheduled))])
+    except PistageError as refusal:
+        return _FireResult(_SKIPPED, run_id=None, reason=f"overlap: {refusal.message}")
+    initiators.note_schedule(tx, one.run_id, known.name)
+    return _FireResult(_FAILED if is_refused else _RAN, run_id=one.run_id, reason=draft.plan.refusal)
+
+
+def _result_without_plan(one: c.Fire) -> _FireResult:
+    """Return the result of an occurrence for which the leader has decided not to create a run.
+
+    `is_covered` means that another run already covers the occurrence's date, so that nothing was missed.
+    """
+    outcome = _SKIPPED if one.is_covered else str(one.outcome)
+    return _FireResult(outcome, run_id=None, reason=one.reason[: limits.REASON_CHARS_MAX])
+
+
+def _is_missed(one: c.Fire, result: _FireResult) -> bool:
+    """Return whether to send notifications that an occurrence was missed."""
+    if result.run_id is None and not one.is_covered:
+        return True
+    # The leader sets `pipeline` only for a missed occurrence. It may also create a run that fails at once, to make the
+    # miss visible. The occurrence then has a run, but is still reported.
+    return bool(one.pipeline) and result.outcome == _FAILED
 
 
 def _dependent_of(tx: Transaction, known: _Known) -> tuple[DependentKind, str]:

@@ -26,7 +26,8 @@ from pistage.core.trigger_settings import Webhook
 from pistage.errors import Code, PistageError
 
 _FORGOTTEN_AT_ONCE = 16  # expired delivery keys to delete per delivery; more than a delivery adds
-#: Deliveries are remembered for twice the timestamp tolerance, plus this margin for the time that a proposal takes.
+#: A delivery's timestamp may be early or late by the webhook's `window_ms`, so its keys are remembered for twice that
+#: time. This margin is added for the time that it takes to commit the delivery.
 _SLACK_MS: Final = 60_000
 
 _INSERT = """
@@ -38,6 +39,9 @@ UPDATE webhook
 SET owner = ?, fence = ?, at = ?, spec = ?, action = ?, secret = COALESCE(?, secret), source = ? WHERE id = ?
 """
 _KNOWN = "SELECT project, name, owner, fence, spec, source, known_by FROM webhook WHERE id = ?"
+_FENCE_COLUMN: Final = 3  # in a row of `_KNOWN`
+# Selects the run of an earlier delivery. The parameters are the webhook's id, the new delivery's keys as a JSON list,
+# and the current time. A key is remembered up to the time `until`.
 _EARLIER = """
 SELECT run_id, number FROM webhook_delivery
 WHERE webhook_id = ? AND key IN (SELECT value FROM json_each(?)) AND until >= ?
@@ -71,38 +75,45 @@ def carry_out(tx: Transaction, command: c.WebhookCommand) -> dict[str, object]:
 def put(tx: Transaction, command: c.PutWebhook) -> dict[str, object]:
     """Create or update a webhook. Its record of past deliveries is retained."""
     spec = codec.to_json(Webhook, command.webhook)
-    known = _id_of(tx, command.project, command.name)
-    secret = _put_secret(tx, command, is_new=known is None)
-    if known is not None:
-        _note_who_knows(tx, command, known, is_renewed=secret is not None)
-        settings = (command.owner, tx.index, tx.at, spec, command.action, secret, command.source)
+    fence = tx.index
+    existing_id = _id_of(tx, command.project, command.name)
+    secret = _put_secret(tx, command, is_new=existing_id is None)
+    if existing_id is not None:
+        _note_who_knows(tx, command, existing_id, is_renewed=secret is not None)
+        settings = (command.owner, fence, tx.at, spec, command.action, secret, command.source)
         with secrets.securely_deleting(tx):
-            tx.db.execute(_CHANGE, (*settings, known))
+            tx.db.execute(_CHANGE, (*settings, existing_id))
         return {"is_new": False}
     _LIMIT.refuse_unless_room(tx, command.project, most=limits.WEBHOOKS_MAX)
-    head = (command.id, command.project, command.name, command.owner, tx.index, tx.at, tx.at)
+    created_at = tx.at
+    head = (command.id, command.project, command.name, command.owner, fence, created_at, tx.at)
     tx.db.execute(_INSERT, (*head, spec, command.action, secret, command.source))
-    if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
+    if _tracks_token_creators(tx):
         _note_who_knows(tx, command, command.id, is_renewed=True)
     return {"is_new": True}
 
 
 def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, is_renewed: bool) -> None:
-    """Record which users know a webhook's secret.
+    """Record in the column `known_by` which users know a webhook's secret, besides its owner.
 
-    Earlier owners still know the secret until it is replaced. Until then, the webhook also stops if one of them loses
-    their role.
+    These are the creators of the API token that set up the webhook (`command.known_by`), and the earlier owners. They
+    know the secret until it is replaced (`is_renewed`). Until then, the webhook stops if one of them loses their role.
     """
-    if command_version(tx.db) < versions.OFFBOARDING_SINCE:
+    if command_version(tx.db) < versions.OFFBOARDING_SINCE:  # some master is too old to record this
         return
     owner, known_by = tx.db.execute("SELECT owner, known_by FROM webhook WHERE id = ?", (webhook_id,)).fetchone()
-    creators = command.known_by if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE else ()
+    creators = command.known_by if _tracks_token_creators(tx) else ()
     if is_renewed:
         known_by = rows.known_by_column(command.known_by)
     elif owner != command.owner or creators:
         holders = {*rows.credential_holders(owner, known_by), *creators}
         known_by = codec.canonical_json(sorted(holders - {command.owner}))
     tx.db.execute("UPDATE webhook SET known_by = ? WHERE id = ?", (known_by, webhook_id))
+
+
+def _tracks_token_creators(tx: Transaction) -> bool:
+    """Return whether all masters are recent enough to count the creators of an API token as co-owners."""
+    return command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE
 
 
 def _put_secret(tx: Transaction, command: c.PutWebhook, *, is_new: bool) -> str | None:
@@ -136,7 +147,7 @@ def delete(tx: Transaction, command: c.DeleteWebhook) -> dict[str, object]:
 def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     """Create the run for a webhook delivery. A repeated delivery returns the run of the first one."""
     row = tx.db.execute(_KNOWN, (command.webhook_id,)).fetchone()
-    fence = None if row is None else row[3]
+    fence = None if row is None else row[_FENCE_COLUMN]
     if row is None or fence != command.fence:
         raise PistageError(Code.UNAVAILABLE, "the webhook was changed just now", hint="send it again")
     project, name, owner, _, spec, source, known_by = row
@@ -151,7 +162,7 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
     origin = Origin(
         project=project,
         owner=owner,
-        known_by=tuple(holders[1:]) if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE else (),
+        known_by=tuple(holders[1:]) if _tracks_token_creators(tx) else (),
         source=command.source or source,
         trigger=trigger,
         is_untrusted=command.is_untrusted,

@@ -13,6 +13,7 @@ from pistage.core.wording import displayed, reason_in
 
 #: The sentence for each code, built from the reason's fields `r`. The sentences are not stored, so their wording may
 #: change. Keep the prefixes "task ", "needs ", "reused from " and "waits", which released clients match.
+#: `r.more` is the number of entries that were left out of a long list. `r.cause` is the sentence of a nested reason.
 SENTENCES: Final[Wordings] = {
     ReasonCode.TASK_ENDED: lambda r: f"task {r.task!r}: {r.cause}",
     ReasonCode.ALLOWED_FAILURES: lambda r: f"allowed failures ({r.count}): {', '.join(r.tasks)}",
@@ -105,12 +106,13 @@ def sentence_of(stored: str) -> str:
     """Return the sentence for a stored reason of any release."""
     try:
         return Reason.load(stored).worded(SENTENCES, displayed)
-    except (AttributeError, KeyError, TypeError, ValueError):  # an older master stored a user's text that resembles one
+    except (AttributeError, KeyError, TypeError, ValueError):
+        # An older master has stored a user's text that looks like a coded reason, but lacks the expected fields.
         return stored
 
 
 def pause_sentence(environment: str, kinds: Sequence[str]) -> str:
-    """Say which pauses a deployment waits in, without the remedy."""
+    """Say that a deployment waits for a paused environment. The sentence does not say how to resume it."""
     return f"waits for the environment {environment!r}, which is {paused_text(kinds)}"
 
 
@@ -124,7 +126,9 @@ def cause_of(stored: str) -> dict[str, Any] | None:
     if not stored:
         return None
     reason = Reason.load(stored)
-    return _with_problem((reason_in(stored) if reason.code is ReasonCode.TEXT else reason).as_json(displayed))
+    if reason.code is ReasonCode.TEXT:  # older masters stored sentences, from some of which the code can be recovered
+        reason = reason_in(stored)
+    return _with_problem(reason.as_json(displayed))
 
 
 def _with_problem(cause: dict[str, Any]) -> dict[str, Any]:

@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from pistage.errors import PistageError
 
-#: Starts a stored reason that is JSON, as in RFC 7464. Before command version 7, the same columns got sentences.
+#: The first character of a reason that is stored as JSON (the record separator of RFC 7464). It tells JSON apart from
+#: the plain sentences that masters stored in the same columns before command version 7.
 JSON_MARK: Final = "\x1e"
 PROBLEM_CHARS_MAX: Final = 4_000
 
@@ -87,37 +88,48 @@ class ReasonCode(StrEnum):
 
 @dataclass(frozen=True, slots=True)  # client commands do not import msgspec
 class Reason:
-    """A code with its fields. A `message` is the text of a user, an agent or the leader, and decides nothing."""
+    """A code with its fields, such as the code `reused` with the fields {"run": "CI#12"}.
+
+    The field `message` holds free text from a user, an agent or the leader. It is only shown, and never interpreted.
+    """
 
     code: ReasonCode
     fields: Mapping[str, Any]
 
     @classmethod
     def load(cls, stored: str) -> Reason:
-        """Read a stored reason. A sentence gets the code `text`; older masters stored any text of a user as is."""
+        """Reverse `dump`. Any other string becomes the `message` of a reason with the code `text`.
+
+        Older masters stored users' text unchanged, so even a string that starts with `JSON_MARK` may be plain text.
+        """
         if stored.startswith(JSON_MARK):
             with suppress(AttributeError, KeyError, RecursionError, TypeError, ValueError):
-                found: Reason = json.loads(stored[1:], object_hook=_decoded)
+                found: Reason = json.loads(stored.removeprefix(JSON_MARK), object_hook=_decoded)
                 if found.dump() == stored:  # otherwise it is a user's text that only resembles a stored reason
                     return found
         return ReasonCode.TEXT.of(message=stored)
 
     def dump(self) -> str:
-        """Return the stored form."""
+        """Return the stored form: `JSON_MARK` and JSON, or only the message for plain text without that mark."""
         if self.code is ReasonCode.TEXT and not self.fields["message"].startswith(JSON_MARK):
             return str(self.fields["message"])
         return JSON_MARK + json.dumps(self.as_json(), sort_keys=True, separators=(",", ":"), ensure_ascii=False)
 
     def as_json(self, reword: Callable[[str], str] = str) -> dict[str, Any]:
-        """Return the fields and `code` as one JSON object."""
+        """Return the fields and `code` as one JSON object. `reword` is applied to each `message`."""
         message = {"message": reword(self.fields["message"])} if "message" in self.fields else {}
         return {"code": self.code.value, **self._with_causes(lambda one: one.as_json(reword)), **message}
 
     def worded(self, wordings: Wordings, reword: Callable[[str], str] = str) -> str:
-        """Return the reworded `message`, or without one, the sentence that `wordings` has for the code."""
+        """Return the reason as a sentence.
+
+        That is `reword(message)` if the reason has a `message`. Otherwise `wordings` builds it from the fields.
+        """
         if "message" in self.fields:
             return reword(self.fields["message"])
-        return wordings[self.code](SimpleNamespace(**self._with_causes(lambda one: one.worded(wordings, reword))))
+        make_sentence = wordings[self.code]
+        worded_fields = self._with_causes(lambda cause: cause.worded(wordings, reword))
+        return make_sentence(SimpleNamespace(**worded_fields))
 
     def _with_causes(self, convert: Callable[[Reason], object]) -> dict[str, Any]:
         """Return the fields, with `convert` applied to each nested reason, also inside lists."""
@@ -135,7 +147,10 @@ Wordings = Mapping[ReasonCode, Callable[[SimpleNamespace], str]]
 
 
 def problem_text(refusal: PistageError) -> str:
-    """Return the field `problem` of a reason: a refusal's message, hint and remedy as JSON; "" without a remedy."""
+    """Return an error's message, hint and remedy as JSON, for the field `problem` of a reason.
+
+    Return "" if the error has no remedy, or if the JSON would be too long.
+    """
     problem = {"detail": refusal.message, "hint": refusal.hint, "remedy": refusal.details.get("remedy")}
     text = json.dumps(problem, sort_keys=True)
     return text if problem["remedy"] and len(text) <= PROBLEM_CHARS_MAX else ""
@@ -152,6 +167,7 @@ def problem_in(text: str) -> dict[str, Any] | None:
 
 
 def _decoded(fields: dict[str, Any]) -> Reason:
+    """Turn one JSON object of a stored reason into a `Reason`. `json.loads` calls this for nested objects too."""
     for value in fields.values():
         if isinstance(value, list) and any(isinstance(item, list) for item in value):
             raise ValueError("nested lists could exhaust the stack")

@@ -2,6 +2,9 @@
 
 A runtime expression is a template that can only be evaluated during the run, because it reads an output or a matrix
 value.
+
+`Since(6)` marks a field that only masters of command version 6 or later understand. `Since(6, predicate)` marks only
+the values for which the predicate is true.
 """
 
 from __future__ import annotations
@@ -38,8 +41,10 @@ class LateText(Frozen):
       Names that start with `$` are instead options for processing the result (see
       `core.definition.readers.runtime_expressions`).
     - `late` holds the parameters that are runtime expressions themselves.
-    - `call` names the call in whose pipeline the template is written, and thus which tasks `.needs` means.
-    - With `reads_item`, `.matrix` means the item of an enclosing call, and not a job of the task itself.
+    - `call` is set if the template is written in a pipeline that another one runs with the key `call`. It names the
+      calling task, and `.needs` in the template then refers to the tasks of the called pipeline.
+    - `reads_item` is for a call with a matrix, which runs the called pipeline once for each combination ("item").
+      If it is true, `.matrix` in the template has the values of that item, instead of those of the task's own matrix.
     """
 
     template: Annotated[str, Since(6, _reads_state)]
@@ -75,14 +80,16 @@ class LateKind(StrEnum):
     """The kind of task setting, such as a variable or an image, whose value is computed during the run.
 
     The comments below explain how the fields `at` and `name` of a `LateValue` identify the exact setting for each kind.
+    `at` identifies a part of the task, such as a step. It is "" if the setting belongs to the task itself.
     """
 
     ENV = "env"  # the variable `name` of the step or service `at`
     PARAMETER = "parameter"  # the parameter `name` of the step `at`, or of the task
     IMAGE = "image"  # the image of the container or service `at`
-    # The value that the agent label `name` must have, or whole agent constraints; `at` is used as for WHEN.
+    # The value that the agent label `name` must have, or a whole set of agent constraints. An id such as "a1" in `at`
+    # ties the constraints to their WHEN conditions.
     AGENT = "agent"
-    WHEN = "when"  # a condition of the step `at`, of the constraints `at` ("a1", …), or of the task
+    WHEN = "when"  # a condition of the step `at`, of the agent constraints `at` (such as "a1"), or of the task
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
     CACHE = "cache"  # the cache key of the step `at`
     PATTERN = "pattern"  # the file glob `name`, in the cache of the step `at` or in the task's artifacts and reports
@@ -123,7 +130,8 @@ class Matrix(Frozen):
     fail_fast: bool = False
     only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the matrix jobs to create
     split_jobs: Annotated[int, Since(6)] = 0  # with `split`, each combination becomes this many jobs
-    computed: Annotated[tuple[str, ...], Since(8)] = ()  # lists that a template or `exclude` may cut to one value
+    # The names of the lists that may end up with a single value, because of a template or of `exclude`.
+    computed: Annotated[tuple[str, ...], Since(8)] = ()
 
 
 def has_newer_type(declared: str) -> bool:

@@ -11,6 +11,7 @@ from pistage.value import Frozen
 #: The fields of `.schedule` that steps also get as variables.
 SCHEDULE_NAMES: Final = ("at", "date", "previous")
 SCHEDULE_PREFIX: Final = "PISTAGE_SCHEDULE_"
+_NO_START: Final = -1  # the start of an interval without a `previous` time
 
 
 class ScheduledTime(Frozen):
@@ -18,12 +19,15 @@ class ScheduledTime(Frozen):
 
     The run covers the interval from `previous` to `at`. Both are RFC 3339 timestamps in `timezone`, and `previous` may
     be "". Only the leader formats the timestamps, because masters and agents may have different time zone data.
+
+    `schedule_id` and `nominal` (milliseconds UTC) identify one occurrence of a schedule. If they are set, the run's
+    result becomes the result of that occurrence.
     """
 
     at: str
     previous: str = ""
     timezone: str = "UTC"
-    schedule_id: str = ""  # the run determines the result of this schedule's occurrence at `nominal` (milliseconds UTC)
+    schedule_id: str = ""
     nominal: int | None = None
     is_backfill: bool = False
     cron: Annotated[str, Since(6)] = ""  # the expression that the interval was computed with
@@ -35,10 +39,10 @@ class ScheduledTime(Frozen):
 
     @property
     def since(self) -> int:
-        """Return the start of the interval that the scheduled run covers, in milliseconds UTC, or -1 if it has no
-        start.
-        """
-        return round(datetime.fromisoformat(self.previous).timestamp() * 1000) if self.previous else -1
+        """Return the start of the interval that the run covers, in milliseconds UTC, or `_NO_START` (-1)."""
+        if not self.previous:
+            return _NO_START
+        return round(datetime.fromisoformat(self.previous).timestamp() * 1000)
 
     @property
     def values(self) -> dict[str, str]:

@@ -22,12 +22,13 @@ SECRET_OF_REPOSITORY: Final = "repository:"
 SECRET_OF_REGISTRY: Final = "registry:"
 SECRET_OF_ISSUER: Final = "issuer:"  # a key that signs identity tokens
 SECRET_GIVEN: Final = "given:"  # a value that was supplied with a run or written in a pipeline file
-#: The prefix for a registry password that was supplied in this way. It is separate so that a pipeline file cannot
-#: substitute another supplied value for the password.
+#: The prefix of a registry password that was supplied with a run or written in a pipeline file. Passwords have their
+#: own prefix, so that a pipeline file cannot use any other supplied secret as a password.
 KEPT_PASSWORD: Final = SECRET_GIVEN + "password:"
 #: Matches the name under which a secret input or a registry password is stored.
 GIVEN_NAME: Final = re.compile(rf"(?:{KEPT_PASSWORD}|{SECRET_GIVEN})[0-9a-f]{{32}}")
-#: The prefix, before a registry's host, of a secret with the value USER:PASSWORD. Only `build` steps get it, to push.
+#: The prefix of a login for pushing images, as in "push:ghcr.io". Its value is USER:PASSWORD. Only `build` steps get
+#: such a secret.
 PUSH_LOGIN: Final = "push:"
 #: The prefix under which an identity token (OIDC) for an audience appears among a step's secrets. The token is created
 #: on request.
@@ -98,7 +99,10 @@ class SealedSecret(Frozen):
 
 
 def stored_name_of(name: str) -> str:
-    """Return the name of the stored secret that can serve a step's request for the secret `name`."""
+    """Return the name of the stored secret that can serve a step's request for the secret `name`.
+
+    A request for a Git provider's token, such as "provider_token:contents=write", gives `STORED_PROVIDER_TOKEN`.
+    """
     return STORED_PROVIDER_TOKEN if name.startswith(PROVIDER_TOKEN) else name
 
 
@@ -108,7 +112,10 @@ def name_of_value(key: str) -> str:
 
 
 def permissions_in(name: str) -> dict[str, str]:
-    """Return the access level for each permission in the name of a requested provider token."""
+    """Return the access level for each permission in the name of a requested provider token.
+
+    For example, "provider_token:contents=write,issues=read" gives {"contents": "write", "issues": "read"}.
+    """
     return dict(one.split("=") for one in name.removeprefix(PROVIDER_TOKEN).split(","))
 
 
@@ -129,7 +136,8 @@ def secret_uses_of(task: Mapping[str, Any], late_values: str | None) -> list[Ste
     late = zip(task.get("late") or (), json.loads(late_values or "[]"), strict=False)
     skipped = set()
     for expression, value in late:
-        if expression["kind"] == "when" and value:  # the value of a condition is the reason to skip
+        # A condition's value is empty if the step runs, and is otherwise the reason for skipping the step `at`.
+        if expression["kind"] == "when" and value:
             skipped.add(expression["at"])
     services = task.get("services") or ()
     return [use for node in (task["body"], *services) for use in secret_uses_in(node, skipped)]

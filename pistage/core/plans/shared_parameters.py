@@ -41,15 +41,23 @@ class SharedParameters(Mutable, kw_only=False):
         `around` holds the parameters that the step inherits. The step is returned unchanged unless `around` is the set
         of parameters that the task stores.
         """
-        if not self._known:
+        if not self._has_shared_set():
             self._share_if_large(around)
-        if not self._known or around is not self.parameters:
+        inherits_shared_set = self._has_shared_set() and around is self.parameters
+        if not inherits_shared_set:
             return step
-        own: tuple[Parameter, ...] = ()
-        if step.parameters is not around:
-            own = tuple(each for each in step.parameters if self._known.get(each.name) != each)
+        own = self._own_parameters(step)
         self.spread_bytes += self._sent
         return replace(step, parameters=own, shares_parameters=True)
+
+    def _has_shared_set(self) -> bool:
+        return bool(self._known)
+
+    def _own_parameters(self, step: Step) -> tuple[Parameter, ...]:
+        """Return the parameters that a step adds to the shared set, or for which it has another value."""
+        if step.parameters is self.parameters:  # the very same tuple, so no comparison is needed
+            return ()
+        return tuple(each for each in step.parameters if self._known.get(each.name) != each)
 
     def _share_if_large(self, parameters: tuple[Parameter, ...]) -> None:
         size = size_of(parameters)
@@ -64,6 +72,7 @@ def with_shared_parameters(task: Task, *, has_origins: bool = False) -> Task:
     """Return the task with its shared parameters copied into its steps.
 
     A plan may store these parameters only once per task to save space, but agents expect them in every step.
+    The copies keep their `origin` only with `has_origins`.
     """
     if not task.parameters:
         return task
@@ -87,6 +96,10 @@ def _displayed_task(task: Task) -> Task:
 
 
 def _spread(block: Block, shared: dict[str, Parameter], all_shared: tuple[Parameter, ...]) -> Block:
+    """Add the shared parameters to each step of `block` that uses them. A step's own value for a name wins.
+
+    `shared` has the parameters by name. `all_shared` has them as one tuple, for the steps without their own parameters.
+    """
     children: list[Node] = []
     for child in block.children:
         match child:

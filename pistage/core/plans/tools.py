@@ -9,15 +9,17 @@ from typing import Final
 
 #: Pairs of a name and a version, sorted by name.
 ToolSet = tuple[tuple[str, str], ...]
-#: The key of the caches that hold tools, and the prefix of their `files_hash`, which no step's cache has.
+#: A cache is identified by a key and a `files_hash`. All caches of tools have this key, and their `files_hash` starts
+#: with it too. That tells them apart from a step's own cache with the same key.
 TOOLS_KEY: Final = "installed-tools"
 #: The prefix of the `files_hash` of tools that are installed one by one. Pistage 0.6 installed a step's tools together.
 TOOLS_LAYOUT: Final = f"{TOOLS_KEY}-v3-"
-#: In a step's `env`, the names of the variables that the step sets itself. No agent passes a PISTAGE_ variable of `env`
-#: to a step, so older agents ignore this one, whereas they would refuse a new field.
+#: An entry of a step's `env` that lists the variables which the step sets itself, as in "CC JAVA_HOME".
+#: The list is not a field of the step, because older agents refuse unknown fields. They ignore this entry, since every
+#: agent drops the entries of `env` that start with PISTAGE_.
 OWN_VARIABLES: Final = "PISTAGE_OWN_VARIABLES"
 _SHELL_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-#: The names that differ from those of their packages.
+#: The conda package of each tool whose package has another name.
 _PACKAGES: Final = {"node": "nodejs", "java": "openjdk", "kubectl": "kubernetes-client", "helm": "kubernetes-helm"}
 
 
@@ -51,7 +53,10 @@ def tools_directories(sets: Iterable[ToolSet]) -> list[str]:
 
 
 def with_own_variables(env: Mapping[str, str], names: Iterable[str]) -> Mapping[str, str]:
-    """Return the `env` of a step with tools, marked with the variables that win over those of packages."""
+    """Return a step's `env` with `names`, the variables that the step sets itself, listed under `OWN_VARIABLES`.
+
+    A package may set variables too, such as JAVA_HOME. For the listed names, the step's value wins.
+    """
     own = " ".join(sorted(names))
     return {**env, OWN_VARIABLES: own} if own else env
 
@@ -66,5 +71,5 @@ def own_variables(env: Mapping[str, str]) -> list[str]:
 
 
 def tools_line(tools: ToolSet) -> str:
-    """Return the key as a pipeline file would have it."""
+    """Return the tools as a line of a pipeline file, such as `tools: {node: '22'}`."""
     return "tools: {" + ", ".join(f"{name}: '{version}'" for name, version in tools) + "}"

@@ -1,4 +1,7 @@
-"""Transformations of plans and tasks, such as adding mounts, redacting credentials or raising memory limits."""
+"""Transformations of plans and tasks, such as adding mounts, redacting credentials or raising memory limits.
+
+A task's `body` is the tree of its steps. Its `contexts` describe the containers in which the steps run.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,8 @@ from pistage.value import replace
 def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
     """Return the plan with `mounts` added to the containers of all steps.
 
-    Raise an `invalid` error if a mount target is already in use.
+    Raise an `invalid` error if a mount target is already in use. The mounts could capture secrets, so every request for
+    a secret is marked as exposed (see `_exposed`).
     """
 
     def mounted(context: Context) -> Context:
@@ -47,18 +51,20 @@ def with_mounts(plan: Plan, mounts: Sequence[Mount]) -> Plan:
                 )
         return replace(context, mounts=(*context.mounts, *mounts))
 
+    def mounted_task(task: Task) -> Task:
+        exposed_task = _with_secrets(task, _exposed)
+        return replace(exposed_task, contexts=tuple(map(mounted, task.contexts)))
+
     if not mounts:
         return plan
-    return with_each_task(
-        plan, lambda task: replace(_with_secrets(task, _exposed), contexts=tuple(map(mounted, task.contexts)))
-    )
+    return with_each_task(plan, mounted_task)
 
 
 def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
     """Return a copy of the plan with all secret requests marked as readable by the user who starts the run.
 
     The mark makes the masters deny the run any secret that is restricted to a registered action. `why` is the reason
-    given for such a denial.
+    given for such a denial. It is stored in the request's field `shared`, unless that has a reason already.
     """
 
     def exposed(secret: StepSecret) -> StepSecret:
@@ -191,7 +197,10 @@ def with_steps(block: Block, change: Callable[[Step], Step]) -> Block:
 
 
 def without_publish_steps(task: Task) -> Task:
-    """Return the part of a task that runs in containers, or the whole task if no part does."""
+    """Return the task without its `publish` steps and their contexts, which need no container.
+
+    The task is returned unchanged if it has no such step, or if no context would be left.
+    """
 
     def pruned(block: Block) -> Block:
         kept: list[Node] = []
@@ -202,9 +211,11 @@ def without_publish_steps(task: Task) -> Task:
                 kept.append(child)
         return replace(block, children=tuple(kept))
 
-    unused = {step.context for step in task.steps() if step.publish}
-    contexts = tuple(one for one in task.contexts if one.id not in unused)
-    return replace(task, body=pruned(task.body), contexts=contexts) if unused and contexts else task
+    publish_context_ids = {step.context for step in task.steps() if step.publish}
+    other_contexts = tuple(one for one in task.contexts if one.id not in publish_context_ids)
+    if not publish_context_ids or not other_contexts:
+        return task
+    return replace(task, body=pruned(task.body), contexts=other_contexts)
 
 
 def without_computed_lists(plan: Plan) -> Plan:
@@ -270,7 +281,8 @@ def with_more_memory(task: Task, largest: int) -> Task | None:
     current_bytes = task.resources.memory_bytes
     if growth is None or not current_bytes:
         return None
-    wanted = min(round(current_bytes * growth.factor), largest if growth.most is None else growth.most)
+    bytes_max = largest if growth.most is None else growth.most
+    wanted = min(round(current_bytes * growth.factor), bytes_max)
     if wanted <= current_bytes:
         return None
     contexts = tuple(

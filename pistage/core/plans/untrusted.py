@@ -24,7 +24,9 @@ OWN: Final = {
     Step: """id name context script program entrypoint command env parameters shares_parameters workdir user
         timeout_s when skip_reason is_async retries retried reentry failed action may_fail is_plugin shell compat""",
 }
-#: Fields that refer to a resource of the project or the cluster, each with a note on what protects it.
+#: Fields that an untrusted run may set although they refer to a resource of the project or the cluster. The code uses
+#: only the field names. Each text is a note for maintainers on what protects the resource: "`confined`" is the function
+#: below, and "`allow_untrusted` of agents" means that each agent's setting of that name decides.
 GUARDED: Final = {
     Plan: {
         "queue": "`confined`",
@@ -93,6 +95,7 @@ def confined(plan: Plan, *, receivers: Container[str], is_queue_open: bool) -> t
 
 
 def _forbidden_fields(plan: Plan) -> Iterator[str]:
+    """Yield the name of each field, anywhere in the plan, that is not allowed and differs from its default."""
     parts: list[Plan | Task | Context | Service | Step] = [plan]
     for task in and_variants(plan.tasks):
         parts += [task, *task.containers, *task.steps()]

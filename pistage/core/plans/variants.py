@@ -1,7 +1,8 @@
-"""Variants: the plans of a matrix task for each combination of the values that its file lists.
+"""Variants: separately planned copies of a matrix task, one for each combination of its literal matrix values.
 
-A task has variants only if a key that is read during planning, such as `run`, uses `.matrix`. The task itself then has
-placeholders in these keys, and each job runs a variant. A change to the steps of a plan must also reach the variants.
+Some keys, such as `run`, are rendered during planning. If such a key uses `.matrix`, the task is planned once for each
+combination. For example, `os: [linux, mac]` gives two variants. The task itself then has only placeholders in these
+keys, and each matrix job runs a variant. Code that changes the steps of a plan must also change those of the variants.
 
 A variant is identified by its `matrix.include`, a JSON list with one row of the values that it was planned for, such as
 `[{"os": "linux"}]`. The row has only the names whose values are written literally in the file.
@@ -22,20 +23,25 @@ from pistage.core.values.lines import short_line
 from pistage.core.values.parameters import loads
 from pistage.value import replace
 
-#: The fields that are decided for a whole matrix, or after its variants were planned.
+#: The fields that a job takes from its matrix task instead of its variant. They are either the same for all jobs, or
+#: are set only after the variants were planned.
 _SHARED: Final = ("name", "needs", "when", "gang", "hold_s", "reuse", "approval", "deploys", "is_retirement")
 
 
 def variant_key(values: Mapping[str, object], names: Iterable[str]) -> str:
-    """Return the `matrix.include` of the variant for a job with `values`, of which `names` are literals."""
+    """Return the `matrix.include` that identifies the variant of a job with the matrix values `values`.
+
+    `names` are the names whose values are written literally in the file. The other values are left out.
+    """
     return dumps([{name: values[name] for name in sorted(names)}])
 
 
 def variant_finder(task: Task) -> Callable[[Mapping[str, object]], int | None]:
     """Return a function that maps a job's matrix values to the index of its variant, or to None."""
     indexes = {one.matrix.include: index for index, one in enumerate(task.variants) if one.matrix}
-    first_key = next(iter(indexes), "[{}]")
-    names = loads(first_key)[0]  # all variants have the same names in their row
+    # All variants have the same names in their row, so the first variant supplies them.
+    first_key = next(iter(indexes), "[{}]")  # an empty row if there are no variants
+    names = loads(first_key)[0]  # the key's only row; `variant_key` iterates over its names
     return lambda values: indexes.get(variant_key(values, names))
 
 

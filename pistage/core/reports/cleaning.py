@@ -36,19 +36,28 @@ class ReportCleaner:
 
     def feed(self, data: bytes) -> bytes:
         """Return the next chunk as UTF-8, without byte order mark, XML declaration or control characters."""
-        if self._decoder is not None:
-            text = self._begun + self._decoder.decode(data)
-        else:
+        if self._decoder is None:  # this is the first chunk
             self._decoder = codecs.getincrementaldecoder(_encoding(data))("replace")
-            text = self._decoder.decode(data).removeprefix("\ufeff")
-            if declaration := _DECLARATION.match(text):
-                newlines = "\n" * declaration[0].count("\n")
-                text = newlines + text[declaration.end() :]
+            text = _without_declaration(self._decoder.decode(data).removeprefix("\ufeff"))
+        else:
+            text = self._begun + self._decoder.decode(data)
+        complete = self._hold_back_incomplete_end(text)
+        return _FORBIDDEN.sub(_allowed, complete).encode("utf-8", "replace")
+
+    def _hold_back_incomplete_end(self, text: str) -> str:
+        """Return `text` without an incomplete sequence at its end, such as `&#2`, and keep that for the next chunk."""
         begun = _BEGUN.search(text, max(0, len(text) - _BEGUN_CHARS_MAX))
         self._begun = begun[0] if begun else ""
-        if begun:
-            text = text[: begun.start()]
-        return _FORBIDDEN.sub(_allowed, text).encode("utf-8", "replace")
+        return text[: begun.start()] if begun else text
+
+
+def _without_declaration(text: str) -> str:
+    """Remove the XML declaration, but keep its newlines, so that line numbers stay the same."""
+    declaration = _DECLARATION.match(text)
+    if declaration is None:
+        return text
+    newlines = "\n" * declaration[0].count("\n")
+    return newlines + text[declaration.end() :]
 
 
 def _allowed(found: re.Match[str]) -> str:

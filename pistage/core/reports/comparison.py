@@ -9,9 +9,11 @@ _Summary = Mapping[str, Any]
 
 
 def counterparts(summaries: Mapping[str, _Summary], task: str, summary: _Summary) -> dict[str, _Summary]:
-    """Return those of another run's `summaries`, by task, that cover the same tests as the `summary` of `task`.
+    """Find the summaries of another run that cover the same tests as `summary`, which belongs to `task`.
 
-    A test of a split task may have run in any of its jobs.
+    `summaries` and the result map task names to summaries. Normally, the counterpart is the task with the same name.
+    A task with `split` divides its tests among several jobs, and a test may run in a different job each time. The
+    counterparts of such a job are therefore all the jobs of that split in the other run.
     """
     if "split" in summary:
         title = summary["split"]["title"]
@@ -20,7 +22,7 @@ def counterparts(summaries: Mapping[str, _Summary], task: str, summary: _Summary
 
 
 def is_conclusive(same: Mapping[str, _Summary], succeeded: Container[str]) -> bool:
-    """Return whether the counterparts `same` show that none of their tests failed.
+    """Return whether `same`, a result of `counterparts`, proves that none of those tests failed in the other run.
 
     `succeeded` has the tasks that succeeded in their run. Any other task may have stopped early, as `pytest -x` does.
     """

@@ -77,7 +77,10 @@ class CoverageReport:
         return [one for one in self._marks if report_counts[posixpath.basename(one.path)] > 1]
 
     def merge_files(self, resolve: Callable[[ToolPath], str | None]) -> list[str]:
-        """Merge the namesakes that resolve to the same file. Return the unresolved paths, which stay separate.
+        """Merge the coverage of source files that reports name in different ways, such as `a.py` and `src/a.py`.
+
+        `resolve` returns a file's path in the workspace, or None if that is unknown. Return the unresolved paths, which
+        stay separate.
 
         If a path does not resolve but its report states source directories, it is merged with the same path of other
         reports that state the same directories.
@@ -219,15 +222,24 @@ class _Xml:
     def _line(self, attributes: Mapping[str, str]) -> None:
         """Record a <line>. Cobertura has `number` and `hits`, JaCoCo `nr` and `ci`, and Clover `num` and `count`."""
         number = attributes.get("number") or attributes.get("nr") or attributes.get("num", "")
-        # Clover also lists the first line of each method, and for Java it has true and false counts for a condition
-        # instead of one count.
         is_line_number = number.isdecimal() and len(number) < 9
-        if self._file is not None and is_line_number and attributes.get("type") != "method":
-            hits = next((attributes[key] for key in ("hits", "ci", "count") if key in attributes), None)
-            counts = [attributes.get("truecount", ""), attributes.get("falsecount", "")] if hits is None else [hits]
-            # The counts are compared as text: one that is empty, zero or -1 means that the line is not covered.
-            is_covered = any(count.strip("0") not in {"", "-1"} for count in counts)
-            self._report.mark(self._file, int(number), is_covered=is_covered)
+        is_method_header = attributes.get("type") == "method"  # Clover also lists the first line of each method
+        if self._file is not None and is_line_number and not is_method_header:
+            self._report.mark(self._file, int(number), is_covered=_is_line_covered(attributes))
+
+
+def _is_line_covered(attributes: Mapping[str, str]) -> bool:
+    """Return whether the attributes of a <line> show that it was executed."""
+    for key in ("hits", "ci", "count"):
+        if key in attributes:
+            return _has_hits(attributes[key])
+    # For a condition in Java, Clover has separate counts for its two outcomes.
+    return _has_hits(attributes.get("truecount", "")) or _has_hits(attributes.get("falsecount", ""))
+
+
+def _has_hits(count: str) -> bool:
+    """Return False if a count is empty, zero or -1. It is compared as text, so no malformed number can raise."""
+    return count.strip("0") not in {"", "-1"}
 
 
 class _Lines:

@@ -44,7 +44,8 @@ class FailurePlace(Frozen):
 def place_of(text: str, *, group: str, file: str, line: int | None) -> FailurePlace | None:
     """Return where a test failed, given its failure output `text` and its attributes `classname`, `file` and `line`.
 
-    The traceback has precedence, because it names the failing line and not the start of the test.
+    `group` is the attribute `classname`. The traceback names the failing line, whereas the attributes only name the
+    start of the test. The traceback is therefore preferred, unless it points into a file other than `file`.
     """
     traced = _in_python(text, group) or _in_javascript(text) or _in_jvm(text, group) or _in_go(text, group)
     if file and (traced is None or posixpath.basename(traced.file) != posixpath.basename(file)):

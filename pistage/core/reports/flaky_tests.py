@@ -24,7 +24,8 @@ def passed_on_repeat(earlier: Sequence[Mapping[str, Any]], later: Mapping[str, A
     now = later["tests"]
     ran_same_tests = _total(was) == _total(now) and now["skipped"] <= was["skipped"]
     failing = [one["name"] for one in later["failures"]]
-    if not ran_same_tests or len(failing) < now["failed"]:
+    names_all_failures = len(failing) >= now["failed"]  # a summary lists only a limited number of them
+    if not ran_same_tests or not names_all_failures:
         return []
     failed_before = dict.fromkeys(one["name"] for one in before["failures"])
     return [name for name in failed_before if name not in failing]

@@ -124,29 +124,41 @@ class JUnitResults(Mutable, kw_only=False):
         """Add one test to the totals."""
         time_s = seconds_in(test.time)
         self.time_s += time_s
-        # Record the outcome for `merge_reruns`. The failure of a whole suite has no identity, so it cannot be matched.
-        if test.identity and test.has_failed:
-            self.outcomes.failed.append(test.identity)
-        elif test.identity and not test.is_skipped:
-            self.outcomes.passed.append(test.identity)
+        self._record_outcome(test)
         if test.has_failed:
             self.failed += test.stands_for
             if len(self.failures) < FAILURES_MAX:
-                text = test.text.read()
-                place = place_of(text, group=test.group or test.name, file=test.file, line=test.line)
-                failure = FailedTest(name=test.name, message=test.message, text=text, place=place, report=self._path)
-                report_index = len(self._outcomes) - 1
-                self.failures.append(replace(failure, origin=(report_index, test.identity)))
+                self.failures.append(self._failure_of(test))
         elif test.is_skipped:
             self.skipped += 1
         else:
             self.passed += 1
             if test.is_repeated and len(self.flaky) < FAILURES_MAX:
                 self.flaky.append(test.name)
-        if time_s:  # on a tie, the earlier test is retained
-            heapq.heappush(self._slowest, (time_s, -self.count, test.name))
-            if len(self._slowest) > SLOWEST_MAX:
-                heapq.heappop(self._slowest)
+        if time_s:
+            self._record_duration(test.name, time_s)
+
+    def _record_outcome(self, test: ReportedTest) -> None:
+        """Record for `merge_reruns` whether a test has passed or failed in the current report."""
+        if not test.identity:  # the failure of a whole suite cannot be matched with a rerun
+            return
+        if test.has_failed:
+            self.outcomes.failed.append(test.identity)
+        elif not test.is_skipped:
+            self.outcomes.passed.append(test.identity)
+
+    def _failure_of(self, test: ReportedTest) -> FailedTest:
+        text = test.text.read()
+        place = place_of(text, group=test.group or test.name, file=test.file, line=test.line)
+        failure = FailedTest(name=test.name, message=test.message, text=text, place=place, report=self._path)
+        report_index = len(self._outcomes) - 1
+        return replace(failure, origin=(report_index, test.identity))
+
+    def _record_duration(self, name: str, time_s: float) -> None:
+        """Add a test to the slowest ones, and drop the fastest if there are too many. On a tie, drop the later test."""
+        heapq.heappush(self._slowest, (time_s, -self.count, name))
+        if len(self._slowest) > SLOWEST_MAX:
+            heapq.heappop(self._slowest)
 
 
 class _Text:
@@ -294,14 +306,19 @@ class JUnitReader:
             test.has_failed |= test.is_said_to_fail
             self._buffer(test)
         elif name in _SUITES:
-            suite = self._suites.pop()
-            self._count(suite)
-            if suite.failures and not suite.shows_failure:
-                message = f"the report counts {suite.failures} as failed here, but does not name them"
-                self._reports.add(
-                    ReportedTest(_title(suite.about), stands_for=suite.failures, has_failed=True, message=message)
-                )
-            self._suites[-1].shows_failure |= suite.shows_failure or suite.failures > 0
+            self._end_suite()
+
+    def _end_suite(self) -> None:
+        """Count the tests of the innermost suite, including failures that appear only in the suite's totals."""
+        suite = self._suites.pop()
+        self._count(suite)
+        if suite.failures and not suite.shows_failure:
+            message = f"the report counts {suite.failures} as failed here, but does not name them"
+            self._reports.add(
+                ReportedTest(_title(suite.about), stands_for=suite.failures, has_failed=True, message=message)
+            )
+        # The enclosing suite's totals include these failures, which must not be added a second time.
+        self._suites[-1].shows_failure |= suite.shows_failure or suite.failures > 0
 
     def _write(self, text: str) -> None:
         if self._in_failure is not None:
@@ -332,18 +349,27 @@ def _tests_of(suite: _Suite, *, is_of_jest: bool) -> Iterator[ReportedTest]:
     """
     declared = suite.number("tests")  # the number of tests that the suite claims to have
     elements = len(suite.tests) - (suite.number("ignored") or 0)  # TestNG excludes ignored tests from its count
-    if is_of_jest:  # Jest writes `test.todo` as passed in zero time, and excludes it from the count
-        has_retries = False
-        if declared is not None and declared < elements:
-            _skip_todos(suite.tests, elements - declared)
-    elif suite.about.get("name") == "pytest":
+    if not is_of_jest:
+        return _merge_tries(suite, has_retries=_has_retries(suite, declared, elements))
+    # Jest writes `test.todo` as passed in zero time, and excludes it from the count.
+    if declared is not None and declared < elements:
+        _skip_todos(suite.tests, elements - declared)
+    return _merge_tries(suite, has_retries=False)
+
+
+def _has_retries(suite: _Suite, declared: int | None, elements: int) -> bool:
+    """Return whether a suite that claims `declared` tests, but has `elements` test elements, may contain retries."""
+    if suite.about.get("name") == "pytest":
         # Any mismatch may hide retries, because pytest also counts subtests, which have no elements.
-        has_retries = declared != elements
-    else:
-        # Retries add elements beyond the declared number. A number below that of the distinct names is no evidence of
-        # them: Maven writes such a number when it counts only the tests of its last rerun.
-        distinct = len({one.identity for one in suite.tests})
-        has_retries = declared is not None and distinct <= declared < elements
+        return declared != elements
+    # Retries add elements, but no names. If the suite declares even fewer tests than it has distinct names, its count
+    # proves nothing: Maven writes such a count when it counts only the tests of its last rerun.
+    distinct = len({one.identity for one in suite.tests})
+    return declared is not None and distinct <= declared < elements
+
+
+def _merge_tries(suite: _Suite, *, has_retries: bool) -> Iterator[ReportedTest]:
+    """Yield a suite's tests without separate teardown errors. With `has_retries`, keep only each test's last try."""
     # If the suite's total covers all failed elements, each is a final failure, and not a try that was repeated.
     failed_elements = sum(one.has_failed for one in suite.tests)
     are_failures_final = suite.number("failures") is None or suite.failures >= failed_elements

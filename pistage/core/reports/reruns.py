@@ -24,15 +24,14 @@ class ReportOutcomes(Mutable):
 
 
 def reruns_in(reports: Sequence[ReportOutcomes]) -> Iterator[tuple[int, int, int, bool]]:
-    """Yield for each rerun the test's identity, the indexes of both reports (the rerun's last), and whether it passed.
+    """Yield a `_Repeat` for each test that failed in one report and was run again in another of the same directory.
 
-    A report repeats an older and larger one of its directory if all its tests failed there, as with `pytest --lf`.
-    So do the reports of one Java class and its nested classes, among which Surefire divides the tries.
+    Two reports count as a run and its rerun in these cases:
+
+    - The second is smaller and not older, and has only tests that failed in the first. `pytest --lf` writes this.
+    - They are for one Java class and its nested classes. Maven's Surefire spreads a test's tries over such reports.
     """
-    # Smallest first, so that larger reports overwrite them below. On a tie, the newer wins, then the one read first.
-    by_size = sorted(range(len(reports)), key=lambda at: (reports[at].count, reports[at].written_ns, -at))
-    # For each failed test of a directory, the largest report in which it failed.
-    failed_in = {(reports[at].directory, test): at for at in by_size for test in reports[at].failed}
+    failed_in = _largest_report_by_failed_test(reports)
     if not failed_in:
         return
     for at, report in enumerate(reports):
@@ -48,10 +47,20 @@ def reruns_in(reports: Sequence[ReportOutcomes]) -> Iterator[tuple[int, int, int
 
 
 class _Repeat(NamedTuple):
-    test: int
+    test: int  # the test's identity, which is a hash of its full name
     first: int  # the index of the report in which the test failed
     again: int  # the index of the report that repeats it
     has_passed: bool
+
+
+def _largest_report_by_failed_test(reports: Sequence[ReportOutcomes]) -> dict[tuple[str, int], int]:
+    """Map each (directory, identity) of a failed test to the index of the largest report in which it failed.
+
+    Among reports of the same size, the newer one wins, and then the one that was read first.
+    """
+    # The winners sort last, so that they overwrite the other entries.
+    by_size = sorted(range(len(reports)), key=lambda at: (reports[at].count, reports[at].written_ns, -at))
+    return {(reports[at].directory, test): at for at in by_size for test in reports[at].failed}
 
 
 def _repeats_in(report: ReportOutcomes, at: int, failed_in: Mapping[tuple[str, int], int]) -> Iterator[_Repeat]:

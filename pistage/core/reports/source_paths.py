@@ -49,8 +49,14 @@ class SourcePaths:
     def resolve(self, named: ToolPath) -> str | None:
         """Return the path in the workspace, or None if it is unknown which file is meant.
 
-        The base is what the report states, else the `workdir` of all steps, else the report's nearest ancestor that
-        contains the file. An ancestor inside that `workdir` precedes it. A path that matches no file stays as it is.
+        A relative path, such as `src/app.py` in the report `web/out/junit.xml`, is tried below these directories:
+
+        1. The base directories that the report itself states.
+        2. The directories near the report, such as `web/out` and then `web`; see `_bases_near`.
+        3. The working directories of the steps.
+        4. The workspace.
+
+        If none has the file, the workspace's files that end with the path are tried.
         """
         if named.path.startswith("/"):
             return self.relative(named.path)
@@ -73,7 +79,12 @@ class SourcePaths:
         return path if leaves(stated) else stated
 
     def _bases_near(self, report: str, workdirs: Sequence[str]) -> list[str]:
-        """Return the directories that the paths in a report may be relative to, the most likely first."""
+        """Return the directories that the paths in a report may be relative to, the most likely first.
+
+        These are the report's ancestors, starting with the nearest. If all steps have the same working directory, and
+        it is not the workspace, that directory is more likely than any ancestor except those inside it. `workdirs`
+        lists the steps' working directories without the workspace.
+        """
         directories = report.split("/")[:-1]
         ancestors = ["/".join(directories[:end]) for end in range(len(directories), 0, -1)]
         if len(self._workdirs) != 1 or not workdirs:
@@ -86,8 +97,9 @@ class SourcePaths:
 def _in_package(matches: Sequence[str], package: str | None, bases: Sequence[str]) -> str | None:
     """Choose one of the files `matches`, or return None if the choice is ambiguous.
 
-    The candidates are those below the first base that has any, or else all. Among several, the package must end with
-    the file's directory below that base: `example.com/shop/cart` selects `BASE/cart/total_test.go`.
+    Only the files below the first of `bases` that contains any are considered. If no base does, all are. If several
+    files remain, the test's `package` decides: it must end with the file's directory below that base. For example,
+    `example.com/shop/cart` selects `BASE/cart/total_test.go`, and not `BASE/bill/total_test.go`.
     """
     prefixes = [*(f"{base}/" for base in bases), ""]
     for prefix in prefixes:

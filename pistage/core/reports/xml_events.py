@@ -66,7 +66,7 @@ class XmlEvents:
                 raise ReportError(f"is truncated at line {error.lineno}") from None
             raise ReportError(f"is not valid XML at line {error.lineno}: {expat.ErrorString(error.code)}") from None
         except (LookupError, ValueError) as error:
-            if isinstance(error, ReportError):
+            if isinstance(error, ReportError):  # raised by a handler; it is a ValueError too
                 raise
             raise ReportError("has an unknown encoding") from None
 

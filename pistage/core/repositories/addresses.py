@@ -49,7 +49,10 @@ def checked_path(text: str, kind: ForgeKind) -> str:
 
 
 def check_pattern(pattern: str) -> None:
-    """Raise an `invalid` error unless a pattern of repositories names one owner, so that no stranger can match it."""
+    """Raise an `invalid` error unless a pattern of repositories has `*` only in its last part, as in `shop/api-*`.
+
+    The owner must be spelled out. With `*/api`, anybody could create a repository that matches.
+    """
     *owner, name = pattern.split("/")
     example_name = name.replace("*", "x")
     has_valid_parts = all(map(_PART.fullmatch, (*owner, example_name)))

@@ -14,7 +14,9 @@ from pistage.core.plans.git import BRANCHES, TAGS
 from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
-_LENGTH: Final = re.compile(rb"[0-9a-f]{4}")
+_LENGTH: Final = re.compile(rb"[0-9a-f]{4}")  # starts each packet; the length includes these four hex digits
+_LENGTH_BYTES: Final = 4
+_FLUSH_LENGTH: Final = 0  # marks a flush packet, which has no data
 #: A line `COMMIT refs/heads/NAME` or `COMMIT refs/tags/NAME`, where `^{}` may follow. Captures the commit and the ref.
 #: Does not match names that are not UTF-8 or contain characters that git-check-ref-format(1) forbids.
 _HEAD: Final = re.compile(rf"([0-9a-f]{{40}}) ((?:{BRANCHES}|{TAGS})[^\x00-\x20\x7f~^:?*\[\\\ufffd]+)(?:\^\{{\}})?")
@@ -41,7 +43,9 @@ def read_advertisement(answer: bytes) -> Advertisement:
     for packet in _packets(answer):
         line, _, capabilities = packet.decode(errors="replace").removesuffix("\n").partition("\0")
         if head := _HEAD.fullmatch(line):
-            commits[head[2]] = head[1]  # for an annotated tag, the commit follows and replaces the tag object's ID
+            # An annotated tag has two lines. The second, with `^{}`, replaces the tag object's ID with the commit.
+            commit, ref = head.groups()
+            commits[ref] = commit
         for capability in capabilities.split(" "):
             if capability.startswith(_DEFAULT):
                 default_branch = capability.removeprefix(_DEFAULT)
@@ -59,16 +63,22 @@ def _packets(answer: bytes) -> Iterator[bytes]:
     Reading stops at the second flush packet (`0000`). The first flush packet ends the service name, and the second ends
     the list of refs.
     """
-    at = flushes = 0
+    at = 0
+    flushes = 0
     while flushes < 2:
-        # A packet starts with its length as four hex digits, which it includes. -1 stands for an invalid length.
-        length = int(answer[at : at + 4], 16) if _LENGTH.match(answer, at) else -1
-        if length == 0:
-            at = at + 4
-            flushes = flushes + 1
-        elif length >= 4 and at + length <= len(answer):
-            yield answer[at + 4 : at + length]
+        length = _packet_length(answer, at)
+        if length == _FLUSH_LENGTH:
+            at += _LENGTH_BYTES
+            flushes += 1
+        elif length is not None and length >= _LENGTH_BYTES and at + length <= len(answer):
+            yield answer[at + _LENGTH_BYTES : at + length]
             at += length
         else:
             hint = "give the address that `git clone` takes, of a server that speaks Git's smart HTTP"
             raise PistageError(Code.INVALID, "its response is not a complete list of branches", hint=hint)
+
+
+def _packet_length(answer: bytes, at: int) -> int | None:
+    """Return the length that the packet at the offset `at` declares, or None if no valid length stands there."""
+    found = _LENGTH.match(answer, at)
+    return int(found[0], 16) if found else None

@@ -38,7 +38,7 @@ def permission_warnings(granted: Mapping[str, str], settings: Repository) -> lis
     return [
         f"{one.consequence} until the App has {one.level} access to {label_of(one.name)}"
         for one in needed_permissions(settings)
-        if _LEVELS.get(granted.get(one.name, ""), 0) < _LEVELS[one.level]
+        if not _is_granted(one, granted)
     ]
 
 
@@ -46,3 +46,11 @@ def label_of(name: str) -> str:
     """Return the label of a permission on GitHub's pages."""
     labels = {"statuses": "Commit statuses", "security_events": "Code scanning alerts"}
     return labels.get(name) or name.replace("_", " ").capitalize()
+
+
+def _is_granted(needed: NeededPermission, granted: Mapping[str, str]) -> bool:
+    needed_rank = _LEVELS[needed.level]
+    granted_level = granted.get(needed.name)
+    if granted_level is None or granted_level not in _LEVELS:
+        return False
+    return _LEVELS[granted_level] >= needed_rank

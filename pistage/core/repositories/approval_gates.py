@@ -45,7 +45,7 @@ class CheckedTask(NamedTuple):
     approval: str | None  # the approval's state, once it has been requested
     is_gated: bool  # a deployment with `approve`, or to an environment with approvers
     is_superseded: bool = False  # a deployment whose place a newer one has taken
-    has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs
+    has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs ("legs")
     pauses: str = ""  # the kinds of pauses that hold the deployment back, separated by spaces
     # Equals `is_superseded` once all masters are new enough to ignore a superseded deployment that is not a gate.
     # Until then, it is False.
@@ -81,7 +81,9 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     `failed_before` names the tasks that already failed for this commit. These are never ignored, because a new wait for
     approval must not hide a failure.
     """
-    behind, called_off = _behind_gates(tasks)  # `behind` has the gates and all tasks that depend on them
+    # `behind` has the gates and all tasks that depend on them. `called_off` is the part of those that will never run,
+    # because an approval was denied or a deployment was cancelled.
+    behind, called_off = _behind_gates(tasks)
     unfinished = {task.name for task in tasks if _is_undecided(task)}
     cancelled_unrun = {task.name for task in tasks if task.is_cancelled_unrun}
     replaced = _replaced_alone(tasks)
@@ -98,12 +100,9 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     if worst is not None:
         reason = ReasonCode.TASK_ENDED.of(task=worst.name, cause=Reason.load(worst.reason)).dump()
         return (State(worst.state), reason) if ignores_tasks else None
-    # A task that failed in an earlier run still fails the commit if this run has only skipped it. That happens in a
-    # rollback, which skips the other environments, and behind a gate that was called off.
     is_rollback = any(task.is_rollback for task in tasks)
     for task in counted:
-        skips_failure = task.state == State.SKIPPED and _is_among(task, failed_before)
-        if skips_failure and (is_rollback or task.name in called_off):
+        if _hides_earlier_failure(task, failed_before, called_off, is_rollback=is_rollback):
             return State.FAILED, f"task {task.name!r} has not passed in an earlier run"
     # Success needs evidence: a task outside the gates has passed, or only superseded deployments are ignored.
     has_proof = any(_has_passed(task) for task in tasks if task.name not in behind)
@@ -139,11 +138,25 @@ def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
     return behind, called_off | dependents_of(called_off, needs)
 
 
-def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
-    """Return the superseded deployments that may be ignored, and the cancelled calls around them.
+def _hides_earlier_failure(
+    task: CheckedTask, failed_before: Collection[str], called_off: Collection[str], *, is_rollback: bool
+) -> bool:
+    """Return whether a task failed in an earlier run of the commit, and this run has merely skipped it.
 
-    None may be ignored if a task that depends on one was skipped, because that task then never checked the commit.
-    Optional tasks do not matter: they would have been skipped after a successful deployment too.
+    That happens in a rollback, which skips the other environments, and behind a gate that was called off. The earlier
+    failure must then still fail the commit.
+    """
+    skips_failure = task.state == State.SKIPPED and _is_among(task, failed_before)
+    return skips_failure and (is_rollback or task.name in called_off)
+
+
+def _replaced_alone(tasks: Sequence[CheckedTask]) -> set[str]:
+    """Return the superseded deployments that may be ignored, and the cancelled calls that contain them.
+
+    A call is a task that runs another pipeline.
+
+    The result is empty if a task that depends on a superseded deployment was skipped, because that task then never
+    checked the commit. Optional tasks do not matter: they would have been skipped after a successful deployment too.
     """
     replaced = {task.name for task in tasks if task.is_replaced and task.is_cancelled_unrun}
     if not replaced:

@@ -53,7 +53,8 @@ class Commit(Frozen):
 
         Hidden files are ignored, because editors and file managers leave them behind.
         """
-        return sorted(path for path in self.files if path.count("/") == 1 and "/." not in path)
+        outside_subdirectories = (path for path in self.files if path.count("/") == 1)  # such as `.pistage/ci.yaml`
+        return sorted(path for path in outside_subdirectories if "/." not in path)
 
 
 class StoredCommit(Frozen):

@@ -71,10 +71,11 @@ def events_between(
     last.
     """
     retargeted = _retargeted(pull_requests, seen)
+    # A branch and the pull requests from that branch share one `git_ref`, and their changes form one event.
     refs_by_git_ref: dict[str, list[str]] = {}
     for ref, head in seen.items():
         refs_by_git_ref.setdefault(head.git_ref, []).append(ref)
-    # Start with the deleted refs.
+    # Start with the deleted refs. In a move, "" in place of a commit means that the ref does not exist.
     events = [
         RepositoryEvent(moves=(HeadMove(ref=ref, before=commit, after=""),))
         for ref, commit in known.items()
@@ -114,8 +115,8 @@ def edits_between(pull_requests: Iterable[ObservedHead], seen: Mapping[str, Obse
         if now is None or head.commit != one.commit or now.base != old.base:
             continue
         edited = old.with_edits_of(now)
-        is_successor = not old.is_fork and old.branch in branches_of_closed
-        if edited != old or is_successor:
+        shares_branch_with_closed = not old.is_fork and old.branch in branches_of_closed
+        if edited != old or shares_branch_with_closed:
             move = HeadMove(ref=old.ref, before=one.commit, after=one.commit, pull_request=edited, edited_from=old)
             yield RepositoryEvent(moves=(move,), git_ref=head.git_ref, pull_requests=(edited,))
 

@@ -1,4 +1,8 @@
-"""Deployment environments: their names, the rules for which refs may deploy, and the states of deployments."""
+"""Deployment environments: their names, the rules for which refs may deploy, and the states of deployments.
+
+Several repositories can each have an environment of the same name. An environment's "scope" says whose it is: the name
+of a repository, `SHARED` or `SUBMITTED`.
+"""
 
 from __future__ import annotations
 
@@ -77,18 +81,18 @@ class EnvironmentRule(Frozen):
         return repository_id in self.repository_ids and (is_any_ref or is_among(ref, self.branches, self.tags))
 
     def names_another(self, repository: str | None, repository_id: str | None) -> bool:
-        """Return whether the rule has the name of a repository, but was set for another repository of that name."""
+        """Return whether the rule lists the name `repository`, but means a different repository with that name."""
         return repository in self.repositories and repository_id not in self.repository_ids
 
     def weakenings(self, new: EnvironmentRule) -> Iterator[str]:
-        """Describe what the rule `new` may allow beyond this one."""
+        """Describe each way in which replacing this rule with `new` may loosen it."""
         if self.approved_by:
             added = [one for one in new.approved_by if one not in self.approved_by]
             if not new.approved_by:
                 yield f"deployments no longer need approval by {' or '.join(self.approved_by)}"
             elif added:
                 yield f"{' and '.join(added)} may now approve"
-        if self.repositories and (self._has_fewer_repositories(new) or self._has_fewer_refs(new)):
+        if self.repositories and (self._lacks_a_repository_of(new) or self._lacks_a_ref_of(new)):
             yield f"deployments are no longer limited to {self.text}"
 
     @property
@@ -96,11 +100,11 @@ class EnvironmentRule(Frozen):
         """Return a description of the rule, such as "branch main of shop/prices"."""
         return f"{refs_text(self.branches, self.tags) or 'any ref'} of {' or '.join(self.repositories)}"
 
-    def _has_fewer_repositories(self, other: EnvironmentRule) -> bool:
+    def _lacks_a_repository_of(self, other: EnvironmentRule) -> bool:
         """Return whether `other` allows a repository that this rule does not. A rule without any allows all."""
         return not other.repositories or any(one not in self.repositories for one in other.repositories)
 
-    def _has_fewer_refs(self, other: EnvironmentRule) -> bool:
+    def _lacks_a_ref_of(self, other: EnvironmentRule) -> bool:
         """Return whether `other` may allow a ref that this rule does not. Patterns are compared only as text."""
         if not self.branches and not self.tags:  # any ref
             return False
@@ -118,7 +122,8 @@ def is_environment_name(text: str) -> bool:
 def select_scope(name: str, scopes: Sequence[str], repository: str = "") -> str:
     """Return the scope of the environment that a user means by `name`, given the `scopes` in which that name exists.
 
-    `repository` is optional if there is only one. Raises PistageError `not_found` or `conflict` otherwise.
+    The environment of `repository` is preferred, and then the shared one. Without `repository`, any other scope is
+    accepted if it is the only one. Raises PistageError `not_found` if no scope fits, and `conflict` if several do.
     """
     for scope in (repository, SHARED):
         if scope in scopes:

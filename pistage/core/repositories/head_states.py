@@ -17,7 +17,8 @@ class HeadRun(Frozen):
     id: str
     file: str
     state: State
-    is_current: bool  # the run is for the ref's latest commit, or `paths` relies on it for that commit
+    # The run is for the ref's latest commit, or it stands in for that commit because a `paths` filter saw no change.
+    is_current: bool
     is_scheduled: bool = False
     is_debugged: bool = False
 
@@ -58,7 +59,9 @@ def head_state_of(runs: Sequence[HeadRun], due: Mapping[str, bool], *, is_lost: 
     if not current or missing_files:
         return HeadState(None, "not run")
     is_debugged = any(run.is_debugged for run in current)
-    return HeadState(None, "succeeded (debugged)") if is_debugged else HeadState(state, state)
+    if is_debugged:  # a debug shell could have changed the outcome, so the success does not count
+        return HeadState(None, "succeeded (debugged)")
+    return HeadState(state, summary=state)
 
 
 def _expected_files(runs: Sequence[HeadRun], due: Mapping[str, bool]) -> set[str]:

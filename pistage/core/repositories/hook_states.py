@@ -13,16 +13,20 @@ POLL_S: Final = 30.0
 def hook_state_of(settings: Repository) -> HookState | None:
     """Return the state of a repository's webhook, or None if the repository is meant to be polled.
 
-    Below command version 8, no state was stored, so it is inferred. A webhook with a `hook_id` is confirmed unless
-    `poll_s` is also set, which means that its test delivery did not arrive. The webhook of a GitHub App has no
-    `hook_id` and was never tested, so it is unconfirmed.
+    A webhook is confirmed once the masters know that its deliveries arrive. `settings.forge` is the repository's Git
+    provider, without which there is no webhook.
     """
     is_meant_to_be_polled = settings.poll_s is not None and not settings.hook_id
     if not settings.forge or is_meant_to_be_polled:
         return None
     if settings.hook_state is not None:
         return settings.hook_state
-    return HookState.CONFIRMED if settings.hook_id and settings.poll_s is None else HookState.UNCONFIRMED
+    # Settings from before command version 8 have no `hook_state`, so infer it.
+    if not settings.hook_id:  # the webhook of a GitHub App, which was never tested
+        return HookState.UNCONFIRMED
+    if settings.poll_s is not None:  # polling was turned on because the test delivery did not arrive
+        return HookState.UNCONFIRMED
+    return HookState.CONFIRMED
 
 
 def poll_interval_s(settings: Repository) -> float | None:

@@ -34,11 +34,11 @@ def has_code_of_fork(
 ) -> bool:
     """Return whether a branch of GitHub's merge queue may contain code from a fork.
 
-    `added` holds the commits that the branch has on top of its base branch. The result is true if any of these commits
-    belongs to a queued pull request from a fork. The result is also true if the branch builds on a pull request that
-    has since left the queue, because the origin of that pull request is unknown.
+    `added` holds the commits that the branch has on top of its base branch, and `seen` holds the repository's current
+    refs. The result is true if any of these commits belongs to a queued pull request from a fork. The result is also
+    true if the branch builds on a pull request that has since left the queue, because its origin is unknown.
     """
-    entries = {}
+    entries = {}  # the pull request of each queue branch whose latest commit is in `added`, by ref
     for ref, head in seen.items():
         pull_request = queued_in(ref, pull_requests) if head.commit in added else None
         if pull_request is not None:

@@ -51,7 +51,8 @@ class RefSpan(Frozen):
     after: str
     is_repeat: bool = False  # the ref has pointed to `after` before
     is_traced: bool = False  # all of these pushes are known
-    # The commits between the two. If there are none, the field is omitted, as masters of command version 5 store it.
+    # The commits between `before` and `after`. If there are none, the field is UNSET and so omitted from the JSON. That
+    # matches what masters of command version 5 store.
     commits: tuple[str, ...] | UnsetType = UNSET
     # Whether the authors of all merged pull requests are known. It is set only if a service account pushed to a branch.
     are_authors_known: bool | UnsetType = UNSET
@@ -89,4 +90,5 @@ class Causes(Frozen):
     @property
     def awaited_until(self) -> int:
         """Return the time until which to wait for the Git provider to report pushes or merges, or 0 for no wait."""
-        return 0 if self.is_traced and not self.lacks_authors else self.at + limits.PUSHER_WAIT_MS
+        is_everything_known = self.is_traced and not self.lacks_authors
+        return 0 if is_everything_known else self.at + limits.PUSHER_WAIT_MS

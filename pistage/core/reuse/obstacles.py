@@ -71,7 +71,10 @@ def obstacle_of_action(name: str) -> Obstacle:
 
 
 def absent_parameters(task: Task, names: Iterable[str]) -> list[str]:
-    """Return the variables of parameters that a task's own steps read, but that `reuse.parameters` leaves out."""
+    """Return the parameter variables, such as PISTAGE_PARAM_REPO, that a task's steps read but would not get.
+
+    `names` are the parameters that the task gets through `reuse.parameters`. The steps of actions are not checked.
+    """
     given = set(map(variable_of, names))
     found = set[str]()
     for step in task.steps():

@@ -90,7 +90,7 @@ class AgentLoad(Mutable, kw_only=False):
     used: Amounts = field(default_factory=Amounts)
     kept_for: TaskId | None = None  # a starving task that the agent is reserved for; nothing else is placed here
     projects: frozenset[str] | None = None  # the projects that the agent is dedicated to; None if it is shared
-    once: SingleTaskState | None = None
+    once: SingleTaskState | None = None  # set only for an ephemeral agent, which takes a single task
     drain_phase: DrainPhase | None = None
 
     @property
@@ -156,11 +156,15 @@ class AgentLoad(Mutable, kw_only=False):
         )
         wastes_gpus = whole.gpus > 0 and not want.gpus
         is_shared = self.projects is None
-        rank = (2 if wastes_gpus else 0) + (1 if is_shared else 0)
-        return (rank, fill if placing == "spread" else -fill, self.info.id)
+        rank = (2 if wastes_gpus else 0) + (1 if is_shared else 0)  # wasting GPUs outweighs being shared
+        load = fill if placing == "spread" else -fill  # "spread" prefers the emptiest agent, and otherwise the fullest
+        return (rank, load, self.info.id)
 
     def obstacles(self, want: Resources, task: TaskId | None, *, is_pinned: bool = False) -> Iterator[str]:
-        """Yield a message for each reason why a task cannot be placed on this agent right now."""
+        """Yield a message for each reason why a task cannot be placed on this agent right now.
+
+        `is_pinned` means that the task must run on this agent, because its run's volumes or networks are here.
+        """
         whole = self.info.capacity
         used = self.used
         if not self.is_up:

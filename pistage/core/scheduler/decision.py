@@ -91,7 +91,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     """
     expired = view.advance(now)
     placements = _place_on_kept_agents(view, now)
-    if now >= view.keeping_due:
+    if now >= view.keeping_due:  # the following checks are slower, so they run only every few seconds
         view.keeping_due = now + _KEEP_LOOK_EVERY_MS
         _forget_refusals(view, now)
         placements += _place_on_low_disk_agents(view, now, most - len(placements))
@@ -106,11 +106,7 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
             break
         entry = view.entry(task_at(line.first))
         assert entry is not None, "a task in a waiting line is queued"
-        agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
-        # `best` avoids the agents on which the task was tried. If it still chose the one that handed the task back,
-        # choose again and avoid only that one, since an agent on which the task failed is better.
-        if agent is not None and agent.info.id == entry.task.returned_by:
-            agent = line.shape.best(view.fleet, line.band.queue.placing, {agent.info.id})
+        agent = _best_agent(view, entry, line)
         if agent is None:
             line.shape.block()
         else:
@@ -123,6 +119,18 @@ def decide(view: View, now: int, *, most: int = PLACED_AT_ONCE_MAX) -> Decision:
     return Decision(placements=tuple(placements), expired=tuple(expired), wake_at=view.next_at, is_more=is_more)
 
 
+def _best_agent(view: View, entry: QueuedTask, line: WaitingLine) -> AgentLoad | None:
+    """Return the best agent that has room for a task, or None if there is none.
+
+    Agents on which the task was already tried are chosen only if no other has room. Among those, the last choice is the
+    agent that has just handed the task back (`returned_by`). Even an agent on which the task failed is better.
+    """
+    agent = line.shape.best(view.fleet, line.band.queue.placing, entry.task.tried_on)
+    if agent is not None and agent.info.id == entry.task.returned_by:
+        return line.shape.best(view.fleet, line.band.queue.placing, {agent.info.id})  # avoid only this agent
+    return agent
+
+
 def _preferred(view: View, entry: QueuedTask, line: WaitingLine, best: AgentLoad) -> AgentLoad:
     """Return the agent on which the task last passed if it is as good as `best`, since it has the task's data."""
     last = view.fleet.agents.get(entry.hint.agent_id)
@@ -130,7 +138,9 @@ def _preferred(view: View, entry: QueuedTask, line: WaitingLine, best: AgentLoad
         return best
     want = line.shape.demand.resources
     placing = line.band.queue.placing
-    is_as_good = last.score(want, placing)[:-1] == best.score(want, placing)[:-1]  # without the agents' ids
+    last_rank, last_load, _ = last.score(want, placing)
+    best_rank, best_load, _ = best.score(want, placing)
+    is_as_good = last_rank == best_rank and last_load == best_load
     return last if is_as_good else best
 
 
@@ -370,7 +380,7 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
     has waited for `KEEP_AFTER_MS` and is not part of a backfill.
     """
     for project, shapes in view.held.contenders().items():
-        lines = []
+        lines = []  # the lines that the quota holds back, but no concurrency limit
         for shape in shapes:
             for line in shape.lines:
                 if isinstance(line, WaitingLine) and view.gates.is_open(line.band, line.gate):
@@ -379,7 +389,8 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
         # Take the first shape in that order that could ever run. Each check may read all agents, hence the limit.
         in_turn = islice(dict.fromkeys(line.shape for line in lines), _RANKED_AT_ONCE_MAX)
         chosen = next((shape for shape in in_turn if _could_run(view, shape)), None)
-        entry = next((view.entry(task_at(line.first)) for line in lines if line.shape is chosen), None)
+        next_line = next((line for line in lines if line.shape is chosen), None)
+        entry = None if next_line is None else view.entry(task_at(next_line.first))
         is_starving = entry is not None and not entry.task.is_backfill and now - entry.task.ready_at >= KEEP_AFTER_MS
         view.held.keep(project, chosen if is_starving else None)
 

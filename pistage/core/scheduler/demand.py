@@ -1,4 +1,13 @@
-"""Autoscaling demand: counts the tasks that would start now if there were enough agents."""
+"""Autoscaling demand: counts the tasks that would start now if there were enough agents.
+
+The scheduler keeps queued tasks in "lines". All tasks of a line have the same:
+
+- shape: their project and their requirements on an agent. A shape with a `pin` is tied to one agent.
+- band: their project, user, queue and priority.
+- gate: the concurrency groups that their run and they themselves must pass.
+
+A "gang" is a set of tasks that must share one agent.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +44,8 @@ class Shortage(Frozen, not_compared="ready_at limited_task"):
     followers: int = 0  # tasks that will share the agent of another waiting, co-located task
     begun: int = 0  # tasks whose runs have started
     ready_at: int = 0  # since when the oldest of the tasks has been ready to run, in milliseconds UTC
-    limited_task: TaskId | None = None  # that task, if a concurrency limit or quota may have held it back since then
+    # The oldest task, if a concurrency limit or a quota may have held it back since `ready_at`.
+    limited_task: TaskId | None = None
 
 
 def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shortage]:
@@ -60,30 +70,23 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
 
 
 def _count_startable(view: View, lines: Sequence[WaitingLine]) -> dict[WaitingLine, int]:
-    """Count the tasks of each line that limits and quotas would allow, if those of the earlier lines had started.
+    """Count how many tasks of each line could start within the concurrency limits and quotas.
 
-    The simulation takes slots in `view`, and releases them before it returns.
+    This simulates starting the tasks, line by line, so that each line gets only what the earlier lines have left. The
+    simulation changes `view`, and undoes its changes before it returns.
     """
     counts: dict[WaitingLine, int] = {}
     begun_runs: list[str] = []
     slot_holders: list[TaskId] = []
-    reserved: dict[ProjectLoad, list[int]] = {}
+    reserved: dict[ProjectLoad, list[int]] = {}  # each project's simulated use of CPU, memory and GPUs
     try:
         for line in lines:
             project = line.shape.project
             want = amounts_of(line.shape.demand.resources)
             used = reserved.get(project, project.reserved)
-            bounds = [len(line), *_quota_bounds(project.quota, used, want)]
-            group = line.gate.task_group
-            if group is not None:
-                bounds.append(view.gates.slots.count_free(group, line.gate.task_limit))
-            count = _let_through(view.gates, line, min(bounds), begun_runs)
+            count = _let_through(view.gates, line, _most_tasks(view, line, used, want), begun_runs)
             counts[line] = count
-            if group is not None:
-                for place in islice(line, count):
-                    if entry := view.entry(task_at(place)):
-                        view.gates.slots.take(entry.task.id, entry.task.slot)
-                        slot_holders.append(entry.task.id)
+            _take_slots(view, line, count, slot_holders)
             reserved[project] = [taken + count * each for taken, each in zip(used, want, strict=True)]
     finally:
         for task in slot_holders:
@@ -91,6 +94,25 @@ def _count_startable(view: View, lines: Sequence[WaitingLine]) -> dict[WaitingLi
         for run_id in begun_runs:
             view.gates.release(run_id)
     return counts
+
+
+def _most_tasks(view: View, line: WaitingLine, used: Sequence[int], want: Sequence[int]) -> int:
+    """Return how many tasks of `line` fit into the rest of the project's quota and of their concurrency group."""
+    bounds = [len(line), *_quota_bounds(line.shape.project.quota, used, want)]
+    group = line.gate.task_group
+    if group is not None:
+        bounds.append(view.gates.slots.count_free(group, line.gate.task_limit))
+    return min(bounds)
+
+
+def _take_slots(view: View, line: WaitingLine, count: int, holders: list[TaskId]) -> None:
+    """Give the first `count` tasks of `line` a slot in their concurrency group, if any, and add them to `holders`."""
+    if line.gate.task_group is None:
+        return
+    for place in islice(line, count):
+        if entry := view.entry(task_at(place)):
+            view.gates.slots.take(entry.task.id, entry.task.slot)
+            holders.append(entry.task.id)
 
 
 def _quota_bounds(quota: Quota, used: Sequence[int], want: Sequence[int]) -> Iterator[int]:
@@ -121,8 +143,8 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
             followers += 1
         gangs.add(gang)
     shape = line.shape
-    first = (view.entry(task_at(place)) for place in islice(line, min(count, _AGED_MAX)))
-    oldest = min((entry.task for entry in first if entry), key=lambda task: task.ready_at)
+    front = (view.entry(task_at(place)) for place in islice(line, min(count, _AGED_MAX)))
+    oldest = min((entry.task for entry in front if entry), key=lambda task: task.ready_at)
     is_limited = oldest.group is not None or line.band.queue.limit is not None or shape.project.quota != Quota()
     return Shortage(
         project=shape.project.name,

@@ -34,7 +34,8 @@ class CallKind(StrEnum):
 CALL_NAME: Final = "(SELECT name FROM task AS call WHERE call.run_id = task.run_id AND call.position = task.call_of)"
 #: Selects the name of each called task of a run, and the name of its call.
 CALLERS: Final = f"SELECT name, {CALL_NAME} FROM task INDEXED BY task_called WHERE run_id = ? AND call_of IS NOT NULL"
-#: SQL expression: the position of the task of run ?1 with the name `{0}`. Only called tasks have an index on names.
+#: SQL expression: the position of a task, given the run's id as ?1 and an expression for the task's name as `{0}`.
+#: Called tasks are searched first, because only their names have an index.
 POSITION_OF: Final = """COALESCE(
   (SELECT position FROM task INDEXED BY task_called WHERE run_id = ?1 AND name = {0} AND call_of IS NOT NULL),
   (SELECT position FROM task WHERE run_id = ?1 AND name = {0} LIMIT 1))"""
@@ -49,13 +50,16 @@ SELECT name, IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', sta
 {_MEMBERS} AND leg_of IS NULL ORDER BY finished_at, position
 """
 # An item's `late_state` is 'waiting' until it may start. While it is in progress, it is 'due' or 'known'.
+# In `_PENDING_ITEMS`, ?3 is the `late_state` to select, and ?4 is the maximum number of items.
 _PENDING_ITEMS: Final = (
     f"SELECT position, name {_MEMBERS} AND state = 'pending' AND late_state = ?3 ORDER BY position LIMIT ?4"
 )
 _STARTED_ITEMS: Final = f"SELECT COUNT(*) {_MEMBERS} AND state = 'pending' AND late_state IN ('due', 'known')"
 _FAILED_ITEM: Final = f"SELECT name {_MEMBERS} AND state = 'failed' AND may_fail IS NOT 1 ORDER BY position LIMIT 1"
-# Makes the task ?2 a member of the call named ?3, whose cancellation it inherits. `may_fail` is 1 if the task itself
-# may fail, and 2 if only its call may. In the subquery, `task.may_fail` is the member's, and all else is the call's.
+# Makes a task a member of a call. ?1 is the run's id, ?2 is the task's position, and ?3 is the call's name.
+# - If the call is being cancelled, the task inherits the reason and the deadline for cleanup.
+# - The column `may_fail` is 1 if the task itself may fail, 2 if only its call may fail, and NULL otherwise.
+# - In the subquery, `task.may_fail` belongs to the member. All other columns belong to the call.
 _LINK: Final = f"""
 UPDATE task SET (call_of, cancel_reason, cleanup_until, may_fail) = (
   SELECT position, cancel_reason, cleanup_until, COALESCE(task.may_fail, IIF(may_fail, 2, NULL))
@@ -107,7 +111,7 @@ def next_items(tx: Transaction, call: TaskKey, most: int) -> list[TaskKey]:
     """Return the items that can start while at most `most` are in progress."""
 
     def waiting_items(count: int) -> list[TaskKey]:
-        rows = tx.db.execute(_PENDING_ITEMS, (*call.id, "waiting", count)).fetchall()
+        rows = tx.db.execute(_PENDING_ITEMS, (call.run_id, call.position, "waiting", count)).fetchall()
         return [TaskKey(call.run_id, position, name) for position, name in rows]
 
     if not waiting_items(1):

@@ -3,6 +3,9 @@
 A task's cleanup work is its steps with `when: always`, which the agent still runs. A run's cleanup work is its tasks
 with `when: always` that depend, directly or indirectly, on a task that had started. These run normally until the leader
 finds that their grace period has expired.
+
+A "call" is a task that adds another pipeline's tasks to the run. A call with a matrix has one "item" for each
+combination. A call or a matrix is "split" once it has started these tasks or its jobs, and it finishes when they do.
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ class _GraphTask(NamedTuple):
     position: int
 
 
+# `legs_max` is set for a matrix or a call, and its `late_state` becomes 'known' when it is split.
 _OPEN_TASKS = """
 SELECT task.position, task.name, task.state, attempt.id, attempt.agent_id, task.leg_of,
   task.legs_max IS NOT NULL AND task.late_state IS 'known' AS is_split FROM task
@@ -105,8 +109,8 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
     """Cancel a run without a person's request. Rollbacks, running deployments and their tests finish.
 
-    If any task is spared, so are the cleanup tasks, and they get no deadline, because its expiry would cancel the whole
-    run. Older command versions give them one.
+    If such a task is spared, the run's cleanup tasks are spared too. They get no deadline, because the expiry of that
+    deadline would cancel the whole run. Before the command version `TEST_WAITS_SINCE`, they do get a deadline.
     """
     if spared := deployments.uninterruptible_tasks(tx, run_id):
         if command_version(tx.db) >= versions.TEST_WAITS_SINCE:
@@ -134,8 +138,9 @@ def cancel_now(
     """Cancel a run that the caller knows to be unfinished. `owner` is None if the cluster itself cancels it."""
     stored = stored_reason(tx, reason)
     tx.db.execute("UPDATE run SET cancel_reason = COALESCE(cancel_reason, ?) WHERE id = ?", (stored, run_id))
-    tx.record(run_id, "run_cancelling", reason=stored, owner=owner, **({"is_final": True} if is_final else {}))
-    _cancel_tasks(tx, run_id, reason, (), is_final=is_final)
+    final_field = {"is_final": True} if is_final else {}  # the event omits the field if it is false
+    tx.record(run_id, "run_cancelling", reason=stored, owner=owner, **final_field)
+    _cancel_tasks(tx, run_id, reason, spared=(), is_final=is_final)
 
 
 def _cancel_tasks(
@@ -144,7 +149,8 @@ def _cancel_tasks(
     """Cancel a run's unfinished tasks, except at the positions in `spared`. Cleanup tasks only get a deadline."""
     until = _cleanup_until(tx, run_id, is_final=is_final)  # None at command version 1, which has no cleanup work
     stored = stored_reason(tx, reason)
-    cleaning = frozenset() if until is None or is_final else _cleanup_tasks(tx, run_id, spared)
+    allows_cleanup = until is not None and not is_final
+    cleaning = _cleanup_tasks(tx, run_id, spared) if allows_cleanup else frozenset()
     running: list[CancelAttempt] = []
     for position, name, state, attempt_id, agent_id, _leg_of, is_split in _open_tasks(tx, run_id):
         about = {"run_id": run_id, "position": position, "reason": stored, "until": until}
@@ -153,7 +159,7 @@ def _cancel_tasks(
         if name in cleaning:
             tx.db.execute(_LIMIT_CLEANUP, about)
         elif is_split:
-            pass  # a matrix finishes when its jobs do
+            pass  # a matrix or a call finishes when its jobs or tasks do
         elif state != State.RUNNING:
             end_task(tx, TaskKey(run_id, position, name), State(state), State.CANCELLED, reason)
         else:
@@ -221,7 +227,11 @@ def cancel_some(
 
 
 def cancel_other_items(tx: Transaction, failed: TaskKey) -> None:
-    """Apply `fail_fast` in the calls around a task that has failed. Its own item continues, as it would alone."""
+    """Apply `fail_fast` in the calls around a task that has failed.
+
+    Only the other items of such a call are cancelled. The item that contains the failed task continues, just as the
+    called pipeline would if it ran alone.
+    """
     member = failed  # moves outward: the failed task, then each call around it
     while row := tx.db.execute(_FAILING_CALL, member.id).fetchone():
         position, name, fails_fast = row
@@ -298,7 +308,8 @@ def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> froz
     callers = calls.callers_in(tx, run_id)
     started = {task.name for task in tasks if task.attempts}
     started |= {call for name in started for call in calls_around(name, callers)}
-    # A called pipeline cleans up only after its own tasks, as it does alone. Keep only dependencies in the same call.
+    # A called pipeline cleans up only after its own tasks, as it would if it ran alone. So keep only the dependencies
+    # between tasks of the same call.
     for name, own in needs.items():
         needs[name] = [one for one in own if callers.get(one) == callers.get(name)]
     cleaning = always & dependents_of(started, needs)

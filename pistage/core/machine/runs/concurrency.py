@@ -13,20 +13,24 @@ from pistage.core.plans.plan import Concurrency, Overflow
 from pistage.core.reasons import ReasonCode
 from pistage.errors import Code, PistageError
 
-# SQL condition for the runs that count towards a group's `overflow` policy.
+# SQL condition for a group's "active" runs, which count towards its `overflow` policy. In all queries that use this
+# condition, ?1 is the stored name of the group.
 _COUNTS = "concurrency = ?1 AND state IN ('pending', 'queued', 'running') AND cancel_reason IS NULL AND NOT is_backfill"
 _ACTIVE = f"SELECT id, name, number, git_ref FROM run WHERE {_COUNTS} ORDER BY created_at, rowid"
 _RUNNING_BACKFILL = "SELECT 1 FROM run WHERE concurrency = ? AND state = 'running' AND is_backfill"
-# Selects two counts: the group's runs that a backfill has delayed, and those of them that were created while another of
-# the active runs was already running.
+# Selects two counts. The first is the number of active runs that a backfill has delayed. The second is how many of
+# these were created after another active run had started. Those would have had to wait even without the backfill.
 _DELAYED = f"""
 SELECT COUNT(*), TOTAL(created_at > (SELECT MIN(started_at) FROM run WHERE {_COUNTS}))
 FROM run WHERE {_COUNTS} AND is_delayed AND idle_since IS NULL
 """
+# Sets `is_delayed` of all active runs to ?2.
 _MARK = f"UPDATE run SET is_delayed = ?2 WHERE {_COUNTS} AND is_delayed != ?2"
-# The active runs of group ?1 that have a newer deployment than the retry ?2. A greater `age` is newer, and a retry's
-# deployments have the age of the first run in its chain. If the retry has no deployment, the comparison is NULL, and a
-# run counts as newer if it was created after the retried run ?3.
+# Selects the active runs that have a newer deployment than a retry. ?2 is the id of the retry, and ?3 is the id of the
+# run that it retries.
+# - Despite its name, a greater `age` means a newer deployment. A retry's deployments have the age of the original run.
+# - If the retry has no deployment, the comparison of ages is NULL. `COALESCE` then falls back to the order of creation:
+#   a run counts as newer if it was created after the retried run.
 _DEPLOYING_LATER = f"""
 SELECT id FROM run WHERE {_COUNTS} AND EXISTS (SELECT 1 FROM deployment WHERE run_id = run.id AND COALESCE(
   age > (SELECT MAX(age) FROM deployment WHERE run_id = ?2), run.rowid > (SELECT rowid FROM run WHERE id = ?3)))
@@ -34,6 +38,7 @@ SELECT id FROM run WHERE {_COUNTS} AND EXISTS (SELECT 1 FROM deployment WHERE ru
 #: Limits the cancellations per command, since each may skip thousands of tasks while all masters wait. The next
 #: submission cancels the rest.
 _CANCELS_MAX = 100
+_NAMED_MAX = 5  # runs that an error message names
 
 
 def stored_group(project: str, concurrency: Concurrency | None) -> str | None:
@@ -55,7 +60,7 @@ def refuse_if_full(tx: Transaction, project: str, asked: Sequence[Concurrency | 
         active = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
         is_full = len(active) + counts[concurrency.group] > concurrency.limit
         if is_full and not _queue_behind_backfill(tx, project, concurrency):
-            names = ", ".join(f"{name}#{number}" for _, name, number, _ in active[:5])
+            names = ", ".join(f"{name}#{number}" for _, name, number, _ in active[:_NAMED_MAX])
             raise PistageError(
                 Code.CONFLICT,
                 f"the concurrency group {concurrency.group!r} is full: at most {concurrency.limit} at one time"
@@ -94,7 +99,7 @@ def cancel_excess(
 
 
 def newer_deploying_runs(tx: Transaction, retry_id: str, retried_id: str) -> set[str]:
-    """Return the active runs in the group of a retry that deploy, and are newer than its original."""
+    """Return the active runs in a retry's concurrency group that deploy something newer than the retry would."""
     (group,) = tx.db.execute("SELECT concurrency FROM run WHERE id = ?", (retry_id,)).fetchone()
     if group is None or command_version(tx.db) < versions.HELD_DEPLOYMENTS_SINCE:
         return set()
@@ -115,6 +120,6 @@ def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurren
     is_backfill_running = tx.db.execute(_RUNNING_BACKFILL, (group,)).fetchone() is not None
     has_backlog = delayed > 0 and overlapping < concurrency.limit
     is_behind = is_backfill_running or has_backlog
-    if is_behind or delayed:
+    if is_behind or delayed:  # set the marks, or clear them now that the backlog is over
         tx.db.execute(_MARK, (group, is_behind))
     return is_behind

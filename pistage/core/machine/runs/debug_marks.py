@@ -66,7 +66,8 @@ def copy_to_retry(tx: Transaction, command: c.RetryRun) -> None:
     known = load_mark(tx.db, command.retry_of)
     if known is None:
         return
-    if known.is_of_cause or command.kept or _has_checkpoints(tx.db, command.retry_of):
+    was_shell_upstream = known.is_of_cause
+    if was_shell_upstream or command.kept or _has_checkpoints(tx.db, command.retry_of):
         _write(tx, command.run_id, known)
 
 
@@ -79,7 +80,7 @@ def copy_to_downstream(tx: Transaction, run_id: str, earlier_id: str) -> None:
 def _has_checkpoints(db: sqlite3.Connection, run_id: str) -> bool:
     specs = db.execute("SELECT spec FROM task WHERE run_id = ? AND leg_of IS NULL", (run_id,)).fetchall()
     tasks: list[Task | None] = [codec.from_json_or_none(Task, spec) for (spec,) in specs]
-    if None in tasks:  # an unreadable task may have one
+    if None in tasks:  # an unreadable task might have a checkpoint
         return True
     variants = and_variants(filter(None, tasks))
     return any(artifact.is_resumed for task in variants for artifact in task.artifacts)

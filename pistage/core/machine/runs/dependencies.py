@@ -61,9 +61,15 @@ def transitions_of(
             if verdict is not None and (verdict.to is not State.QUEUED or held.isdisjoint(task.needs)):
                 states[task.name] = verdict.to
                 has_changed = has_changed or verdict.to.is_terminal
-                if failed is not None and verdict.to is State.SKIPPED and any(need in failed for need in task.needs):
-                    failed.add(task.name)  # the failure propagates through skipped tasks
+                if failed is not None and verdict.to is State.SKIPPED:
+                    _propagate_failure(task, failed)
                 yield verdict
+
+
+def _propagate_failure(skipped: PendingTask, failed: set[str]) -> None:
+    """Add a skipped task to `failed` if it depends on a task in `failed`, so that its dependents see the failure."""
+    if any(need in failed for need in skipped.needs):
+        failed.add(skipped.name)
 
 
 def _verdict(
@@ -77,10 +83,19 @@ def _verdict(
         case When.SUCCESS if unmet:
             reason = ReasonCode.UNMET_NEED.of(task=unmet[0], state=states[unmet[0]])
             return Transition(task.position, task.name, State.SKIPPED, reason)
-        case When.FAILURE if not unmet or (failed is not None and failed.isdisjoint(task.needs)):
+        case When.FAILURE if not _has_failed_dependency(task, unmet, failed):
             return Transition(task.position, task.name, State.SKIPPED, ReasonCode.NO_FAILURE.of())
         case _:
             return Transition(task.position, task.name, State.QUEUED, "")
+
+
+def _has_failed_dependency(task: PendingTask, unmet: Sequence[str], failed: set[str] | None) -> bool:
+    """Return whether a task with `when: failure` should run. `unmet` are its dependencies that did not succeed."""
+    if not unmet:
+        return False
+    if failed is None:  # legacy behavior, in which a cancelled or skipped dependency counts as a failure too
+        return True
+    return not failed.isdisjoint(task.needs)
 
 
 def _failed(states: Mapping[str, State], needs: Mapping[str, Sequence[str]]) -> set[str]:

@@ -10,6 +10,7 @@ from pistage.core.machine.repository_runs import IS_PARTIAL, IS_REMOTE, SHORT_NA
 from pistage.core.model import State, Trigger
 from pistage.core.trigger_settings import AfterRule
 
+_DUE: Final = ""  # the outcome of a trigger whose downstream run has yet to be created
 # The `after` rules that name the pipeline of a run. Partial and remote runs trigger none.
 _FOLLOWING = f"""
 SELECT after_rule.id, after_rule.spec, after_pipeline.pipeline, run.state, run.started_by
@@ -33,29 +34,31 @@ def mark_due_afters(tx: Transaction, run_id: str) -> list[tuple[str, bool]]:
     """
     noted: dict[str, bool] = {}  # a rule may list both the full and the short name of the run
     for after_id, spec, name, state, started_by in tx.db.execute(_FOLLOWING, (run_id,)).fetchall():
-        rule: AfterRule | None = codec.from_json_or_none(AfterRule, spec)
-        trigger: Trigger | None = codec.from_json_or_none(Trigger, started_by)
-        depth = 0
-        outcome = ""  # stays empty if the downstream run is due
-        reason = ""
         if after_id in noted:
             continue
+        rule: AfterRule | None = codec.from_json_or_none(AfterRule, spec)
+        trigger: Trigger | None = codec.from_json_or_none(Trigger, started_by)
         if rule is None or trigger is None:
+            depth = 0
             outcome = "failed"
             reason = UNREADABLE
-        elif not _is_triggered(tx, rule, run_id, name, state):
-            continue
+        elif _is_triggered(tx, rule, run_id, name, state):
+            depth = trigger.depth + 1  # the length of the chain of runs, including the downstream run
+            outcome, reason = _outcome_at(depth)
         else:
-            depth = trigger.depth + 1
-        if depth > limits.AFTER_DEPTH_MAX:
-            outcome = "skipped"
-            reason = (
-                f"it would be number {depth} of runs that came after each other; at most {limits.AFTER_DEPTH_MAX} do"
-            )
+            continue
         tx.db.execute(_NOTE, (after_id, run_id, tx.at, depth, outcome, None, reason))
-        noted[after_id] = not outcome
+        noted[after_id] = outcome == _DUE
         tx.has_due_afters = True
     return list(noted.items())
+
+
+def _outcome_at(depth: int) -> tuple[str, str]:
+    """Return the outcome and its reason for a downstream run that would be number `depth` in a chain of runs."""
+    if depth > limits.AFTER_DEPTH_MAX:
+        reason = f"it would be number {depth} of runs that came after each other; at most {limits.AFTER_DEPTH_MAX} do"
+        return "skipped", reason
+    return _DUE, ""
 
 
 def _is_triggered(tx: Transaction, rule: AfterRule, run_id: str, pipeline: str, state: str) -> bool:

@@ -19,6 +19,7 @@ from pistage.core.model import State
 from pistage.core.plans.waits import Wait
 from pistage.core.reasons import Reason, ReasonCode
 
+_AT_ONCE: Final = 0  # a due time that has always passed
 _DUE: Final = """
 SELECT name, state, attempts, wait_until, wait_version FROM task
 WHERE run_id = ? AND position = ? AND wait_due_at <= ? AND finished_at IS NULL
@@ -52,23 +53,29 @@ def _advance(tx: Transaction, due: DueWait, now: int) -> bool:
         return False
     name, state, attempts, until, version = row
     key = TaskKey(due.run_id, due.position, name)
-    if due.runs is not None:
+    if due.runs is not None:  # a wait for other runs
         if version == due.version:
             waits.set_due(tx, key, until)
             _apply_runs(tx, key, due.runs, until, now)
-        else:  # an awaited result has changed since the leader read it, so the task is due again at once
-            waits.set_due(tx, key, 0)
-    elif not _is_probe(tx, key):
+        else:  # an awaited result has changed since the leader read it, so the leader must check again
+            waits.set_due(tx, key, _AT_ONCE)
+    elif _is_probe(tx, key):
+        _advance_probe(tx, key, State(state), attempts=attempts, until=until, now=now)
+    else:  # a wait for a time, which has now come
         _release(tx, key, due_at=None)
-    elif state == State.RUNNING:
+    return True
+
+
+def _advance_probe(tx: Transaction, key: TaskKey, state: State, *, attempts: int, until: int, now: int) -> None:
+    """Queue the next try of a probe, or fail the task if its deadline `until` has passed."""
+    if state == State.RUNNING:
         # The probe may finish despite its deadline. Check again later, in case its agent returns it to the queue.
         waits.set_due(tx, key, now + limits.OVERDUE_PROBE_CHECK_MS)
     elif until <= now:
         reason = ReasonCode.PROBE_TIMEOUT.of(until=waits.time_text(until), attempts=attempts)
-        _fail(tx, key, State(state), reason)
+        _fail(tx, key, state, reason)
     else:
         _release(tx, key, due_at=until)
-    return True
 
 
 def _is_probe(tx: Transaction, key: TaskKey) -> bool:
@@ -77,6 +84,7 @@ def _is_probe(tx: Transaction, key: TaskKey) -> bool:
 
 
 def _apply_runs(tx: Transaction, key: TaskKey, runs: AwaitedRuns, until: int, now: int) -> None:
+    """Fail, release or keep waiting a task that waits for other runs, given what the leader found out about them."""
     causes = _causes(runs)
     if runs.failure:
         _fail(tx, key, State.PENDING, ReasonCode.REFUSED.of(message=runs.failure))
@@ -91,6 +99,7 @@ def _apply_runs(tx: Transaction, key: TaskKey, runs: AwaitedRuns, until: int, no
 
 
 def _causes(runs: AwaitedRuns) -> list[Reason]:
+    """Return one reason for each awaited run that is still missing. An empty list means that the wait is over."""
     reruns = {name: {"schedule": schedule} for name, schedule in runs.reruns}
     return [
         ReasonCode.RUN_MISSING.of(pipeline=name, time=time, state=state, **reruns.get(name, {}))
@@ -99,6 +108,7 @@ def _causes(runs: AwaitedRuns) -> list[Reason]:
 
 
 def _release(tx: Transaction, key: TaskKey, *, due_at: int | None) -> None:
+    """Queue a waiting task, or let it succeed if it has no steps. The leader checks it again at `due_at`, if set."""
     waits.set_due(tx, key, due_at)
     [(has_steps,)] = tx.db.execute(_CLEAR_REASON, key.id).fetchall()
     if has_steps:
@@ -109,6 +119,7 @@ def _release(tx: Transaction, key: TaskKey, *, due_at: int | None) -> None:
 
 
 def _fail(tx: Transaction, key: TaskKey, old: State, reason: Reason) -> None:
+    """Fail a waiting task, and apply the `fail_fast` of its matrix and of the calls around it."""
     states.end_task(tx, key, old, State.FAILED, reason)
     if (found := matrix.matrix_of(tx, key)) is not None:
         matrix_key, fails_fast, _ = found

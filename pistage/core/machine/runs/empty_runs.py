@@ -1,6 +1,7 @@
 """Detects a local run in which no step ran and no task result was reused.
 
-Such a run fails if a missing secret or the Git context may have skipped a step, which a push could run.
+A local run may skip steps merely because a secret is missing, or because its Git context differs from that of a
+push. A success would then be misleading, since a push could run those steps. Such an empty run therefore fails.
 """
 
 from __future__ import annotations
@@ -15,8 +16,8 @@ from pistage.core.reasons import Reason, ReasonCode
 
 #: SQL expression: whether `run` is a local run in which a missing secret or the Git context may have skipped steps.
 MUST_RUN_STEPS: Final = "IIF(json_valid(plan), json_extract(plan, '$.must_run_steps'), NULL)"
-# Whether the run ?1 has reused a successful task, or has run a step. Services have rows in `step` too, but their ids
-# are above `PLAN_STEPS_MAX`.
+# Whether a run has reused a successful task (`kept_from`), or has run a step. ?1 is the run's id. Services have rows in
+# `step` too. Their ids are above `PLAN_STEPS_MAX`, so the last condition leaves them out.
 _HAS_WORK: Final = f"""
 SELECT EXISTS (SELECT 1 FROM task WHERE run_id = ?1 AND kept_from IS NOT NULL AND state = 'succeeded')
   OR EXISTS (SELECT 1 FROM attempt JOIN step ON step.attempt_id = attempt.id WHERE attempt.run_id = ?1

@@ -56,9 +56,9 @@ class EndedRun(Frozen):
 
     Times are in milliseconds UTC.
 
-    `is_read` is true if another run still shows these logs: a pinned or unfinished retry that carried over tasks of
-    this run. Logs that are in such use are not deleted. They do, however, stop counting towards the retention limits
-    once they are due for deletion.
+    A retry can keep tasks of this run instead of running them again, and then shows this run's logs for them. `is_read`
+    is true if there is such a retry, and it is pinned or unfinished. The logs are then not deleted when they are due,
+    but they stop counting towards the retention limits.
     """
 
     run_id: str

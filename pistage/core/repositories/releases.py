@@ -6,6 +6,8 @@ deployments, latest first. The rules are in the section "Rollbacks" of `docs/ref
 A rollback is a requested repetition of an earlier release. A revert is an ordinary deployment whose contents equal an
 earlier release. Both reject the releases in between: after A, B, C and A again, B and C are rejected until they are
 deployed again.
+
+A retirement is a deployment that shuts the environment down, such as a preview that is no longer needed.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ class OrderedDeployment(Frozen):
     ref: str = ""
     file: str = ""  # the name of its pipeline, without the repository
     task: str = ""
-    release: int = 0  # the `age` of its first deployment, or a later number
+    release: int = 0  # identifies the release; it is at least the `age` of the release's first deployment
     # "INPUTS.ALL": a digest of what the task receives apart from its checkout, and a digest of everything it receives.
     contents: str = ""
     watched_contents: str = ""  # only leaders of 0.5.0 read this
@@ -49,7 +51,10 @@ class OrderedDeployment(Frozen):
 
     def has_inputs_of(self, other: OrderedDeployment) -> bool:
         """Return whether two releases are known to be equal, apart from their commits and checked-out files."""
-        return "." in self.contents and self.contents.partition(".")[0] == other.contents.partition(".")[0]
+        inputs, separator, _ = self.contents.partition(".")
+        other_inputs, _, _ = other.contents.partition(".")
+        are_inputs_known = bool(separator)
+        return are_inputs_known and inputs == other_inputs
 
 
 def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment | None:
@@ -59,8 +64,9 @@ def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment 
     example, after the releases A, B and C, one rollback restores B and a second one restores A. A rollback or revert
     that did not succeed is repeated.
 
-    `history` must have the deployments of one part of the environment. Releases of the current task are preferred to
-    those that the part had under an earlier name.
+    Several tasks may deploy different parts of an environment, such as a website and a database. `history` must have
+    the deployments of only one part. It can still contain several tasks, if the part's task was renamed. Releases of
+    the task that deployed last are then preferred.
     """
     history = since_retirement(history)
     if not history:
@@ -94,22 +100,30 @@ def rolled_back(history: Sequence[OrderedDeployment]) -> dict[int, OrderedDeploy
 
 
 def since_retirement(history: Sequence[OrderedDeployment]) -> tuple[OrderedDeployment, ...]:
-    """Return the deployments in `history`, latest first, that no retirement has removed. Retirements are left out."""
+    """Return the deployments since the last successful retirement, latest first. Other retirements are left out."""
     recent = takewhile(lambda one: not (one.is_retirement and one.has_succeeded), history)
     return tuple(one for one in recent if not one.is_retirement)
 
 
 def _excluded_releases(history: Sequence[OrderedDeployment]) -> set[int]:
-    """Return the releases that a rollback passes over. The current one is among them, unless it is a failed revert."""
+    """Return the releases that a rollback must not restore: the rejected releases and the current release.
+
+    If the current deployment is a revert that has not succeeded, its release stays available, so that the rollback can
+    repeat it. A revert is recognized by the fact that it rejects further releases.
+    """
     current = history[0]
     rejected = set(rolled_back(history))
-    rejected_by_current = rejected - rolled_back(history[1:]).keys()
+    rejected_before_current = set(rolled_back(history[1:]))
+    rejected_by_current = rejected - rejected_before_current
     is_failed_revert = bool(rejected_by_current) and not current.has_succeeded
     return rejected if is_failed_revert else rejected | {current.release}
 
 
 def _preferred(candidates: Sequence[OrderedDeployment], current: OrderedDeployment) -> OrderedDeployment | None:
-    """Return the latest candidate of the current task, or else the latest that is not known to have the same commit."""
+    """Return the latest candidate that the task of `current` deployed.
+
+    If there is none, return the latest candidate whose commit is unknown or differs from the commit of `current`.
+    """
     for one in candidates:
         if one.has_task_of(current):
             return one
@@ -130,6 +144,7 @@ def _undone_by_rollback(rollback: OrderedDeployment, earlier: Sequence[OrderedDe
 
 
 def _after_target(rollback: OrderedDeployment, earlier: Sequence[OrderedDeployment]) -> list[OrderedDeployment]:
+    """Return the deployments that followed the release which `rollback` restores. `earlier` is oldest first."""
     target = _last_index_of(rollback.release, earlier)
     if target is None:  # the history does not reach back that far
         return [one for one in earlier if one.age > rollback.release]

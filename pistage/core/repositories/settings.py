@@ -1,4 +1,7 @@
-"""The settings of Git providers ("forges" in identifiers) and repositories, including the policy for forks."""
+"""The settings of Git providers ("forges" in identifiers) and repositories, including the policy for forks.
+
+`Since(7)` marks a field that can be set only when every master supports version 7 of the Raft commands.
+"""
 
 from __future__ import annotations
 
@@ -24,10 +27,13 @@ class ForgeLogin(Frozen):
     """The OAuth application with which users log in at a Git provider. The login is off without `groups`."""
 
     client_id: str
-    groups: dict[str, Role]  # roles in the provider's project, by lowercase name
-    #: The provider's ID of each group's organization, by lowercase name, because another account can take that name.
+    #: The role that the members of each group get in the Pistage project. The keys are lowercase group names.
+    groups: dict[str, Role]
+    #: The provider's ID of each group's organization, by lowercase name. A name alone is not reliable, because another
+    #: account can take it over.
     organization_ids: dict[str, str] = field(default_factory=dict)
-    needs_redirect_uri: Annotated[bool, Since(8)] = False  # the application may lack the masters' present address
+    #: True if the masters' current address may be missing from the application's redirect URIs. A login clears it.
+    needs_redirect_uri: Annotated[bool, Since(8)] = False
 
 
 class FollowedPattern(Frozen):
@@ -35,7 +41,8 @@ class FollowedPattern(Frozen):
 
     pattern: str
     owner_id: str  # the provider's ID of `shop`, because another account can take that name
-    owners: tuple[str, ...]  # the user who follows it, then the others who created that API token
+    #: The user who added the pattern comes first. Any others are the users who created the API token used for that.
+    owners: tuple[str, ...]
     request: str  # the JSON body with which each repository is added
 
 
@@ -53,7 +60,9 @@ class Forge(Frozen):
     hook_url: Annotated[str, Since(7)] = ""  # that App's webhook, which serves all its repositories
     login: Annotated[ForgeLogin | None, Since(7)] = None
     followed: Annotated[tuple[FollowedPattern, ...], Since(7)] = ()
-    removed_ids: Annotated[tuple[str, ...], Since(7)] = ()  # IDs, or else paths, that `followed` must not add again
+    #: The repositories that were removed, and that the `followed` patterns must not add again. Each is given by its ID
+    #: at the provider, or by its path if the ID is unknown.
+    removed_ids: Annotated[tuple[str, ...], Since(7)] = ()
     public_url: Annotated[str, Since(8)] = ""  # the masters' address that the provider was given; "" if unknown
     is_hook_confirmed: Annotated[bool, Since(8)] = False  # the webhook at `hook_url` delivers
     former_urls: Annotated[tuple[str, ...], Since(8)] = ()  # the server's URLs before its moves, latest first
@@ -91,11 +100,15 @@ class Repository(Frozen):
     authority: str = ""  # CA certificate as PEM, for a repository without a Git provider
     untrusted_branches: Annotated[tuple[str, ...], Since(5)] = ()  # patterns
     untrusted_authors: Annotated[tuple[str, ...], Since(5)] = ()  # login names at the Git provider
-    token_write: Annotated[tuple[str, ...], Since(6)] = ()  # the permissions with which provider tokens may write
-    token_branches: Annotated[tuple[str, ...], Since(7)] = ()  # patterns of the refs whose tokens may write
+    #: A task can request a token for the Git provider. `token_write` lists the permissions for which such a token may
+    #: have write access. `token_branches` and `token_tags` are patterns of the refs whose runs may get that access.
+    token_write: Annotated[tuple[str, ...], Since(6)] = ()
+    token_branches: Annotated[tuple[str, ...], Since(7)] = ()
     token_tags: Annotated[tuple[str, ...], Since(7)] = ()
     reuses_merged: Annotated[bool, Since(6)] = False  # the default branch accepts results of merged pull requests
     has_comments: Annotated[bool, Since(6)] = False  # each pull request gets one comment with its results
-    waives_second_approval: Annotated[bool, Since(7)] = False  # for an unknown starter, unless the project is strict
-    former_urls: Annotated[tuple[str, ...], Since(7)] = ()  # from before renames, for submodules that still name them
+    #: Accept one approver even if it is unknown who started a run. This has no effect in a strict project.
+    waives_second_approval: Annotated[bool, Since(7)] = False
+    #: The repository's URLs from before it was renamed. Submodules may still use them.
+    former_urls: Annotated[tuple[str, ...], Since(7)] = ()
     hook_state: Annotated[HookState | None, Since(8)] = None  # read it with `hook_state_of`

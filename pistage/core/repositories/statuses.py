@@ -73,8 +73,8 @@ class RunStatusInputs(Frozen):
     seconds: int | None = None  # duration excluding approval waits; None if no task has started
     waits_for_approval: bool = False
     is_debugged: bool = False
-    # Only for runs of release 0.3.0, in which `paths` could skip a task that had never passed: True for a retry of such
-    # a run, which repeats the skip.
+    # In release 0.3.0, a `paths` filter could skip a task that had never passed. A retry of that run skips the task
+    # again. This field is True only for those retries.
     repeats_blind_skip: bool = False
     is_untrusted: bool = False
     has_private_files: bool = False  # its pipeline calls files of a private repository
@@ -100,7 +100,8 @@ class RunStatusInputs(Frozen):
             return self
         state, reason = result
         has_started = any(task.has_run for task in tasks)
-        # `seconds` is None while the run is unfinished. In the result, None must mean only that no task has started.
+        # An unfinished run has no `seconds` yet. Use 0 instead, because the copy may count as finished, and None would
+        # then be read as "no task has started".
         seconds = (self.seconds or 0) if has_started else None
         return replace(
             self, state=state, reason=reason, seconds=seconds, success="succeeded, not counting its deployment"
@@ -172,20 +173,14 @@ class RefStatusInputs(Frozen):
 def state_and_description(run: RunStatusInputs) -> tuple[StatusState, str]:
     """Return the state and description of the commit status for one run.
 
-    A run in which a debug shell was opened never counts as passed. That note comes first, because Git providers
-    truncate descriptions.
+    A run in which a debug shell was opened never counts as passed. Its description mentions the shell first, because
+    Git providers truncate descriptions.
     """
     state, description = _result_of(run) if run.state.is_terminal else _progress_of(run)
     if run.contradictions and state is StatusState.SUCCESS and _may_show_details(run):
         description += f": {run.contradictions[0]}"
     description = _with_warning_count(description, run.warnings + len(run.contradictions))
-    # Two kinds of success prove nothing about the commit, and are reported as failures.
-    if run.is_debugged and state is StatusState.SUCCESS:
-        state = StatusState.FAILURE
-        description = f"#{run.number} does not count as passed; retry the whole run"
-    elif run.repeats_blind_skip and state is StatusState.SUCCESS:
-        state = StatusState.FAILURE
-        description = f"#{run.number} skips a task without proof; push a new commit"
+    state, description = _fail_unproven_success(run, state, description)
     if run.is_debugged:
         description = f"Debugged in a shell: {description}"
     return state, description
@@ -290,6 +285,15 @@ def _result_of(run: RunStatusInputs) -> tuple[StatusState, str]:
     if run.state is State.CANCELLED:
         return StatusState.CANCELLED, f"#{run.number} was cancelled: {reason}".removesuffix(": ")
     return StatusState.FAILURE, f"#{run.number} failed: {_failures(run)}{reason}"
+
+
+def _fail_unproven_success(run: RunStatusInputs, state: StatusState, description: str) -> tuple[StatusState, str]:
+    """Turn a success that proves nothing about the commit into a failure. Return any other result unchanged."""
+    if run.is_debugged and state is StatusState.SUCCESS:
+        return StatusState.FAILURE, f"#{run.number} does not count as passed; retry the whole run"
+    if run.repeats_blind_skip and state is StatusState.SUCCESS:
+        return StatusState.FAILURE, f"#{run.number} skips a task without proof; push a new commit"
+    return state, description
 
 
 def _public_reason(run: RunStatusInputs) -> str:

@@ -7,12 +7,17 @@ import re
 from typing import Final
 from urllib.parse import quote
 
+# A host name, an IPv4 address, or an IPv6 address in brackets.
 _HOST: Final = r"(?P<host>[A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:.]+\])"
-_PATH: Final = r"(?P<path>[!\"$->@-\[\]-~]*)"  # printable ASCII without a query, a fragment or a backslash
-# Each of these accepts a login before the host, and does not capture it.
+# The ranges cover all printable ASCII characters except the space, "#" (a fragment), "?" (a query) and the backslash.
+_PATH: Final = r"(?P<path>[!\"$->@-\[\]-~]*)"
+# The three forms of a Git URL. Each accepts a login such as `git@` before the host, and does not capture it.
+#   _HTTP: https://example.org:8443/shop/prices. Only a slash or the end of the URL may follow the host and port.
+#   _SSH:  ssh://git@example.org:22/shop/prices
+#   _SCP:  git@example.org:shop/prices. `(?!//|:)` rules out the other forms, and Git's `transport::address`.
 _HTTP: Final = re.compile(rf"(?P<scheme>https?)://(?:[^/@\s]*@)?{_HOST}(?P<port>:[0-9]{{1,5}})?(?=/|$){_PATH}")
 _SSH: Final = re.compile(rf"(?:ssh|git|git\+ssh|ssh\+git)://(?:[^/@\s]*@)?{_HOST}(?::[0-9]{{1,5}})?/{_PATH}")
-_SCP: Final = re.compile(rf"(?:[^/@:\s]*@)?{_HOST}:(?!//|:){_PATH}")  # such as git@example.org:shop/prices
+_SCP: Final = re.compile(rf"(?:[^/@:\s]*@)?{_HOST}:(?!//|:){_PATH}")
 _PORTS: Final = {"http": ":80", "https": ":443"}
 _CHARS_MAX: Final = 2_000
 
@@ -93,10 +98,14 @@ def _without_login(url: str) -> str | None:
 
 
 def _server(found: re.Match[str]) -> str:
-    port = "" if found["port"] in {None, _PORTS[found["scheme"]]} else found["port"]
+    """Return the scheme, lowercase host and port of a match of `_HTTP`. A default port is left out."""
+    default_port = _PORTS[found["scheme"]]
+    port = "" if found["port"] in {None, default_port} else found["port"]
     return f"{found['scheme']}://{found['host'].lower()}{port}"
 
 
 def _name(url: str) -> list[str]:
     """Return the segments of a repository's path: ["shop", "prices"] for https://example.org/shop/prices.git."""
-    return [part for part in url.rstrip("/").removesuffix(".git").split("/")[3:] if part]
+    parts = url.rstrip("/").removesuffix(".git").split("/")
+    path_parts = parts[3:]  # skips "https:", the "" between the two slashes, and the host
+    return [part for part in path_parts if part]

@@ -53,13 +53,15 @@ class UntrustedRules(Frozen):
         branch is always trusted. `others` lists the logins of further accounts that pushed, with "" for an unknown
         account.
         """
-        if git.is_of_fork or (git.branch and git.branch == git.default_branch):
+        if git.is_of_fork:  # untrusted even without the mark
+            return git
+        if git.branch and git.branch == git.default_branch:
             return git
         # Nobody has pushed for a closed pull request, so only its branch and its author count.
         is_closed = git.event is GitEvent.PULL_REQUEST_CLOSED
-        is_of_author = not is_closed and any(map(self._covers_pusher, (git.sender, *others)))
-        is_of_request = git.pull_request is not None and self.covers(git.pull_request)
-        is_marked = is_of_author or is_of_request or self._covers_branch(git.branch)
+        has_untrusted_pusher = not is_closed and any(map(self._covers_pusher, (git.sender, *others)))
+        has_untrusted_request = git.pull_request is not None and self.covers(git.pull_request)
+        is_marked = has_untrusted_pusher or has_untrusted_request or self._covers_branch(git.branch)
         return replace(git, is_marked_untrusted=True) if is_marked else git
 
     def covers(self, request: PullRequest) -> bool:
@@ -67,7 +69,9 @@ class UntrustedRules(Frozen):
         return request.author.casefold() in self.authors or self._covers_branch(request.branch)
 
     def _covers_pusher(self, login: str) -> bool:
-        return login.casefold() in self.authors if login else self.needs_sender
+        if not login:  # it is unknown who pushed
+            return self.needs_sender
+        return login.casefold() in self.authors
 
     def _covers_branch(self, branch: str) -> bool:
         return bool(branch and self.branches) and matches_in_full(self.branches, branch)

@@ -20,8 +20,9 @@ def date_variables(task: Task, time: ScheduledTime | None, git: GitFacts | None)
     """
     if time is None:
         return {}
-    is_of_schedule = bool(time.previous) if git is None else git.event is GitEvent.SCHEDULE
-    if is_of_schedule or time.nominal is not None or time.is_backfill:
+    is_of_schedule = _is_of_schedule(time, git)
+    has_scheduled_time = time.nominal is not None  # the run is for one particular occurrence of a schedule
+    if is_of_schedule or has_scheduled_time or time.is_backfill:
         return time.variables
     return mentioned_dates(task, time)
 
@@ -32,3 +33,10 @@ def mentioned_dates(task: Task, time: ScheduledTime | None) -> dict[str, str]:
         return {}
     texts = [text for step in task.steps() for text in texts_in(step)]
     return {name: value for name, value in time.variables.items() if any(name in text for text in texts)}
+
+
+def _is_of_schedule(time: ScheduledTime, git: GitFacts | None) -> bool:
+    """Return whether the run's date comes from a schedule. `git` is None for a run without a Git context."""
+    if git is not None:
+        return git.event is GitEvent.SCHEDULE
+    return bool(time.previous)  # without a schedule, there is no previous scheduled time

@@ -77,8 +77,9 @@ class CommitFiles:
         return tuple(term[0] for term in terms if self._is_empty(term))
 
     def _is_empty(self, term: tuple[str, ...]) -> bool:
-        if term in self._digests:  # no matching is needed: the term is empty if its digest is that of no lines
-            self._empty[term] = self._digests[term] == _hashed(())
+        if term in self._digests:  # the cached digest gives the answer, so no matching is needed
+            digest_of_nothing = _hashed(())
+            self._empty[term] = self._digests[term] == digest_of_nothing
         elif term not in self._empty:
             self._empty[term] = not self._selects_a_file(term)
         return self._empty[term] and not reached_submodules(term, self._submodules)
@@ -133,7 +134,7 @@ class CommitFiles:
 
     @cached_property
     def _sorted(self) -> _Listing:
-        lines = [line for some in _lines_of(self._listed) for line in some]
+        lines = [line for batch in _lines_of(self._listed) for line in batch]
         paths = [line.partition("\t")[2] for line in lines]  # the path follows the tab
         is_sorted = all(one < other for one, other in pairwise(paths))
         if is_sorted:  # this is usual, but Git does not guarantee it
@@ -142,10 +143,9 @@ class CommitFiles:
 
     @cached_property
     def _special(self) -> dict[str, str]:
-        """Return the commit's submodules and the files that Git itself may read in a checkout, such as
-        `.gitattributes`.
+        """Map the paths of the commit's submodules and possible Git settings files to their lines in the listing.
 
-        The result maps each path to its line in the commit's file listing.
+        Any path that contains ".git" counts here. `shapes_checkout` later picks `.gitattributes` and `.gitmodules`.
         """
         pairs = zip(self._sorted.paths, self._sorted.lines, strict=True)
         return {path: line for path, line in pairs if line.startswith(_SUBMODULE) or ".git" in path}
@@ -193,8 +193,8 @@ def differing_paths(one: bytes, other: bytes) -> tuple[str, ...]:
 
     The path of a submodule gets a trailing slash.
     """
-    lines = {line for some in _lines_of(one) for line in some}
-    lines ^= {line for some in _lines_of(other) for line in some}
+    lines = {line for batch in _lines_of(one) for line in batch}
+    lines ^= {line for batch in _lines_of(other) for line in batch}  # keeps the lines that only one listing has
     paths = set()
     for line in lines:
         path = line.partition("\t")[2]
@@ -226,13 +226,8 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
     """
     groups = {path: [path] for path in digests}
     depth = max((path.count("/") for path in digests), default=0)
-    while len(groups) > _NAMED_MAX and depth:  # at the depth 2, `a/b/c/file` joins the group `a/b/**`
-        merged: defaultdict[str, list[str]] = defaultdict(list)
-        for path in sorted(digests):
-            names = path.split("/")
-            group = path if len(names) <= depth else "/".join([*names[:depth], "**"])
-            merged[group].append(path)
-        groups = merged
+    while len(groups) > _NAMED_MAX and depth > 0:
+        groups = _grouped_by_directory(digests, depth)
         depth -= 1
     if len(groups) > _NAMED_MAX:
         return {}
@@ -242,6 +237,19 @@ def named_files(digests: Mapping[str, str]) -> dict[str, str]:
 def printable(path: str) -> str:
     """Escape a path that may not be UTF-8, so that JSON and SQLite accept it."""
     return path.encode(errors="surrogateescape").decode(errors="backslashreplace")
+
+
+def _grouped_by_directory(paths: Iterable[str], depth: int) -> dict[str, list[str]]:
+    """Group paths by their first `depth` directories.
+
+    At the depth 2, `a/b/c/file` joins the group `a/b/**`, while the shorter path `a/file` is a group of its own.
+    """
+    groups: defaultdict[str, list[str]] = defaultdict(list)
+    for path in sorted(paths):
+        names = path.split("/")
+        group = path if len(names) <= depth else "/".join([*names[:depth], "**"])
+        groups[group].append(path)
+    return groups
 
 
 def _terms_of(patterns: Sequence[str]) -> Iterator[tuple[str, ...]]:

@@ -2,9 +2,12 @@
 
 An explanation never names the runs, users or agents of another project.
 
-A `Band` is the queued tasks of one project, user, queue and priority. A `Shape` is those with the same project and
-requirements, and its `pin` is the agent that has their volumes or networks, if any. A `WaitingLine` is the tasks of one
-band and shape that are also in the same concurrency group (its `gate`).
+The scheduler groups queued tasks in three ways:
+
+- A `Band` holds the tasks of one project, user, queue and priority.
+- A `Shape` holds the tasks with the same project and requirements. Its `pin` is the agent that has their volumes or
+  networks, or None if they may run anywhere.
+- A `WaitingLine` holds the tasks that have the same band, shape and concurrency group. Its `gate` describes that group.
 """
 
 from __future__ import annotations
@@ -180,7 +183,7 @@ class Explainer:
         if not self._view.held.fits(shape):  # the project's quota blocks the task
             lacking = list(lacking_resources(project, shape.demand.resources))
             holds += lacking or [describe_reserved_quota(project)]
-        pinned = self._view.fleet.agents.get(shape.pin or "")
+        pinned = self._view.fleet.agents.get(shape.pin or "")  # None if the tasks are not pinned
         if pinned is not None and not project.may_use(pinned):
             holds.append(
                 f"the agent with this run's networks and volumes takes no more tasks of project {project.name}"
@@ -189,32 +192,51 @@ class Explainer:
 
     def _reached_limits(self, task: WaitingTask, line: WaitingLine) -> list[str]:
         """Describe each limit that blocks a task: its own concurrency group, then the limits on starting its run."""
-        gates = self._view.gates
-        queue = line.band.queue
-        project = line.band.project
-        holds = []
-        # A group's stored name is "NAMESPACE/NAME". The messages show only NAME.
-        slot = task.slot
-        if slot is not None and not gates.slots.count_free(slot.group, slot.limit):
-            holders = {one.holder for one in gates.slots.groups[slot.group].values()}
-            taken = f"{len(holders)} of {gates.slots.limit_of(slot.group, slot.limit)} slots taken"
-            holds.append(f"concurrency group {slot.group.partition('/')[2]}: {taken} ({_named(holders)})")
+        holds = list(self._task_group_holds(task))
         if line.gate.is_begun:  # the remaining limits apply only to runs that have not started
             return holds
-        runs = set[str]() if line.gate.group is None else gates.groups.get(line.gate.group, set())
-        if line.gate.group is not None and len(runs) >= task.group_limit:
-            group = line.gate.group.partition("/")[2]
-            holds.append(f"concurrency group {group}: {len(runs)} of {task.group_limit} running ({_named(runs)})")
-        elif task.is_backfill and line.gate.group in gates.awaited:
-            holds.append("waits behind the other runs of its concurrency group, since it is in a backfill")
-        if queue.limit is not None and (count := gates.count_in_queue(line.band)) >= queue.limit:
-            named = _named(gates.queues.get(queue.name, {}).get(project.name, set())) or f"of {_OTHER_PROJECTS}"
-            holds.append(f"queue {queue.name}: {count} of {queue.limit} runs running ({named})")
-        if project.quota.runs is not None and (count := gates.count_in_project(line.band)) >= project.quota.runs:
-            holds.append(too_many_runs(project, count, _named(gates.projects.get(project.name, set()))))
-        if project.is_full_for(is_untrusted=line.band.is_untrusted):
-            holds.append(too_much_stored(project))
+        holds += self._run_group_holds(task, line.gate.group)
+        holds += self._queue_holds(line.band)
+        holds += self._project_holds(line.band)
         return holds
+
+    def _task_group_holds(self, task: WaitingTask) -> Iterator[str]:
+        """Yield a message if the task's own concurrency group is full."""
+        slots = self._view.gates.slots
+        slot = task.slot
+        if slot is not None and not slots.count_free(slot.group, slot.limit):
+            holders = {one.holder for one in slots.groups[slot.group].values()}
+            taken = f"{len(holders)} of {slots.limit_of(slot.group, slot.limit)} slots taken"
+            yield f"concurrency group {_group_name(slot.group)}: {taken} ({_named(holders)})"
+
+    def _run_group_holds(self, task: WaitingTask, group: str | None) -> Iterator[str]:
+        """Yield a message if `group`, the concurrency group of the task's run, keeps the run from starting."""
+        if group is None:
+            return
+        gates = self._view.gates
+        runs = gates.groups.get(group, set())
+        if len(runs) >= task.group_limit:
+            yield f"concurrency group {_group_name(group)}: {len(runs)} of {task.group_limit} running ({_named(runs)})"
+        elif task.is_backfill and group in gates.awaited:
+            yield "waits behind the other runs of its concurrency group, since it is in a backfill"
+
+    def _queue_holds(self, band: Band) -> Iterator[str]:
+        """Yield a message if the band's queue has reached its limit of runs."""
+        gates = self._view.gates
+        queue = band.queue
+        if queue.limit is not None and (count := gates.count_in_queue(band)) >= queue.limit:
+            runs_of_project = gates.queues.get(queue.name, {}).get(band.project.name, set())
+            named = _named(runs_of_project) or f"of {_OTHER_PROJECTS}"
+            yield f"queue {queue.name}: {count} of {queue.limit} runs running ({named})"
+
+    def _project_holds(self, band: Band) -> Iterator[str]:
+        """Yield a message if the band's project has reached its quota of runs, and one if its storage is full."""
+        gates = self._view.gates
+        project = band.project
+        if project.quota.runs is not None and (count := gates.count_in_project(band)) >= project.quota.runs:
+            yield too_many_runs(project, count, _named(gates.projects.get(project.name, set())))
+        if project.is_full_for(is_untrusted=band.is_untrusted):
+            yield too_much_stored(project)
 
     def _turn(self, entry: QueuedTask) -> QueuePosition | None:
         """Estimate a task's position in the queue.
@@ -229,35 +251,35 @@ class Explainer:
         own = line.band
         ahead = Counter[str]()  # the tasks of other bands that are ahead, by their owner
         total = 0
-        level, share, _ = self._standing_of(own)
+        own_standing = self._standing_of(own)
         place = entry.place
         before = sum(other.count_before(place) for other in own.all_lines())  # ahead in its own band
         for band in self._view.bands.values():
-            other_level, other_share, length = self._standing_of(band)
-            total += length
+            standing = self._standing_of(band)
+            total += standing.length
             if band is own:
                 continue
             whose = band.owner if band.project is own.project else _OTHER_PROJECTS
-            if band.project is not own.project and self._view.gates.are_queues_by_project:
-                # With equal shares, the band that was served longer ago goes first.
-                is_first = (other_share, band.served_at) <= (share, own.served_at)
-                # The priorities of runs do not count between projects, so give the other band this one's priority.
-                # See `Band.level_among_projects`.
-                other_level += own.priority - band.priority
-            else:
-                is_first = other_share < share
-            if other_level > level:
-                ahead[whose] += length
-            elif other_level == level:  # bands of one level take turns
-                ahead[whose] += min(length, before + 1 if is_first else before)
-        behind = own.owner if before else None  # who has the most tasks ahead
-        if ahead:
-            [(whose, count)] = ahead.most_common(1)
-            if count > before:
-                behind = whose
+            lead, goes_first = self._compare_bands(band, standing, own, own_standing)
+            if lead > 0:
+                ahead[whose] += standing.length
+            elif lead == 0:  # bands of one level take turns
+                ahead[whose] += min(standing.length, before + 1 if goes_first else before)
+        behind = _owner_with_most_ahead(ahead, own.owner, before)
         place_now = before + ahead.total() + 1
         # The task may have been queued after the counts were cached.
         return QueuePosition(place=place_now, count=max(total, place_now), behind=behind)
+
+    def _compare_bands(self, band: Band, standing: _Standing, own: Band, own_standing: _Standing) -> tuple[int, bool]:
+        """Return by how many levels `band` is more urgent than `own`, and whether it goes first if they take turns."""
+        if band.project is own.project or not self._view.gates.are_queues_by_project:
+            return standing.level - own_standing.level, standing.share < own_standing.share
+        # The priorities of runs do not count between projects. See `Band.level_among_projects`.
+        level = standing.level - band.priority
+        own_level = own_standing.level - own.priority
+        # With equal shares, the band that was served longer ago goes first.
+        goes_first = (standing.share, band.served_at) <= (own_standing.share, own.served_at)
+        return level - own_level, goes_first
 
     def _standing_of(self, band: Band) -> _Standing:
         if id(band) not in self._standings:
@@ -274,6 +296,21 @@ class _Standing(NamedTuple):
     level: int  # its effective priority
     share: float  # the fraction of the cluster that its user has reserved
     length: int  # the number of its tasks
+
+
+def _owner_with_most_ahead(ahead: Counter[str], own_owner: str, ahead_in_own_band: int) -> str | None:
+    """Return who has the most tasks ahead of a task, or None if no task is ahead. `ahead` counts the other bands."""
+    if ahead:
+        [(whose, count)] = ahead.most_common(1)
+        if count > ahead_in_own_band:
+            return whose
+    return own_owner if ahead_in_own_band else None
+
+
+def _group_name(stored: str) -> str:
+    """Return the NAME of a concurrency group, which is stored as "NAMESPACE/NAME"."""
+    _, _, name = stored.partition("/")
+    return name
 
 
 def _named(runs: set[str]) -> str:

@@ -13,7 +13,7 @@ from pistage.core.scheduler.agents import AgentLoad, Amounts, Reservation
 from pistage.core.scheduler.projects import ProjectLoad
 from pistage.value import replace
 
-_MOVES_KEPT = 4_096
+_MOVES_KEPT = 4_096  # the entries that an `AgentChangeLog` keeps when it drops its older half
 
 
 class Fleet:
@@ -39,7 +39,7 @@ class Fleet:
 
     def kind_of(self, demand: Demand) -> AgentKind:
         """Return the group of agents that meet a task's requirements (`demand`), ignoring their capacity."""
-        key = replace(demand, resources=Resources(), whole=Resources())
+        key = replace(demand, resources=Resources(), whole=Resources())  # the demand without any amounts of resources
         kind = self._kinds.get(key)
         if kind is None:
             kind = self._kinds[key] = AgentKind(demand, self.agents.values())
@@ -78,7 +78,8 @@ class Fleet:
         changed.
         """
         agent = self.agents.get(change.info.id)
-        is_other = agent is None or agent.info != change.info  # it may now meet other requirements than before
+        # A new agent, or one with other labels or features, may meet other requirements than before.
+        is_other = agent is None or agent.info != change.info
         if agent is None:
             agent = self.agents[change.info.id] = AgentLoad(change.info, change.epoch)
         else:
@@ -141,7 +142,7 @@ class Fleet:
         self.projects[held.project].used.subtract(held)
         owner = self._owners[held.owner]
         owner.subtract(held)
-        if not owner.slots:
+        if not owner.slots:  # the user has no attempts left
             del self._owners[held.owner]
 
     def keep(self, task: TaskId, agent: AgentLoad) -> None:
@@ -184,6 +185,7 @@ class Fleet:
         self._grown[agent_id] = None
 
     def _adjust_total_capacity(self, agent: AgentLoad, sign: int) -> None:
+        """Add an agent's capacity to the cluster's total (`sign` is 1), or subtract it (-1), if the agent is up."""
         if agent.is_up:
             offered = agent.info.capacity
             self._whole.cpus_milli += sign * offered.cpus_milli
@@ -224,7 +226,10 @@ class AgentChangeLog:
         `end` is the position at which the log ended at that check. Return None if some later entries have already been
         dropped. The reader must then treat all agents as changed.
         """
-        return None if end < self._begin else list(dict.fromkeys(self._agents[end - self._begin :]))
+        if end < self._begin:
+            return None
+        new_entries = self._agents[end - self._begin :]
+        return list(dict.fromkeys(new_entries))
 
 
 class AgentKind:

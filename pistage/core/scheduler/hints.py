@@ -12,7 +12,8 @@ from typing import Final
 
 from pistage.value import Frozen
 
-_SAMPLES: Final = 3  # a single run underestimates a path if later tasks failed, were skipped or were reused
+# How many past runs of a task to compare. One run underestimates a path if later tasks failed, were skipped or reused.
+_SAMPLES: Final = 3
 
 
 class PastTask(Frozen):
@@ -30,7 +31,10 @@ class PastTask(Frozen):
 
 
 class TaskHint(Frozen):
-    """A task's tie-breakers. `path_s` is its duration plus that of the longest chain of tasks that wait for it."""
+    """What earlier runs tell the scheduler about a task. The scheduler uses it only to break ties.
+
+    `agent_id` is the agent on which the task ran, or "" if that is unknown. `path_s` is the length of the task's path.
+    """
 
     agent_id: str = ""
     path_s: int = 0  # whole seconds, so that noise does not reorder short tasks
@@ -51,7 +55,8 @@ def hints_of(tasks: Sequence[PastTask]) -> RunHints:
         for need in task.needs:
             if need in dependents:
                 dependents[need].append(node)
-    after_ms: dict[str, int] = {}  # the longest chain after each task; the order below visits dependents first
+    after_ms: dict[str, int] = {}  # the duration of the longest chain of tasks that wait for each task
+    # The sorter yields a task only after all of its dependents, so their `after_ms` is already known.
     for name in TopologicalSorter(dependents).static_order():
         after_ms[name] = max((durations_ms[one] + after_ms[one] for one in dependents[name]), default=0)
     hints = {}
@@ -65,4 +70,6 @@ def hints_of(tasks: Sequence[PastTask]) -> RunHints:
 def hint_for(name: str, history: Sequence[RunHints]) -> TaskHint:
     """Return a task's latest agent, and the longest of its latest paths. `history` starts with the newest run."""
     found = [hints[name] for hints in history if name in hints][:_SAMPLES]
-    return TaskHint(agent_id=found[0].agent_id, path_s=max(one.path_s for one in found)) if found else NO_HINT
+    if not found:
+        return NO_HINT
+    return TaskHint(agent_id=found[0].agent_id, path_s=max(one.path_s for one in found))

@@ -31,10 +31,11 @@ class QuotaBlockedShapes:
         project = shape.project
         if not project.quota.limits_resources:
             return True
-        taken = list(project.reserved)
+        taken = list(project.reserved)  # the amounts of CPU, memory and GPUs
         kept = self._kept.get(project)
         if kept is not None and kept is not shape:
-            taken = [one + more for one, more in zip(taken, amounts_of(kept.demand.resources), strict=True)]
+            kept_amounts = amounts_of(kept.demand.resources)
+            taken = [used + kept_amount for used, kept_amount in zip(taken, kept_amounts, strict=True)]
         return project.quota.has_room(taken, amounts_of(shape.demand.resources))
 
     def admits(self, shape: Shape) -> bool:
@@ -58,7 +59,8 @@ class QuotaBlockedShapes:
         grown, self._grown = self._grown, {}
         for project in grown:
             for shape in self._held.pop(project, {}):
-                if shape.lines and self.admits(shape):
+                has_queued_tasks = bool(shape.lines)
+                if has_queued_tasks and self.admits(shape):  # `admits` records the group as blocked again if it refuses
                     yield shape
 
     def contenders(self) -> dict[ProjectLoad, list[Shape]]:

@@ -30,7 +30,8 @@ from pistage.value import Mutable, field, replace
 BandKey = tuple[str, int, str, bool, bool, str]
 _CACHED_MIN = 1_000  # unused shapes are evicted only once the cache has this many
 _CHECKS_AT_ONCE = 20_000  # per pass, checks of one agent's capacity against one shape; about 10 ms
-_AGENTS_PER_BATCH = 32
+_AGENTS_PER_BATCH = 32  # one step of a sweep checks one shape against this many agents
+_NEVER_RANKED = -1  # a position before the start of every `AgentChangeLog`, which forces a ranking of all agents
 
 #: An agent's score, the sequence number of the entry, and the agent's ID.
 _HeapEntry = tuple[Score, int, str]
@@ -43,11 +44,14 @@ class _Ranking(Mutable, kw_only=False):
 
     Scores are updated lazily. An agent's score in the heap may be better than its real score, but is never worse.
     Finding the best agent therefore only requires rechecking the top entry.
+
+    When an agent's score may have improved, a new entry with the next sequence number is pushed. The agent's older
+    entries stay in the heap, and are dropped when they reach the top.
     """
 
     heap: list[_HeapEntry] = field(default_factory=list)
     valid_numbers: dict[str, int] = field(default_factory=dict)  # agent ID -> the sequence number of its valid entry
-    log_position: int = -1  # the heap includes the changes in the `AgentChangeLog` up to here
+    log_position: int = _NEVER_RANKED  # the heap includes the changes in the `AgentChangeLog` up to here
 
 
 class Shape(Mutable, kw_only=False, eq=False):
@@ -69,6 +73,7 @@ class Shape(Mutable, kw_only=False, eq=False):
 
     def suits(self, agent: AgentLoad) -> bool:
         """Return whether `agent` meets the requirements of these tasks, ignoring what it is currently running."""
+        # A "spent" agent is a single-task agent that has had its task. It takes only the tasks that are pinned to it.
         if self.pin:
             if agent.info.id != self.pin:
                 return False
@@ -82,8 +87,10 @@ class Shape(Mutable, kw_only=False, eq=False):
 
     def fits(self, agent: AgentLoad) -> bool:
         """Return whether `agent` could take one of these tasks now: it is available, has capacity and is suitable."""
+        # An agent that takes no new work may still accept the tasks that are pinned to it (`finishes_gangs`).
         is_available = agent.finishes_gangs if self.pin else agent.takes_work
-        if not is_available or agent.kept_for is not None:
+        is_reserved = agent.kept_for is not None  # for a task that has waited too long
+        if not is_available or is_reserved:
             return False
         return agent.has_room(self.demand.resources) and self.suits(agent)
 
@@ -115,7 +122,7 @@ class Shape(Mutable, kw_only=False, eq=False):
                 heappop(heap)
                 continue
             current_score = agent.score(want, placing)
-            if current_score != score:
+            if current_score != score:  # the entry is too optimistic, so move it to its real place
                 heapreplace(heap, (current_score, number, agent_id))
             elif agent_id in avoided:
                 set_aside.append(heappop(heap))
@@ -131,25 +138,35 @@ class Shape(Mutable, kw_only=False, eq=False):
     def _ranking(self, fleet: Fleet, placing: PlacementStrategy) -> _Ranking:
         """Return the ranking for a strategy, updated with the agents that have changed since it was last used."""
         ranking = self._rankings.setdefault(placing, _Ranking())
-        want = self.demand.resources
         change_log = fleet.moves_for(placing)
         changed = change_log.since(ranking.log_position)
-        if changed is None:  # the log does not reach back that far, so rank all agents
-            fleet.ranked += 1
-            candidates = self.kind.agents if self.pin is None else self.kind.agents & {self.pin}
-            agents = (fleet.agents[agent_id] for agent_id in candidates)
-            ranking.heap = [(one.score(want, placing), 0, one.info.id) for one in agents if self.fits(one)]
-            heapify(ranking.heap)
-            ranking.valid_numbers = dict.fromkeys((agent_id for _, _, agent_id in ranking.heap), 0)
+        if changed is None:  # the log does not reach back that far
+            self._rank_all(ranking, fleet, placing)
         else:
-            for agent_id in changed:
-                agent = fleet.agents.get(agent_id)
-                if agent is not None and self.fits(agent):
-                    number = ranking.valid_numbers.get(agent_id, 0) + 1
-                    ranking.valid_numbers[agent_id] = number
-                    heappush(ranking.heap, (agent.score(want, placing), number, agent_id))
+            self._rank_again(ranking, fleet, placing, changed)
         ranking.log_position = change_log.end
         return ranking
+
+    def _rank_all(self, ranking: _Ranking, fleet: Fleet, placing: PlacementStrategy) -> None:
+        """Rebuild a ranking from all agents that have capacity for this shape."""
+        fleet.ranked += 1
+        want = self.demand.resources
+        first_number = 0
+        candidates = self.kind.agents if self.pin is None else self.kind.agents & {self.pin}
+        agents = (fleet.agents[agent_id] for agent_id in candidates)
+        ranking.heap = [(one.score(want, placing), first_number, one.info.id) for one in agents if self.fits(one)]
+        heapify(ranking.heap)
+        ranking.valid_numbers = dict.fromkeys((agent_id for _, _, agent_id in ranking.heap), first_number)
+
+    def _rank_again(self, ranking: _Ranking, fleet: Fleet, placing: PlacementStrategy, changed: Sequence[str]) -> None:
+        """Push a new entry for each of the `changed` agents that has capacity for this shape."""
+        want = self.demand.resources
+        for agent_id in changed:
+            agent = fleet.agents.get(agent_id)
+            if agent is not None and self.fits(agent):
+                number = ranking.valid_numbers.get(agent_id, 0) + 1
+                ranking.valid_numbers[agent_id] = number
+                heappush(ranking.heap, (agent.score(want, placing), number, agent_id))
 
 
 class Shapes:

@@ -95,21 +95,25 @@ class RunLimits(Mutable, kw_only=False):
 
     `groups`, `queues` and `projects` hold sets of run ids. A "parked" run has started but only waits, for example for
     an approval. It still counts in its concurrency group, but not in its queue or project.
+
+    `begun` has the active runs, and `parked` the parked ones. Both map a run's id to its queue, group and project. To
+    park a run, the caller adds it to `parked` and then calls `release`.
     """
 
     groups: dict[str, set[str]] = field(default_factory=dict)
     queues: dict[str, dict[str, set[str]]] = field(default_factory=dict)  # by queue, then by project
-    begun: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)  # run -> its queue, group and project
+    begun: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)
     projects: dict[str, set[str]] = field(default_factory=dict)
-    parked: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)  # these runs keep only their group
+    parked: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)
     are_queues_by_project: bool = True
-    # Untrusted and backfill runs, which only count against other such runs.
+    # The untrusted and backfill runs. They count towards the limits of each other, but not of ordinary runs.
     apart: set[str] = field(default_factory=set)
     # Per concurrency group, the queued tasks of ordinary runs. Backfill runs of the group wait until there are none.
     awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)
     slots: TaskSlots = field(default_factory=TaskSlots)
 
     def hold(self, run_id: str, queue: str, group: str | None, project: str = DEFAULT_PROJECT) -> None:
+        """Count a run as active in its queue, its project and its concurrency group."""
         self.begun[run_id] = (queue, group, project)
         self.queues.setdefault(queue, {}).setdefault(project, set()).add(run_id)
         self.projects.setdefault(project, set()).add(run_id)
@@ -123,16 +127,15 @@ class RunLimits(Mutable, kw_only=False):
         """
         held = self.begun.pop(run_id, None)
         self.apart.discard(run_id)
-        if held is not None:
-            queue, group, project = held
-            group = None if run_id in self.parked else group
-            for holders, key in ((self.queues[queue], project), (self.groups, group), (self.projects, project)):
-                if key is not None:
-                    holders[key].discard(run_id)
-                    if not holders[key]:
-                        del holders[key]
-            if not self.queues[queue]:
-                del self.queues[queue]
+        if held is None:
+            return None
+        queue, group, project = held
+        _discard_run(self.queues[queue], project, run_id)
+        if group is not None and run_id not in self.parked:  # a parked run keeps its slot in its group
+            _discard_run(self.groups, group, run_id)
+        _discard_run(self.projects, project, run_id)
+        if not self.queues[queue]:
+            del self.queues[queue]
         return held
 
     def count_in_queue(self, band: Band) -> int:
@@ -180,3 +183,10 @@ class RunLimits(Mutable, kw_only=False):
         if band.is_untrusted or band.is_backfill:
             return len(runs)
         return len(runs) - len(runs & self.apart)
+
+
+def _discard_run(runs_by_key: dict[str, set[str]], key: str, run_id: str) -> None:
+    """Remove a run from the set at `key`, and delete the set if it is then empty."""
+    runs_by_key[key].discard(run_id)
+    if not runs_by_key[key]:
+        del runs_by_key[key]

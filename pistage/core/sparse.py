@@ -25,18 +25,24 @@ def sparse_size(value: Frozen) -> int:
 def to_sparse(value: Frozen) -> Any:
     """Convert `value` like `codec.to_plain`, but omit each field that has an empty default, such as None, 0 or ().
 
-    Every new field has an empty default. Other defaults are kept, because the reader may be a release with other ones.
+    Every new field has an empty default, so an unused new field takes no space. A field whose default is not empty is
+    always written, because the reader may be another release in which that field has a different default.
     """
     return codec.to_plain(object, _pruned(value, _empty_defaults_of))
 
 
 def _pruned(value: Any, fields_of: Callable[[type[Frozen]], _Fields]) -> Any:
+    """Convert `value` recursively to dicts and lists, and omit each field that has the value that `fields_of` gives."""
     if isinstance(value, Frozen):
+        # msgspec tells the members of a union apart by a tag, which is stored like a field and is never omitted.
         config = value.__struct_config__
         kept = {} if config.tag_field is None else {config.tag_field: config.tag}
         for name, default in fields_of(type(value)):
             item = getattr(value, name)
-            if type(item) is not type(default) or item != default:  # 0, 0.0 and False are equal, but differ in JSON
+            # The types are compared too: 0, 0.0 and False are equal, but differ in JSON.
+            differs_from_default = type(item) is not type(default) or item != default
+            if differs_from_default:
+                # A string has nothing to prune, so the recursive call is saved.
                 kept[name] = item if type(item) is str else _pruned(item, fields_of)
         return kept
     if isinstance(value, tuple | list):

@@ -22,7 +22,7 @@ def _ranges(*texts: str) -> tuple[AddressRange, ...]:
 # between Python versions.
 #: This machine, its link-local neighbors, and cloud metadata services. A cluster administrator can only allow these
 #: with a range that lies within them, never with a wider range such as 0.0.0.0/0.
-_NAMED_ONLY: Final = (
+_SENSITIVE: Final = (
     ("a loopback address", _ranges("127.0.0.0/8", "::1/128")),
     ("an unspecified address", _ranges("0.0.0.0/8", "::/128")),
     ("a link-local address", _ranges("169.254.0.0/16", "fe80::/10")),
@@ -99,16 +99,13 @@ class AddressRules(Frozen, kw_only=False):
     def problem_of(self, address: Address) -> str | None:
         """Return why `address` is forbidden, such as "a loopback address", or None if requests to it are allowed."""
         plain = _unwrapped(address)
-        for what, ranges in _NAMED_ONLY:
-            inside = _found(plain, ranges)
-            if inside is not None:
-                return None if self._is_allowed(plain, inside) else what
+        for what, ranges in _SENSITIVE:
+            sensitive_range = _range_containing(plain, ranges)
+            if sensitive_range is not None:
+                return None if self._is_allowed(plain, inside=sensitive_range) else what
         if self._is_allowed(plain):
             return None
-        for what, ranges in _PRIVATE:
-            if _found(plain, ranges) is not None:
-                return what
-        return "a reserved address" if isinstance(plain, IPv6Address) and plain not in _GLOBAL_V6 else None
+        return _why_not_public(plain)
 
     def problem_among(self, addresses: Sequence[Address]) -> str | None:
         """Return why the first forbidden address in `addresses` is forbidden, or None if all are allowed.
@@ -122,7 +119,11 @@ class AddressRules(Frozen, kw_only=False):
         return None
 
     def _is_allowed(self, address: Address, inside: AddressRange | None = None) -> bool:
-        """Return whether an allowed range has the address. That range must be at least as specific as `inside`."""
+        """Return whether one of the allowed ranges contains the address.
+
+        If `inside` is given, wider ranges are ignored. With `inside` 127.0.0.0/8, the allowed range 127.0.0.1/32
+        counts, but 0.0.0.0/0 does not.
+        """
         prefix_min = 0 if inside is None else inside.prefixlen
         return any(address in allowed and allowed.prefixlen >= prefix_min for allowed in self.allowed)
 
@@ -137,17 +138,28 @@ def literal_in(host: str) -> Address | None:
     try:
         return ip_address(plain)
     except ValueError:
-        last = plain.removesuffix(".").rpartition(".")[2]
-        if ":" in plain or "%" in plain or _NUMBER.fullmatch(last):
+        _, _, last_label = plain.removesuffix(".").rpartition(".")
+        if ":" in plain or "%" in plain or _NUMBER.fullmatch(last_label):
             raise ValueError(f"{host[:60]!r} is neither a name nor an address") from None
         return None
 
 
-def _found(address: Address, ranges: Iterable[AddressRange]) -> AddressRange | None:
+def _why_not_public(address: Address) -> str | None:
+    """Describe a private or reserved address, such as "a private address". Return None for any other."""
+    for what, ranges in _PRIVATE:
+        if _range_containing(address, ranges) is not None:
+            return what
+    if isinstance(address, IPv6Address) and address not in _GLOBAL_V6:
+        return "a reserved address"
+    return None
+
+
+def _range_containing(address: Address, ranges: Iterable[AddressRange]) -> AddressRange | None:
     return next((one for one in ranges if address.version == one.version and address in one), None)
 
 
 def _unwrapped(address: Address) -> Address:
+    """Return the form of an address that is checked: 10.0.0.1 for ::ffff:10.0.0.1, and fe80::1 for fe80::1%eth0."""
     if isinstance(address, IPv6Address):
         if any(address in wrapper for wrapper in _CARRIES_V4):
             return IPv4Address(int(address) & 0xFFFF_FFFF)

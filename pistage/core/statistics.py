@@ -84,11 +84,13 @@ def flaky_tests(oldest_first: Iterable[ReportOfRun]) -> dict[str, list[str]]:
 
     Map each to the runs in which it passed, oldest first.
     """
-    earlier: dict[tuple[str, str], list[Mapping[str, Any]]] = defaultdict(list)
-    found: dict[str, dict[str, None]] = defaultdict(dict)
+    earlier: dict[tuple[str, str], list[Mapping[str, Any]]] = defaultdict(list)  # (subject, task) -> summaries so far
+    found: dict[str, dict[str, None]] = defaultdict(dict)  # test name -> run ids, as an ordered set
     for report in oldest_first:
         before = earlier[report.subject, report.task]
-        for name in (*report.summary.get("flaky", ()), *passed_on_repeat(before, report.summary)):
+        flaky_within_attempt = report.summary.get("flaky", ())
+        flaky_across_attempts = passed_on_repeat(before, report.summary)
+        for name in (*flaky_within_attempt, *flaky_across_attempts):
             found[name][report.run_id] = None
         before.append(report.summary)
     return {name: list(runs) for name, runs in found.items()}

@@ -3,8 +3,16 @@
 It follows the replicated state through `take`. It also tracks which agents are connected, and which placements are
 decided but not yet committed.
 
-`shapes` defines shape, band and line. A "gate" is the concurrency limit that a line's tasks must pass. A "gang" is a
-group of tasks that must share an agent, and a "place" is a task's sort key in its line.
+The module uses these terms:
+
+- A *shape* is a group of tasks with the same project and the same requirements on an agent.
+- A *band* is the unit of fair scheduling: the tasks of one project, user, queue and priority.
+- A *gate* holds the concurrency groups, with their limits, that can keep a task from starting.
+- A *line* is a sorted queue of tasks with the same shape, band and gate. A task's *place* is its sort key there.
+- A *gang* is a group of tasks that must share an agent. Once that agent is chosen, it is the *pin* of their shape.
+- A *run slot* is a run's share of the limits on concurrent runs. A *parked* run only waits, for example for an
+  approval. It keeps its slot in its concurrency group, but not in its queue or project.
+- *Hints* are facts from earlier runs, such as durations, that help to order and place tasks.
 
 A scheduling pass looks only at the shapes in `due`. Every change that could make a queued task placeable must therefore
 add its shape there, usually through `_note_due_if_open`.
@@ -31,6 +39,8 @@ from pistage.value import Mutable, replace
 
 _IDLE_BANDS_MAX = 1_000
 _STALE_MAX = 4_096
+_EXPIRE_AGAIN_MS = 1000
+_NO_AGENT = ""  # in place of an agent id; no agent has this id
 #: A task with one of these features leaves data on its agent, which later runs can use there.
 _FEATURES_WITH_LOCAL_DATA = frozenset((Feature.CHECKOUT, Feature.FILES, Feature.BUILD))
 _OPEN = ConcurrencyGate()  # no concurrency group holds the tasks back, but limits of their queue or project can
@@ -84,7 +94,7 @@ class View:
         # The lines by the concurrency group of their runs, and by that of their tasks, as ordered sets.
         self._lines_of_group: dict[str, dict[WaitingLine, None]] = {}
         self._lines_of_task_group: dict[str, dict[WaitingLine, None]] = {}
-        # Run id -> gang name -> the id of the agent with the gang's networks and volumes, or "" if no agent has them.
+        # Run id -> gang name -> the id of the agent with the gang's networks and volumes, or `_NO_AGENT`.
         self._gangs: dict[str, dict[str, str]] = {}
         self._gangs_to_be: dict[tuple[str, str], str] = {}  # like `_gangs`, for placements that are not committed yet
         self._volumes: dict[str, dict[str, str]] = {}  # run -> attempt with volumes -> its agent
@@ -118,7 +128,7 @@ class View:
         """
         if task.gang is None:
             return None
-        agent_id = self._gangs.get(task.run_id, {}).get(task.gang, "")
+        agent_id = self._gangs.get(task.run_id, {}).get(task.gang, _NO_AGENT)
         agent = self.fleet.agents.get(agent_id)
         if agent is not None and agent.pins_tasks:
             return agent.info.id
@@ -174,7 +184,7 @@ class View:
             case ch.AttemptReturned(run_id=run_id, attempt_id=attempt_id):
                 self._volumes.get(run_id, {}).pop(attempt_id, None)
             case ch.GangBound(run_id=run_id, gang=gang, agent_id=bound):
-                self._gangs.setdefault(run_id, {})[gang] = bound or ""
+                self._gangs.setdefault(run_id, {})[gang] = bound or _NO_AGENT
                 self._move_gang((run_id, gang))
             case ch.RunActivated(run_id=run_id, queue=queue, group=group, project=project):
                 self._begun.add(run_id)
@@ -297,7 +307,7 @@ class View:
         """Make a queued task time out again in one second, after Raft failed to commit its first timeout."""
         entry = self.entry(task)
         if entry is not None and entry.task.expires_at is not None:
-            self._queue(replace(entry.task, expires_at=self._now + 1000))
+            self._queue(replace(entry.task, expires_at=self._now + _EXPIRE_AGAIN_MS))
 
     def unblock(self, shape: Shape) -> None:
         """Make the next scheduling pass try again to find agents for `shape`, a group of tasks with the same
@@ -379,15 +389,7 @@ class View:
             gate = replace(gate, task_group=task.slot.group, task_limit=task.slot.limit)
         line = band.lines.setdefault(shape, {}).get(gate)
         if line is None:
-            line = band.lines[shape][gate] = WaitingLine(band, shape, gate)
-            shape.lines[line] = None
-            shape.bands[_band_key(task)] = None
-            if gate.task_group is not None:
-                self._lines_of_task_group.setdefault(gate.task_group, {})[line] = None
-            if gate.group is not None:
-                self._lines_of_group.setdefault(gate.group, {})[line] = None
-                if not band.is_backfill:
-                    self.gates.awaited.setdefault(gate.group, set()).add(line)
+            line = self._create_line(band, shape, gate, _band_key(task))
         line.add(entry.place)
         entry.line = line
         # Hints matter only if there are several tasks to order, or if the task's earlier agent may have useful data.
@@ -396,6 +398,20 @@ class View:
         if can_use_hints and task.run_id not in self._history:
             self.wants_history[task.run_id] = None
         self._note_due_if_open((line,))
+
+    def _create_line(self, band: Band, shape: Shape, gate: ConcurrencyGate, band_key: BandKey) -> WaitingLine:
+        """Create an empty line, and add it to the indexes of its band, its shape and its concurrency groups."""
+        line = WaitingLine(band, shape, gate)
+        band.lines[shape][gate] = line
+        shape.lines[line] = None
+        shape.bands[band_key] = None
+        if gate.task_group is not None:
+            self._lines_of_task_group.setdefault(gate.task_group, {})[line] = None
+        if gate.group is not None:
+            self._lines_of_group.setdefault(gate.group, {})[line] = None
+            if not band.is_backfill:
+                self.gates.awaited.setdefault(gate.group, set()).add(line)
+        return line
 
     def _note_due_if_open(self, lines: Iterable[WaitingLine]) -> None:
         """Make the next scheduling pass try to assign the tasks in `lines`, the scheduler's internal queues.
@@ -415,16 +431,25 @@ class View:
             return
         line.remove(entry.place)
         if not line:
-            del line.band.lines[line.shape][line.gate]
-            if not line.band.lines[line.shape]:
-                del line.band.lines[line.shape], line.shape.bands[_band_key(entry.task)]
-            del line.shape.lines[line]
-            if (group := line.gate.task_group) is not None:
-                del self._lines_of_task_group[group][line]
-                if not self._lines_of_task_group[group]:
-                    del self._lines_of_task_group[group]
-            if line.gate.group is not None:
-                self._leave_group(line, line.gate.group)
+            self._delete_line(line, entry.task)
+
+    def _delete_line(self, line: WaitingLine, last_task: WaitingTask) -> None:
+        """Undo `_create_line`, after `last_task` has left the line empty."""
+        lines_by_gate = line.band.lines[line.shape]
+        del lines_by_gate[line.gate]
+        if not lines_by_gate:  # the band has no more tasks of this shape
+            del line.band.lines[line.shape]
+            del line.shape.bands[_band_key(last_task)]
+        del line.shape.lines[line]
+        if line.gate.task_group is not None:
+            self._leave_task_group(line, line.gate.task_group)
+        if line.gate.group is not None:
+            self._leave_group(line, line.gate.group)
+
+    def _leave_task_group(self, line: WaitingLine, task_group: str) -> None:
+        del self._lines_of_task_group[task_group][line]
+        if not self._lines_of_task_group[task_group]:
+            del self._lines_of_task_group[task_group]
 
     def _leave_group(self, line: WaitingLine, group: str) -> None:
         """Remove `line`, an internal task queue that is now empty, from the waiters of a concurrency group.
@@ -450,15 +475,16 @@ class View:
             self._enter_line(entry)
 
     def _band(self, task: WaitingTask) -> Band:
-        """Return a task's band, which is created if necessary. An empty band ages only from the task's `ready_at`."""
+        """Return a task's band, which is created if necessary.
+
+        A band's priority rises with the time since its `served_at`. The time in which a band was empty must not count
+        as waiting, so an empty band's `served_at` is moved forward to the time at which the task became ready.
+        """
         key = _band_key(task)
         band = self.bands.get(key)
         if band is None:
             if len(self.bands) >= self._bands_max:
-                idle_keys = [other_key for other_key, other in self.bands.items() if not other.lines]
-                for idle_key in idle_keys:
-                    del self.bands[idle_key]
-                self._bands_max = max(_IDLE_BANDS_MAX, 2 * len(self.bands))
+                self._delete_idle_bands()
             queue = self.queues.get(task.queue) or QueueSettings(name=task.queue)
             project = self.fleet.project_of(task.project)
             band = Band(queue, task.owner, task.priority, is_untrusted=task.is_untrusted, project=project)
@@ -467,6 +493,13 @@ class View:
         if not band.lines:
             band.served_at = max(band.served_at, task.ready_at)
         return band
+
+    def _delete_idle_bands(self) -> None:
+        """Delete the bands that have no tasks. The next cleanup waits until the number of bands has doubled."""
+        idle_keys = [key for key, band in self.bands.items() if not band.lines]
+        for key in idle_keys:
+            del self.bands[key]
+        self._bands_max = max(_IDLE_BANDS_MAX, 2 * len(self.bands))
 
     def _gate(self, task: WaitingTask) -> ConcurrencyGate:
         queue = self.queues.get(task.queue)

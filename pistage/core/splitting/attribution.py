@@ -24,7 +24,10 @@ _Words = tuple[str, ...]
 
 
 class FileIndex:
-    """Finds the unit of a share that a class name, a suite name or a path refers to."""
+    """Finds which of a job's units a class name, a suite name or a path refers to.
+
+    The units are directories if `is_by_directory`, and otherwise files. `workdirs` are the steps' working directories.
+    """
 
     def __init__(self, units: Sequence[str], *, is_by_directory: bool, workdirs: Collection[str] = ()) -> None:
         # The indexes of the units by their words, both with and without the file extension.
@@ -35,14 +38,12 @@ class FileIndex:
         # The unit that is the top directory or a working directory, if any. It gets the names that fit no other unit.
         self._root = next((at for at, unit in enumerate(units) if unit == "." or unit in workdirs), None)
         for at, unit in enumerate(units):
-            stem = _words(unit if is_by_directory else posixpath.splitext(unit)[0])
-            for workdir in workdirs:
-                if is_by_directory and unit.startswith(f"{workdir}/"):  # a Go module's package
-                    self._whole.setdefault(_words(unit.removeprefix(workdir)), set()).add(at)
-            for words in {stem, _words(unit)}:
-                self._whole.setdefault(words, set()).add(at)
-                for start in range(1, len(stem)):
-                    self._endings.setdefault(words[start:], set()).add(at)
+            if is_by_directory:
+                self._index_relative_to_workdirs(at, unit, workdirs)
+                self._index_path(at, unit, without_extension=unit)
+            else:
+                without_extension, _ = posixpath.splitext(unit)
+                self._index_path(at, unit, without_extension=without_extension)
 
     def find(self, name: str) -> int | None:
         """Return the index of the unit, or None if no unit fits or several fit equally well."""
@@ -52,15 +53,43 @@ class FileIndex:
             self._found[name] = self._search(_words(name))
         return self._found[name]
 
+    def _index_relative_to_workdirs(self, at: int, directory: str, workdirs: Collection[str]) -> None:
+        """Index the unit number `at` by its path below each working directory that contains it.
+
+        If a Go module is in `backend`, Go reports the unit `backend/store` as `example.com/shop/store`. The unit is
+        therefore indexed as ("store",).
+        """
+        for workdir in workdirs:
+            if directory.startswith(f"{workdir}/"):
+                self._whole.setdefault(_words(directory.removeprefix(workdir)), set()).add(at)
+
+    def _index_path(self, at: int, path: str, *, without_extension: str) -> None:
+        """Index the unit number `at` by its whole path and by each ending, both with and without the extension.
+
+        The endings of `tests/test_api.py` are ("test_api",) and ("test_api", "py"). ("py",) alone is not an ending.
+        """
+        stem = _words(without_extension)
+        for words in {stem, _words(path)}:
+            self._whole.setdefault(words, set()).add(at)
+            for start in range(1, len(stem)):
+                self._endings.setdefault(words[start:], set()).add(at)
+
     def _search(self, words: _Words) -> int | None:
-        """Take the longest run of words that names a unit. Class names may follow it, and a module path precede it."""
+        """Find the unit that matches the most consecutive words of a name.
+
+        The name may have more words after the match, such as a class name, and before it, such as a Go module's path.
+        """
         for length in range(len(words), 0, -1):
             if found := self._units_named(words, length):
                 return min(found) if len(found) == 1 else None
         return self._root if words else None
 
     def _units_named(self, words: _Words, length: int) -> set[int]:
-        """Return the units that a run of `length` words names: the run at the start, or else the last one."""
+        """Return the units that match `length` consecutive words of a name.
+
+        The first words of the name are tried first. They may match a unit's whole path or an ending. Then the other
+        positions are tried from right to left, and there only a whole path counts.
+        """
         if found := self._whole.get(words[:length]) or self._endings.get(words[:length]):
             return found
         for start in range(len(words) - length, 0, -1):

@@ -1,4 +1,7 @@
-"""Selects the files of a task with `split`, and divides them among its jobs."""
+"""Selects the files of a task with `split`, and divides them among its jobs.
+
+A "unit" is what is given to a job as a whole: a file or, with `by: directory`, a directory.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +36,7 @@ def listing_of(files: Sequence[str]) -> str:
 
 def units_of(split: Split, files: Sequence[str]) -> list[str]:
     """Return what is divided: the matching `files`, or their directories. Raise PistageError if that is impossible."""
-    selecting = {"**", *selecting_patterns(split.patterns, files)} if files else set()
-    empty = [one for one in split.patterns if not one.startswith(NOT) and one not in selecting]
-    if empty or not files:
-        pattern = shortened((empty or split.patterns)[0])
-        raise PistageError(Code.INVALID, f"{pattern!r} in split.files matches no file of the task's checkout")
+    _check_every_pattern_matches(split.patterns, files)
     units = sorted({posixpath.dirname(one) or "." for one in files}) if split.is_by_directory else list(files)
     if len(units) > limits.SPLIT_FILES_MAX:
         message = f"split.files matches {len(units):,} files; the limit is {limits.SPLIT_FILES_MAX:,}"
@@ -58,16 +57,17 @@ def divide(units: Sequence[str], times_ms: Mapping[str, int], jobs: int) -> list
     """Return the number of the job, from 1, that runs each unit. `times_ms` is keyed by `timing_key`.
 
     The longest remaining unit goes to the job with the least work (Graham's LPT rule). An unknown unit counts as the
-    median of the known ones. Only jobs beyond the number of units stay empty.
+    median of the known ones. A job stays empty only if there are more jobs than units.
     """
-    known = [times_ms.get(timing_key(one)) for one in units]
-    measured = [one for one in known if one is not None]
+    durations_ms = [times_ms.get(timing_key(unit)) for unit in units]  # None for a unit that was never measured
+    measured = [duration for duration in durations_ms if duration is not None]
     median_ms = median_low(measured) if measured else 0
     # Adding 1 spreads the units that take no time, which would otherwise all go to the same job.
-    weights = [1 + (median_ms if one is None else one) for one in known]
+    weights = [1 + (median_ms if duration is None else duration) for duration in durations_ms]
     loads = [(0, number) for number in range(1, jobs + 1)]  # a min-heap of each job's total weight and its number
     numbers = [0] * len(units)
-    for at in sorted(range(len(units)), key=lambda at: -weights[at]):
+    longest_first = sorted(range(len(units)), key=lambda at: -weights[at])
+    for at in longest_first:
         load, number = loads[0]
         numbers[at] = number
         heapq.heapreplace(loads, (load + weights[at], number))
@@ -82,3 +82,13 @@ def lines_of(split: Split, units: Iterable[str]) -> str:
         prefix = "./" if is_subdirectory or unit[0] in "-@" else ""
         lines.append(f"{prefix}{unit}\n")
     return "".join(lines)
+
+
+def _check_every_pattern_matches(patterns: Sequence[str], files: Sequence[str]) -> None:
+    """Raise PistageError if there are no files, or if a pattern selects none. Exclusions (`!...`) need not match."""
+    # `**` matches every file, so it counts as matched as soon as there is any.
+    matched = {"**", *selecting_patterns(patterns, files)} if files else set()
+    unmatched = [one for one in patterns if not one.startswith(NOT) and one not in matched]
+    if unmatched or not files:
+        pattern = shortened(unmatched[0] if unmatched else patterns[0])
+        raise PistageError(Code.INVALID, f"{pattern!r} in split.files matches no file of the task's checkout")

@@ -1,12 +1,18 @@
-"""The durations of the files of a job with `split`, derived from one attempt's test reports."""
+"""The durations of the files of a job with `split`, derived from one attempt's test reports.
+
+A task with `split` divides its test files among several jobs. The files of one job are its "share".
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from typing import Final
 
 from pistage.core.plans.splits import UNMEASURED, ShareReport, Split
 from pistage.core.reports.junit import JUnitResults, ReportedTest, seconds_in
 from pistage.core.splitting.attribution import FileIndex
+
+_UNKNOWN_FILE: Final = None  # in place of a file's index, for the tests that could not be attributed to a file
 
 
 class ShareTimings:
@@ -18,7 +24,7 @@ class ShareTimings:
         self.tests = JUnitResults(on_suite=self._add_suite)
         self._index = FileIndex(split.share.files, is_by_directory=split.is_by_directory, workdirs=workdirs)
         self._is_by_directory = split.is_by_directory
-        self._time_s: dict[int | None, float] = {}  # by the index of the file; None for tests of no known file
+        self._time_s: dict[int | None, float] = {}  # by the index of the file, or `_UNKNOWN_FILE`
 
     @property
     def is_partial(self) -> bool:
@@ -35,7 +41,11 @@ class ShareTimings:
         return missing if is_strict or self._is_fully_attributed else []
 
     def conclude(self, *, has_passed: bool) -> ShareReport:
-        """Return the report for the masters. If the job passed and every test has a file, other files take no time."""
+        """Return the report for the masters, with one duration per file.
+
+        If the job passed and every test was attributed to a file, a file without results has no tests to run, and is
+        reported with 0 ms. Otherwise its tests may have been missed, so it is reported as `UNMEASURED`.
+        """
         if self.tests.is_incomplete:
             return ShareReport()
         default_ms = 0 if has_passed and self._is_fully_attributed else UNMEASURED
@@ -45,20 +55,39 @@ class ShareTimings:
     @property
     def _is_fully_attributed(self) -> bool:
         """Return whether every reported test belongs to a known file."""
-        return None not in self._time_s
+        return _UNKNOWN_FILE not in self._time_s
 
     def _add_suite(self, suite: Mapping[str, str], tests: Sequence[ReportedTest]) -> None:
+        """Add the durations of one test suite to the totals. `suite` holds the attributes of its XML element."""
+        if self._is_by_directory and not tests:
+            times_s = self._times_of_empty_package(suite)
+        else:
+            times_s = self._times_of_tests(suite, tests)
+        # If the whole suite belongs to one file, the suite's own time is more exact than the sum of its tests: it
+        # includes the setup, and counts parallel tests and subtests once. It is 0 if the report does not have it.
+        suite_time_s = seconds_in(suite.get("time", "")) if len(times_s) == 1 else 0.0
+        for owner, tests_time_s in times_s.items():
+            self._time_s[owner] = self._time_s.get(owner, 0.0) + (suite_time_s or tests_time_s)
+
+    def _times_of_empty_package(self, suite: Mapping[str, str]) -> dict[int | None, float]:
+        """Count a suite without tests as a result of its directory. Go's build tags may exclude all of its tests."""
+        owner = self._index.find(suite.get("name", ""))
+        return {} if owner is None else {owner: 0.0}
+
+    def _times_of_tests(self, suite: Mapping[str, str], tests: Sequence[ReportedTest]) -> dict[int | None, float]:
+        """Sum the durations of a suite's tests by the index of their file."""
         times_s: dict[int | None, float] = {}
         for test in tests:
-            # pytest names a module that it could not collect, or has skipped entirely, only in the test's name.
-            names = (test.file, suite.get("file", ""), test.group or test.name, suite.get("name", ""))
-            owner = next((at for at in map(self._index.find, names) if at is not None), None)
+            owner = self._file_of(test, suite)
             times_s[owner] = times_s.get(owner, 0.0) + seconds_in(test.time)
-        if self._is_by_directory and not tests:  # build tags may exclude all tests of a package
-            owner = self._index.find(suite.get("name", ""))
-            if owner is not None:
-                times_s[owner] = 0.0
-        if len(times_s) == 1:  # a suite's own time includes its setup, and counts parallel tests and subtests once
-            times_s = {owner: seconds_in(suite.get("time", "")) or time_s for owner, time_s in times_s.items()}
-        for owner, time_s in times_s.items():
-            self._time_s[owner] = self._time_s.get(owner, 0.0) + time_s
+        return times_s
+
+    def _file_of(self, test: ReportedTest, suite: Mapping[str, str]) -> int | None:
+        """Return the index of the file that a test belongs to, or `_UNKNOWN_FILE`."""
+        # `test.group` is the class name. pytest leaves it empty for a module that it could not collect or has skipped
+        # entirely, and puts the module's name into `test.name`.
+        for name in (test.file, suite.get("file", ""), test.group or test.name, suite.get("name", "")):
+            at = self._index.find(name)
+            if at is not None:
+                return at
+        return _UNKNOWN_FILE

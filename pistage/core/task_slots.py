@@ -1,4 +1,8 @@
-"""The slots of the concurrency groups of tasks, and the rule that decides whether one is free."""
+"""The slots of the concurrency groups of tasks, and the rule that decides whether one is free.
+
+A concurrency group limits how many tasks run at once. Each running task holds one slot of its group. Tasks of the same
+group may declare different limits, and the lowest limit applies.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,10 @@ class TaskSlot(Frozen):
 
 
 class TaskSlots:
-    """The slots that are taken, by run id and task position. It is rebuilt from live attempts, and never stored."""
+    """The slots that are taken. This table is rebuilt from live attempts, and never stored.
+
+    A task is identified by the pair (run id, position of the task in the run).
+    """
 
     def __init__(self) -> None:
         self.groups: dict[str, dict[tuple[str, int], TaskSlot]] = {}

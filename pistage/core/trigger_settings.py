@@ -17,7 +17,7 @@ WINDOW_DEFAULT_MS: Final = 24 * 3_600_000
 
 def problem_of_stored(parameters: object) -> str | None:
     """Return the reason why parameters from an API client cannot be stored for a later run, or None if they can."""
-    level = [parameters]
+    level = [parameters]  # all values at the current nesting depth; `below` collects their children
     for _ in range(limits.DOCUMENT_DEPTH_MAX):
         below: list[object] = []
         for value in level:
@@ -39,9 +39,13 @@ def problem_of_stored(parameters: object) -> str | None:
 class Webhook(Frozen):
     """The settings of a webhook: which deliveries start a run, and with which parameters.
 
-    - `inputs` maps each input to an expression. `parameters` are passed to every run in addition.
-    - A delivery starts a run only if, for each path in `when`, the payload has one of the listed values, and if its
-      event is in `events` (unless that is empty).
+    A delivery is one HTTP request to the webhook, with a JSON payload.
+
+    - `inputs` maps each input of the pipeline to a path in the payload, as in `{"commit": "head_commit.id"}`.
+    - `parameters` are fixed values that every run gets in addition.
+    - `when` maps paths in the payload to their accepted values, as in `{"ref": ("refs/heads/main",)}`. A delivery
+      starts a run only if every path has an accepted value.
+    - `events` lists the events that start a run, such as "push". If it is empty, every event does.
     - `window_ms` is how long duplicate deliveries are detected, and how far a delivery's timestamp may be off.
     - `untrusted` marks the runs as untrusted: always, never, or when a path in the payload has one of the listed
       values.

@@ -58,23 +58,38 @@ class StepLoad(Frozen):
 def usage_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str:
     """Return advice to raise or lower the CPU or memory that a step reserves, or "" if none is needed.
 
-    `own` is the step's measured usage. If the usage came close to a limit, the advice is to raise that limit.
+    `own` is the step's measured usage. A reservation is also the step's limit, so the advice is to raise it if the
+    usage came close to it.
 
     Several steps of a task may have the same reservation. Only the step that used the most is advised to lower the
     reservation. `most` is the highest usage among those steps, or None if some of them did not run.
     """
-    hints = []
-    if memory := reserved.memory_bytes:
-        is_spare = own.memory_bytes < _LITTLE * memory and memory - own.memory_bytes >= _SPARE_BYTES_MIN
-        if own.memory_bytes >= _NEARLY_ALL * memory:
-            hints.append(f"it came close to its limit of {size_text(memory)}: raise resources.memory")
-        elif is_spare and most is not None and own.memory_bytes == most.memory_bytes:
-            hints.append(f"it used little of the {size_text(memory)} that it reserves: lower resources.memory")
-    cpus = (reserved.cpus_milli or 0) / 1000
-    if cpus and own.cpus:
-        is_spare = own.cpus < _LITTLE * cpus and cpus - own.cpus >= _SPARE_CPUS_MIN
-        if own.cpus >= _NEARLY_ALL * cpus:
-            hints.append(f"it used all of its {cpus:g} CPU: raising resources.cpus may make it faster")
-        elif is_spare and most is not None and own.cpus == most.cpus:
-            hints.append(f"it used {own.cpus:.1f} of the {cpus:g} CPU that it reserves: lower resources.cpus")
-    return "; ".join(hints)
+    hints = (_memory_hint(own, reserved, most), _cpu_hint(own, reserved, most))
+    return "; ".join(hint for hint in hints if hint is not None)
+
+
+def _memory_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str | None:
+    memory = reserved.memory_bytes
+    if not memory:
+        return None
+    if own.memory_bytes >= _NEARLY_ALL * memory:
+        return f"it came close to its limit of {size_text(memory)}: raise resources.memory"
+    has_much_to_spare = own.memory_bytes < _LITTLE * memory and memory - own.memory_bytes >= _SPARE_BYTES_MIN
+    used_the_most = most is not None and own.memory_bytes == most.memory_bytes
+    if has_much_to_spare and used_the_most:
+        return f"it used little of the {size_text(memory)} that it reserves: lower resources.memory"
+    return None
+
+
+def _cpu_hint(own: StepLoad, reserved: Resources, most: StepLoad | None) -> str | None:
+    was_measured = own.cpus != 0
+    if not reserved.cpus_milli or not was_measured:
+        return None
+    cpus = reserved.cpus_milli / 1000
+    if own.cpus >= _NEARLY_ALL * cpus:
+        return f"it used all of its {cpus:g} CPU: raising resources.cpus may make it faster"
+    has_much_to_spare = own.cpus < _LITTLE * cpus and cpus - own.cpus >= _SPARE_CPUS_MIN
+    used_the_most = most is not None and own.cpus == most.cpus
+    if has_much_to_spare and used_the_most:
+        return f"it used {own.cpus:.1f} of the {cpus:g} CPU that it reserves: lower resources.cpus"
+    return None

@@ -22,21 +22,34 @@ def changes_none_of(patterns: Sequence[str], payload: bytes) -> bool:
     Return False if the list may be incomplete: the payload has no commits (as for a new tag), lists only some of them,
     or is too large to examine.
     """
-    try:
-        pruned = prune(payload, [("commits",), *((count,) for count in _COUNTS)])
-        event: Any = json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
-    except (ValueError, RecursionError):
-        return False
-    commits = event.get("commits") if isinstance(event, dict) else None
-    if not isinstance(commits, list) or not commits or not all(map(_names_files, commits)):
-        return False
-    if any(event.get(count, len(commits)) != len(commits) for count in _COUNTS):
+    event = _decode_commit_fields(payload)
+    if not isinstance(event, dict) or not _lists_all_changes(event):
         return False
     selection = Selection(patterns)
-    return not any(selection.takes(path) for commit in commits for path in _files_of(commit))
+    return not any(selection.takes(path) for commit in event["commits"] for path in _files_of(commit))
 
 
-def _names_files(commit: Any) -> bool:
+def _decode_commit_fields(payload: bytes) -> Any:
+    """Decode only the commits of a payload and their total number. Return None if they are invalid or too large."""
+    paths = [(key,) for key in ("commits", *_COUNTS)]
+    try:
+        pruned = prune(payload, paths)
+        return json.loads(pruned) if len(pruned) <= limits.WEBHOOK_COMMITS_BYTES_MAX else None
+    except (ValueError, RecursionError):
+        return None
+
+
+def _lists_all_changes(event: dict[str, Any]) -> bool:
+    """Return whether a push event lists every commit of the push, each with its changed files."""
+    commits = event.get("commits")
+    if not isinstance(commits, list) or not commits:
+        return False
+    if not all(map(_has_file_list, commits)):
+        return False
+    return all(event[key] == len(commits) for key in _COUNTS if key in event)
+
+
+def _has_file_list(commit: Any) -> bool:
     return isinstance(commit, dict) and any(isinstance(commit.get(key), list) for key in _FILES)
 
 

@@ -20,6 +20,7 @@ from pistage.value import Frozen
 _NAME: Final = re.compile(r"[A-Za-z0-9_$@-]+")
 _INDEX: Final = re.compile(r"\[(0|[1-9][0-9]{0,5})\]")
 _SAMPLE: Final = 'for example, write commits[0].id, or ref ?? "main"'
+_NO_LITERAL: Final = object()  # stands for text that does not parse; None cannot, because null is a valid literal
 
 Scalar = str | int | float | bool | None
 Path = tuple[str | int, ...]
@@ -66,9 +67,11 @@ def parse_expression(text: str) -> PathExpression:
     """
     if len(text) > limits.EXPRESSION_CHARS_MAX:
         raise ExpressionError(f"has {len(text)} characters; at most {limits.EXPRESSION_CHARS_MAX} are allowed")
-    path, mark, literal = text.partition("??")
+    path, separator, literal = text.partition("??")
     parts = _path(path.strip())
-    return PathExpression(parts, True, _literal(literal.strip())) if mark else PathExpression(parts)
+    if not separator:
+        return PathExpression(parts)
+    return PathExpression(parts, has_default=True, default=_literal(literal.strip()))
 
 
 def find(expression: PathExpression, payload: object) -> PathResult:
@@ -130,6 +133,3 @@ def _literal(text: str) -> Scalar:
     raise ExpressionError(
         "has no literal after '??'", 'a literal is a JSON string, number, boolean or null: ?? "main", ?? 0, ?? null'
     )
-
-
-_NO_LITERAL: Final = object()

@@ -12,8 +12,10 @@ from pistage.core.values.nodes import shortened
 from pistage.errors import closest_match
 
 _EVENTS: Final = ("push", "pull_request", "pull_request_review", "issue_comment", "release", "workflow_run")
+#: The path of the payload's boolean that says whether a pull request comes from a fork.
 _FORK: Final = "pull_request.head.repo.fork"
-_OF_REQUESTS: Final = re.compile(r"pull_request|merge_request|object_attributes")
+#: Matches the start of an event name or payload path that belongs to a pull request. The last two names are GitLab's.
+_ABOUT_PULL_REQUESTS: Final = re.compile(r"pull_request|merge_request|object_attributes")
 _ONE_BY_ONE: Final = "give each value separately"
 
 
@@ -23,13 +25,13 @@ def suspicious_filters(webhook: Webhook) -> Iterator[Finding]:
     A broken condition for detecting forks is an error, because runs from forks would be trusted. All other diagnostics
     are warnings.
     """
-    if not isinstance(webhook.untrusted, bool):
-        yield from _of_forks(webhook.untrusted)
-        yield from _of_values("untrusted", webhook.untrusted)
-    elif not webhook.untrusted and any(map(_OF_REQUESTS.match, (*webhook.events, *webhook.inputs.values()))):
+    if not isinstance(webhook.untrusted, bool):  # it holds conditions on the payload
+        yield from _check_fork_condition(webhook.untrusted)
+        yield from _check_condition_values("untrusted", webhook.untrusted)
+    elif not webhook.untrusted and _handles_pull_requests(webhook):
         hint = f"unless only members can open one, add --untrusted {_FORK}=true"
         yield _finding("untrusted", "the runs of all pull requests are trusted, including those from forks", hint)
-    yield from _of_values("when", webhook.when)
+    yield from _check_condition_values("when", webhook.when)
     for event in webhook.events:
         if event not in _EVENTS and (near := closest_match(event, _EVENTS)):
             yield _finding("events", f"neither GitHub nor Gitea has an event '{event}'", f"did you mean '{near}'?")
@@ -38,7 +40,14 @@ def suspicious_filters(webhook: Webhook) -> Iterator[Finding]:
             yield _finding("changes", f"the comma in '{shortened(pattern)}' is part of one name", _ONE_BY_ONE)
 
 
-def _of_forks(untrusted: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
+def _handles_pull_requests(webhook: Webhook) -> bool:
+    """Return whether one of the webhook's events or inputs refers to a pull request."""
+    texts = (*webhook.events, *webhook.inputs.values())
+    return any(_ABOUT_PULL_REQUESTS.match(text) for text in texts)
+
+
+def _check_fork_condition(untrusted: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
+    """Report a condition that misspells the `_FORK` path, or compares it with no boolean, as with the string "true"."""
     for path, wanted in untrusted.items():
         is_misspelt = closest_match(path, [_FORK]) is not None
         has_boolean = any(isinstance(one, bool) for one in wanted)
@@ -47,9 +56,10 @@ def _of_forks(untrusted: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
             yield _finding("untrusted", message, f"write {_FORK}=true", severity="error")
 
 
-def _of_values(key: str, conditions: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
-    values = [one for wanted in conditions.values() for one in wanted]
-    texts = [one for one in values if isinstance(one, str)]
+def _check_condition_values(key: str, conditions: Mapping[str, Sequence[Any]]) -> Iterator[Finding]:
+    """Warn about values that look like a wildcard ("v*") or a list ("main,dev"), since they are compared literally."""
+    values = [value for wanted in conditions.values() for value in wanted]
+    texts = [value for value in values if isinstance(value, str)]
     for text in texts:
         if "*" in text:
             hint = "pass the value as an input, and test it with 'when' in the pipeline"

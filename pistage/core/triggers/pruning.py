@@ -23,6 +23,7 @@ _KEY: Final = re.compile(rb"(%b)[ \t\n\r]*+:[ \t\n\r]*+" % _TEXT, re.DOTALL)
 _WORD: Final = re.compile(rb"[-+.0-9A-Za-z]++")  # a number, true, false or null
 _PLAIN: Final = rb'[^"\[\]{}]++|' + _TEXT  # text without brackets, or a whole string
 #: Matches everything up to the next bracket, skipping strings and any objects or arrays that contain no nested ones.
+#: In `1, "]", [2], [[3]]`, it matches `1, "]", [2], `. Skipping flat objects and arrays here saves turns of a loop.
 _BETWEEN: Final = re.compile(rb"(?>(?:%b|[\[{](?>(?:%b)*)[\]}])*)" % (_PLAIN, _PLAIN), re.DOTALL)
 _DEPTH_MAX: Final = 1_000  # the limit of Python's own JSON parser
 _ALL: Final = -1  # marks the end of a path: the whole value is needed
@@ -57,6 +58,8 @@ def prune(payload: bytes, paths: Iterable[Path]) -> bytes:
 
 
 class _Pruner:
+    """A cursor that moves through JSON text once, and copies the needed parts. `_at` is the offset of the next byte."""
+
     def __init__(self, text: bytes) -> None:
         self._text = text
         self._at = 0
@@ -67,10 +70,12 @@ class _Pruner:
         `tree` holds the paths of the needed fields. The copy is JSON text.
         """
         start = self.next()
-        if start == b"{" and _ALL not in tree:
-            return self._mapping(tree)
-        if start == b"[" and _ALL not in tree:
-            return self._list(tree)
+        needs_whole_value = _ALL in tree
+        if not needs_whole_value:
+            if start == b"{":
+                return self._mapping(tree)
+            if start == b"[":
+                return self._list(tree)
         begun = self._at
         self._skip_value()
         return self._text[begun : self._at]
@@ -82,10 +87,11 @@ class _Pruner:
 
     def _mapping(self, tree: Tree) -> bytes:
         kept: dict[str, bytes] = {}
-        self._at += 1
+        self._at += 1  # the opening brace
         while self.next() != b"}":
-            key = self._take(_KEY)[1]
-            name = json.loads(key) if b"\\" in key else key[1:-1].decode("utf-8", "replace")
+            quoted_key = self._take(_KEY)[1]
+            has_escapes = b"\\" in quoted_key
+            name = json.loads(quoted_key) if has_escapes else quoted_key[1:-1].decode("utf-8", "replace")
             if name in kept:
                 raise RepeatedKeyError(name)
             if name in tree:
@@ -93,16 +99,17 @@ class _Pruner:
             else:
                 self._skip_value()
             self._separate(b"}")
-        self._at += 1
-        return b"{" + b",".join(b'"%b":%b' % (name.encode(), value) for name, value in kept.items()) + b"}"
+        self._at += 1  # the closing brace
+        members = (b'"%b":%b' % (name.encode(), value) for name, value in kept.items())
+        return b"{" + b",".join(members) + b"}"
 
     def _list(self, tree: Tree) -> bytes:
         kept: list[bytes] = []
-        last = max((part for part in tree if isinstance(part, int)), default=-1)
-        self._at += 1
+        length_needed = max((part + 1 for part in tree if isinstance(part, int)), default=0)
+        self._at += 1  # the opening bracket
         while self.next() != b"]":
             index = len(kept)
-            if index > last:
+            if index >= length_needed:
                 self._skip_to_end()  # this also consumes the closing bracket
                 break
             if index in tree:
@@ -111,7 +118,7 @@ class _Pruner:
                 self._skip_value()
                 kept.append(b"null")
             self._separate(b"]")
-        else:
+        else:  # the loop reached the closing bracket without a `break`
             self._at += 1
         return b"[" + b",".join(kept) + b"]"
 
@@ -130,7 +137,7 @@ class _Pruner:
         while depth:
             self._take(_BETWEEN)
             bracket = self._text[self._at : self._at + 1]
-            if not bracket or bracket == b'"':
+            if not bracket or bracket == b'"':  # `_BETWEEN` stops at a quote only if the string never ends
                 raise ValueError("unexpected end of data")
             depth += 1 if bracket in b"{[" else -1
             self._at += 1
@@ -138,6 +145,7 @@ class _Pruner:
                 raise ValueError("nested too deeply")
 
     def _separate(self, closer: bytes) -> None:
+        """Consume the comma after an item. If the closing bracket `closer` follows instead, leave it in place."""
         if (char := self.next()) == b",":
             self._at += 1
         elif char != closer:

@@ -1,6 +1,7 @@
 """Webhook triggers: decides which deliveries start a run, and extracts the run's inputs from the payload.
 
-It also decides whether a delivery starts an untrusted run, for example for a pull request from a fork.
+A delivery is one HTTP request to a webhook. This module also decides whether a delivery starts an untrusted run, which
+has restricted access, for example for a pull request from a fork.
 
 To prevent injection, a payload value can only become the value of an input. It is never rendered as a template or used
 as a name.
@@ -61,23 +62,13 @@ def parse_webhook(
     try:
         untrusted_conditions = {} if isinstance(untrusted, bool) else untrusted
         _check_size(report, inputs, parameters, {"when": when, "untrusted": untrusted_conditions}, events)
-        for name, text in inputs.items():
-            _check_expression(report, ("inputs", name), text)
-            if name in parameters:
-                message = f"the input '{shortened(name)}' is both in 'inputs' and in 'with'"
-                report.error(_at("inputs", name), "same-name", message, "remove it from one of them")
+        _check_inputs(report, inputs, parameters)
         when_values = {path: _condition_values(report, "when", path, value) for path, value in when.items()}
         untrusted_values = {
             path: _condition_values(report, "untrusted", path, value) for path, value in untrusted_conditions.items()
         }
-        # `changes` has the same limit as `events`. One extra pattern is enough to tell that there are too many.
-        patterns = [_pattern(report, pattern) for pattern in changes[: limits.WEBHOOK_EVENTS_MAX + 1]]
-        if len(patterns) > limits.WEBHOOK_EVENTS_MAX:
-            report.error(_at("changes"), "too-many", f"'changes' can have at most {limits.WEBHOOK_EVENTS_MAX} patterns")
-        window_ms = WINDOW_DEFAULT_MS if window_s is None else round(window_s * 1000)
-        if not _WINDOW_MIN_MS <= window_ms <= _WINDOW_MAX_MS:
-            span = f"{_WINDOW_MIN_MS // 1000} to {_WINDOW_MAX_MS // 1000} s"
-            report.error(_at("window_s"), "bad-window", f"window_s must be {span}, not {window_s:g}", "such as 3600")
+        patterns = _parse_changes(report, changes)
+        window_ms = _parse_window(report, window_s)
     except StopError:
         raise lint_report.refusal() from None
     if lint_report.errors:
@@ -89,7 +80,7 @@ def parse_webhook(
         events=tuple(events),
         window_ms=window_ms,
         untrusted=untrusted_values or (untrusted is True),  # the conditions, or a boolean if there are none
-        changes=tuple(filter(None, patterns)),
+        changes=patterns,
     )
 
 
@@ -108,24 +99,17 @@ def reason_to_skip(webhook: Webhook, payload: Mapping[str, Any], event: str | No
 def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None = None) -> bool:
     """Return whether the run for a webhook request must be untrusted, for example because of a fork.
 
-    The webhook's `untrusted` setting is a boolean or a set of conditions on the payload. With conditions, the run is
-    trusted only if the payload proves every condition false.
-
-    For a push event, conditions about pull requests count as false, because only members can push. The condition that
-    detects forks counts as true for every pull request that does not come from a branch of the repository itself.
+    The webhook's `untrusted` setting is a boolean or a set of conditions on the payload, such as
+    `pull_request.head.repo.fork=true`. The run is untrusted if any condition is true, or if the payload does not show
+    whether the condition is true.
     """
     if isinstance(webhook.untrusted, bool):
         return webhook.untrusted
     for text, wanted in webhook.untrusted.items():
         expression = parse_expression(text)
-        top_key = expression.path[0]
-        is_about_absent_request = top_key in _REQUESTS.values() and top_key not in payload
-        if event in _PUSHES and is_about_absent_request:
-            continue
-        is_proven_false = _is_other_than(find(expression, payload).value, wanted)
-        if not is_proven_false:
-            return True
-        if expression.path == _FORK and _is_from_elsewhere(payload):
+        if event in _PUSHES and _is_about_absent_pull_request(expression, payload):
+            continue  # a push has no pull request, and only members of the repository can push
+        if _may_be_true(expression, wanted, payload):
             return True
     return False
 
@@ -226,6 +210,33 @@ def _check_size(
         report.error(SourcePosition(), "too-large", message, "keep data in files")
 
 
+def _check_inputs(report: DocumentReport, inputs: Mapping[str, str], parameters: Mapping[str, Any]) -> None:
+    """Report invalid expressions, and inputs that also have a fixed value in `parameters` (`with`, to users)."""
+    for name, text in inputs.items():
+        _check_expression(report, ("inputs", name), text)
+        if name in parameters:
+            message = f"the input '{shortened(name)}' is both in 'inputs' and in 'with'"
+            report.error(_at("inputs", name), "same-name", message, "remove it from one of them")
+
+
+def _parse_changes(report: DocumentReport, changes: Sequence[str]) -> tuple[str, ...]:
+    """Return the valid patterns of `changes` in their normal form, and report the invalid patterns."""
+    # `changes` has the same limit as `events`. One extra pattern is enough to tell that there are too many.
+    patterns = [_pattern(report, pattern) for pattern in changes[: limits.WEBHOOK_EVENTS_MAX + 1]]
+    if len(patterns) > limits.WEBHOOK_EVENTS_MAX:
+        report.error(_at("changes"), "too-many", f"'changes' can have at most {limits.WEBHOOK_EVENTS_MAX} patterns")
+    return tuple(pattern for pattern in patterns if pattern)
+
+
+def _parse_window(report: DocumentReport, window_s: float | None) -> int:
+    """Return how long duplicate deliveries are detected, in milliseconds. Report an error if that is out of range."""
+    window_ms = WINDOW_DEFAULT_MS if window_s is None else round(window_s * 1000)
+    if not _WINDOW_MIN_MS <= window_ms <= _WINDOW_MAX_MS:
+        span = f"{_WINDOW_MIN_MS // 1000} to {_WINDOW_MAX_MS // 1000} s"
+        report.error(_at("window_s"), "bad-window", f"window_s must be {span}, not {window_s:g}", "such as 3600")
+    return window_ms
+
+
 def _check_expression(report: DocumentReport, at: tuple[str, ...], text: str) -> bool:
     try:
         parse_expression(text)
@@ -277,10 +288,26 @@ def _has_one_of(payload: Mapping[str, Any], path: str, wanted: Sequence[Any]) ->
     return any(_is_same(value, one) for one in wanted)
 
 
+def _is_about_absent_pull_request(expression: PathExpression, payload: Mapping[str, Any]) -> bool:
+    """Return whether `expression` reads a field of the pull request, although the payload has no pull request."""
+    top_key = expression.path[0]
+    return top_key in _REQUESTS.values() and top_key not in payload
+
+
+def _may_be_true(expression: PathExpression, wanted: Sequence[Any], payload: Mapping[str, Any]) -> bool:
+    """Return whether the condition "`expression` has one of the `wanted` values" is true or cannot be decided."""
+    is_proven_false = _is_other_than(find(expression, payload).value, wanted)
+    if not is_proven_false:
+        return True
+    # A pull request can come from outside the repository even though the payload says that its source is not a fork.
+    return expression.path == _FORK and _is_from_elsewhere(payload)
+
+
 def _is_other_than(value: object, wanted: Sequence[Any]) -> bool:
     """Return whether `value` definitely differs from all `wanted` values.
 
-    A value that is absent, or has a different type than the wanted values, does not count as definitely different.
+    Only a value of a wanted type can prove a difference. If true is wanted, the result is True for false, but False for
+    an absent value and for the string "false".
     """
     if value is None or not _is_scalar(value):
         return False

@@ -43,14 +43,16 @@ def read_json(text: str) -> Node:
 
 
 class _Reader:
+    """A recursive descent parser. A `path` argument locates a value in the document, as in `tasks.build.steps[0]`."""
+
     def __init__(self, text: str) -> None:
         self._text = text
-        self._at = 0
-        self._bounds = DocumentBounds()
-        # `_place` has counted lines up to the offset `_seen`. That is in line `_line`, which starts at `_line_start`.
-        self._line = 1
-        self._line_start = 0
-        self._seen = 0
+        self._at = 0  # the offset of the next character
+        self._bounds = DocumentBounds()  # its methods raise an error for too many nodes, deep nesting and bad keys
+        # `_place` converts offsets to lines and columns. It remembers how far it has counted:
+        self._seen = 0  # the offset that it converted last
+        self._line = 1  # the line number of that offset
+        self._line_start = 0  # the offset at which that line starts
 
     def read(self) -> Node:
         node = self._value(Path(), 0)
@@ -68,9 +70,14 @@ class _Reader:
             return self._list(place, depth)
         if char == '"':
             return ScalarNode(text=self._string(path), line=place.line, column=place.column, path=path)
+        return self._unquoted_scalar(place, char)
+
+    def _unquoted_scalar(self, place: SourcePosition, char: str) -> ScalarNode:
+        """Read a number, `true`, `false` or `null`. `char` is the character at the current position."""
+        path = place.path
         found = _WORD.match(self._text, self._at)
         word = found[0] if found else ""
-        kind = _WORDS.get(word) or (kind_of(word) if _NUMBER.fullmatch(word) else None)
+        kind = kind_of(word) if _NUMBER.fullmatch(word) else _WORDS.get(word)
         if kind is None:
             fault = self._unexpected("a value", path)
             if char in (",", "}", "]"):
@@ -88,11 +95,11 @@ class _Reader:
         while (char := self._next()) != "}":
             if char != '"':
                 raise self._unexpected("a key in double quotes", path)
-            at = self._place(path)
-            self._bounds.node(at.line, at.column)
+            key_place = self._place(path)
+            self._bounds.node(key_place.line, key_place.column)
             text = self._string(path)
-            key = ScalarNode(text=text, line=at.line, column=at.column, path=path / text)
-            self._bounds.key(key, node.keys)
+            key = ScalarNode(text=text, line=key_place.line, column=key_place.column, path=path / text)
+            self._bounds.key(key, node.keys)  # this also adds the key to `node.keys`
             if self._next() != ":":
                 raise self._unexpected("':' after the key", key.path)
             self._at += 1
@@ -121,6 +128,7 @@ class _Reader:
     def _string(self, path: Path) -> str:
         begun = self._at
         try:
+            # Start after the opening quote. True selects strict mode, which rejects control characters.
             text, self._at = scanstring(self._text, begun + 1, True)
         except JSONDecodeError as error:
             self._at = error.pos
@@ -138,7 +146,7 @@ class _Reader:
     def _place(self, path: Path, at: int | None = None) -> SourcePosition:
         """Return the 1-based line and column of an offset. Counting resumes from the last call, for speed."""
         at = self._at if at is None else at
-        if at < self._seen:
+        if at < self._seen:  # an earlier offset: count again from the start
             self._seen = 0
             self._line = 1
             self._line_start = 0

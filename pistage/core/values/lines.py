@@ -16,7 +16,8 @@ def short_line(text: str, chars_max: int) -> str:
     start = text.lstrip()[: 4 * chars_max]  # bounds the work, with room for whitespace that is collapsed below
     printable = "".join(char if char.isprintable() or char in _JOINERS else " " for char in start)
     line = " ".join(printable.split())
-    is_whole = len(line) <= chars_max and len(start) >= len(text.strip())
+    start_has_all_text = len(start) >= len(text.strip())
+    is_whole = start_has_all_text and len(line) <= chars_max
     return line if is_whole else line[: chars_max - 1] + "…"
 
 

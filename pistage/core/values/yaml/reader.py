@@ -27,6 +27,8 @@ _LINE_PREFIX: Final = re.compile(rf"^[ {INVISIBLE}]*(?:-[ {INVISIBLE}]+)*(?:[\w.
 #: A table for `str.translate` that replaces invisible characters with spaces.
 _TO_SPACES: Final = dict.fromkeys(map(ord, INVISIBLE), " ")
 _DIRECTIVE: Final = re.compile(r"%[A-Z]+[ \t]")
+_NO_PARENT: Final = -1  # the `parent` indentation of the root, so that every line counts as indented deeper
+_MARKER_CHARS: Final = 3  # the length of `---` and of `...`
 #: The characters that cannot start an unquoted scalar. `-`, `?` and `:` can, if no blank follows them.
 _NOT_PLAIN: Final = frozenset("-?:,[]{}#&*!|>'\"%@`")
 
@@ -84,9 +86,14 @@ def _is_indicator(row: str, at: int, signs: str) -> bool:
 class _Reader(FlowReader):
     """The complete parser. `RowReader` describes its position: character `at` of line `n`, whose text is `row`.
 
-    Each method that parses a value leaves the position at the start of the next line with content. `indent` is then -1
-    at the end of the text or at a marker, `---` or `...`. `column` is the indentation of the block being parsed, and
-    `parent` that of the enclosing block, or -1 for the root. `has_anchor` means that the value already has an anchor.
+    Each method that parses a value leaves the position at the start of the next line with content, and `self.indent` is
+    that line's indentation. At the end of a document, `self.indent` is negative, which ends every open block.
+
+    Several methods share these parameters:
+
+    - `column` is the indentation of the block being parsed, and `parent` is that of the enclosing block.
+    - `path` is the value's location in the document, and `depth` is how deeply the value is nested.
+    - `has_anchor` means that the value already has an anchor (`&name`).
 
     `n` and `at` count from 0, but the `line` and `column` of a node count from 1. `bounds.node` counts a node against
     the document's size limit, and `bounds.depth` checks the nesting limit.
@@ -102,12 +109,16 @@ class _Reader(FlowReader):
         roots: list[Node | None] = []
         while self.n < len(self.rows):
             roots.append(self._root())
-            if self.indent >= 0:  # a line of this document is left over
+            if not self._is_at_document_end():  # a line of this document is left over
                 raise self._wrong_indentation(Path(), block_line=1)
             if self.row.startswith("---"):
                 faults.append(self._second_document(self.place(Path())))
                 self.n -= 1  # the next document starts with this marker
         return [root for root in roots if root is not None], faults
+
+    def _is_at_document_end(self) -> bool:
+        """Return whether the position is at the end of the text, or at a marker line, `---` or `...`."""
+        return self.indent < 0
 
     def _second_document(self, at: SourcePosition) -> UnreadableError:
         message = "the file contains more than one YAML document"
@@ -117,30 +128,41 @@ class _Reader(FlowReader):
         self.next_row()
         while self.indent == 0 and _DIRECTIVE.match(self.row):  # directives are ignored
             self.next_row()
-        if self.row.startswith("---") and self.indent < 0:
-            self.at = skip_blanks(self.row, len("---"))
+        is_at_start_marker = self.row.startswith("---") and self._is_at_document_end()
+        if is_at_start_marker:
+            self.at = skip_blanks(self.row, _MARKER_CHARS)
             if self.at < len(self.row) and self.row[self.at] != "#":  # the value is on the marker's line
-                return self._inline(parent=-1, path=Path(), depth=0)
+                return self._inline(parent=_NO_PARENT, path=Path(), depth=0)
             self.next_row()
-        is_empty = self.indent < 0
-        return None if is_empty else self._block(parent=-1, path=Path(), depth=0)
+        if self._is_at_document_end():  # the document is empty
+            return None
+        return self._block(parent=_NO_PARENT, path=Path(), depth=0)
 
     def _check_end(self, root: Node | None) -> None:
         """Reject anything after the document except its end marker."""
-        if isinstance(root, ScalarNode):  # this may be a mapping whose first key is malformed
-            malformed_key = self._almost_key(root.line - 1, Path())
-            if malformed_key:
-                raise malformed_key
-            if _KEY.match(self.row, self.at) and self.indent == root.column - 1:
-                raise self.fault("expected ':' after a key", INDENT, Path(), n=root.line - 1, at=root.column - 1)
-        if self.indent >= 0:
+        if isinstance(root, ScalarNode):
+            self._refuse_malformed_first_key(root)
+        if not self._is_at_document_end():
             raise self._wrong_indentation(Path(), root.line if root is not None else 1)
         first_marker = self.place(Path())
-        # Only bare markers may remain, which have three characters.
         while self.n < len(self.rows):
-            if skip_blanks(self.row, 3) < len(self.row) or self.indent >= 0:
+            is_bare_marker = self._is_at_document_end() and skip_blanks(self.row, _MARKER_CHARS) >= len(self.row)
+            if not is_bare_marker:
                 raise self._second_document(first_marker)
             self.next_row()
+
+    def _refuse_malformed_first_key(self, root: ScalarNode) -> None:
+        """Raise an error if a document that was read as one scalar was probably meant to be a mapping.
+
+        That is so if the scalar resembles a key, as `name:x` does, or if a key follows it at the same indentation.
+        """
+        root_n = root.line - 1
+        root_at = root.column - 1
+        malformed_key = self._almost_key(root_n, Path())
+        if malformed_key:
+            raise malformed_key
+        if _KEY.match(self.row, self.at) and self.indent == root_at:
+            raise self.fault("expected ':' after a key", INDENT, Path(), n=root_n, at=root_at)
 
     # --- blocks --------------------------------------------------------------------------------------------------
 
@@ -213,14 +235,17 @@ class _Reader(FlowReader):
         if not _KEY.match(self.row, self.at):
             return
         self._entries(node, indent, depth)
-        if self.indent > column:  # that was not the mistake, so go back for the caller to report the first such line
+        if self.indent > column:
+            # The next line is still indented too far, so this repair does not explain the document. Go back to the
+            # first over-indented line, at which the caller then reports an error.
             self.n = first
             self.row = self.rows[first]
             self.at = indent
             return
-        (key, *_) = node.keys.values()
+        (first_key, *_) = node.keys.values()
         place = SourcePosition(line=node.line, column=node.column, path=node.path)
-        self.remarks.append(deeper_keys(place, key.text, self.rows, first=first, end=self.n, shift=indent - column))
+        repair = deeper_keys(place, first_key.text, self.rows, first=first, end=self.n, shift=indent - column)
+        self.remarks.append(repair)
         if self.indent == column:
             self._entries(node, column, depth)
 
@@ -328,19 +353,9 @@ class _Reader(FlowReader):
         char = row[at]
         line = self.n + 1
         if char in "[{":
-            if row.startswith("{{", at):
-                node: Node = self.template(path, in_flow=False)
-                self.next_row()
-            else:
-                node = self.flow(path, depth)
-                next_at = skip_blanks(self.row, self.at)
-                if self.row.startswith(":", next_at):  # the collection is used as a key
-                    raise self.bounds.no_key(node)
-                closer = "]" if char == "[" else "}"
-                self.end_row(path, f"'{closer}'")
-            return node
-        if char == "!":
-            node = self.tagged(path, depth)
+            return self._bracketed(path, depth)
+        if char == "!":  # the only tag that is accepted is followed by a list in brackets
+            node: Node = self.tagged(path, depth)
             self.end_row(path, closed="']'")
             return node
         if char == "*" and (alias := ANCHOR.match(row, at)):
@@ -360,6 +375,20 @@ class _Reader(FlowReader):
             raise self.refused(path)
         return ScalarNode(text=text, line=line, column=at + 1, path=path)
 
+    def _bracketed(self, path: Path, depth: int) -> Node:
+        """Parse `[...]`, `{...}` or an unquoted template `{{ ... }}`, and advance to the next line."""
+        if self.row.startswith("{{", self.at):
+            template = self.template(path, in_flow=False)
+            self.next_row()
+            return template
+        closer = "]" if self.row[self.at] == "[" else "}"
+        node = self.flow(path, depth)
+        next_at = skip_blanks(self.row, self.at)
+        if self.row.startswith(":", next_at):  # the collection is used as a key
+            raise self.bounds.no_key(node)
+        self.end_row(path, f"'{closer}'")
+        return node
+
     def _null(self, at: int, path: Path) -> ScalarNode:
         self.bounds.node(self.n + 1, at + 1)
         return ScalarNode(text="", kind=ScalarKind.NULL, line=self.n + 1, column=at + 1, path=path)
@@ -372,9 +401,10 @@ class _Reader(FlowReader):
             return self.tabbed(path)
         found = _KEY.match(self.row, self.at)
         if found is not None:
-            # The cause may be a malformed key on the previous line. `colon` reports at the parent of the path that it
-            # gets, so an empty part is appended.
-            return self._almost_key(self.before, path) or self.colon(path / "", found.end() - 1)
+            colon_at = found.end() - 1
+            child_path = path / ""  # `colon` reports its error at the parent of the path that it gets
+            # The real cause may be a malformed key on the previous line.
+            return self._almost_key(self.before, path) or self.colon(child_path, colon_at)
         return self.fault(f"this line does not match the block that starts on line {block_line}", INDENT, path)
 
     def _no_key(self, node: MapNode) -> UnreadableError:

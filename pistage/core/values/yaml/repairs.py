@@ -26,9 +26,9 @@ class RepairRemark(Frozen):
 class Repair(RepairRemark):
     """A warning about a mistake in a YAML document, together with the edit that corrects it.
 
-    The edit has one of two forms:
+    Lines and characters count from 0. The edit has one of two forms:
 
-    - Dedent: the lines from `first` up to `end` (exclusive) move left by `shift` characters.
+    - Dedent, if `text` is None: the lines from `first` up to `end` (exclusive) move left by `shift` characters.
     - Replace: `text` replaces the characters from `start` up to `end` (exclusive) in line `first`.
     """
 
@@ -44,8 +44,10 @@ def deeper_keys(place: SourcePosition, key: str, rows: Sequence[str], *, first: 
 
     The edit moves them left, so that they become siblings of that key.
     """
-    last = max(number for number in range(first, end) if _has_content(rows[number])) + 1
-    span = f"line {first + 1} is" if last == first + 1 else f"lines {first + 1} to {last} are"
+    # `first` and `end` are indexes of `rows`, but messages count lines from 1.
+    first_line = first + 1
+    last_line = max(number for number in range(first, end) if _has_content(rows[number])) + 1
+    span = f"line {first_line} is" if last_line == first_line else f"lines {first_line} to {last_line} are"
     return Repair(
         place=place,
         code="deeper-keys",
@@ -105,18 +107,26 @@ def repaired(rows: Sequence[str], remarks: Sequence[RepairRemark]) -> str | None
     repairs = [one for one in remarks if isinstance(one, Repair)]
     if not repairs:
         return None
-    rows = list(rows)
+    edited = list(rows)
+    _apply_replacements(edited, repairs)  # first, because a dedent changes the positions in its lines
+    _apply_dedents(edited, repairs)
+    return "\n".join(edited)
+
+
+def _apply_replacements(rows: list[str], repairs: Sequence[Repair]) -> None:
     for repair in sorted(repairs, key=lambda one: -one.start):  # from the right, so that positions stay valid
         if repair.text is not None:
             row = rows[repair.first]
             rows[repair.first] = row[: repair.start] + repair.text + row[repair.end :]
+
+
+def _apply_dedents(rows: list[str], repairs: Sequence[Repair]) -> None:
     for repair in repairs:
         if repair.text is None:
             for number in range(repair.first, repair.end):
                 row = rows[number]
                 indent = len(row) - len(row.lstrip(" "))
                 rows[number] = row[min(repair.shift, indent) :]
-    return "\n".join(rows)
 
 
 def _has_content(row: str) -> bool:

@@ -14,6 +14,8 @@ _BLANKS: Final = re.compile(rf"[ \t{INVISIBLE}]*+")
 #: The characters that must follow `-`, `?` or `:` for it to be an indicator rather than part of a scalar.
 BLANK: Final = frozenset((" ", "\t", ""))
 MARKER: Final = re.compile(r"(?:---|\.\.\.)(?=[ \t]|$)")
+_NO_INDENT: Final = -1  # the `indent` at the end of a document; it is below every real one, so it ends all blocks
+_BEFORE_FIRST_LINE: Final = -1  # the line number until `next_row` is first called
 _UNCLEAR: Final = frozenset(f"#\t{INVISIBLE}")  # a line that starts with one of these may still be blank
 
 QUOTE_IT: Final = "put the whole value in quotes"
@@ -23,18 +25,20 @@ INDENT: Final = "give keys of one mapping, and '-' of one list, the same indenta
 class RowReader:
     """The base class of the YAML parser, which tracks the current position in the document's lines.
 
-    The position is character `at` of line `n`, counted from 0. `indent` is the indentation of that line, or -1 at the
-    end of the document, which includes the markers `---` and `...`. `before` is the number of the previously parsed
-    line. `has_comment` is true if there was a comment between the previous line and the current line.
+    - The position is character `at` of line `n`, both counted from 0. `row` is the text of that line.
+    - `indent` is the indentation of that line. It is `_NO_INDENT` at the end of the text, and on a line with one of the
+      document markers `---` and `...`.
+    - `before` is the number of the previously parsed line.
+    - `has_comment` is true if there was a comment between the previous line and the current line.
     """
 
     def __init__(self, text: str) -> None:
         self.rows = text.split("\n")
-        self.n = -1
+        self.n: int = _BEFORE_FIRST_LINE
         self.row = ""
         self.at = 0
-        self.indent = -1
-        self.before = -1
+        self.indent: int = _NO_INDENT
+        self.before: int = _BEFORE_FIRST_LINE
         self.has_comment = False
         self.bounds = DocumentBounds(may_merge=True)
         self.anchors = Anchors(self.bounds)
@@ -63,12 +67,12 @@ class RowReader:
             self.row = row
             self.at = self.indent = len(row) - len(rest)
             if rest[0] in "-." and self.indent == 0 and MARKER.match(row):
-                self.indent = -1
+                self.indent = _NO_INDENT
             return
         self.n = len(rows)
         self.row = ""
         self.at = 0
-        self.indent = -1
+        self.indent = _NO_INDENT
 
     def place(self, path: Path, at: int | None = None) -> SourcePosition:
         """Return the current source position, or the position of character `at` in the current line."""

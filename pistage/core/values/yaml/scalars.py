@@ -42,6 +42,7 @@ _ESCAPES: Final = {
     "L": "\u2028",
     "P": "\u2029",
 }
+_CODE_POINT_MAX: Final = 0x10FFFF
 _PAIR: Final = re.compile("[\ud800-\udbff][\udc00-\udfff]")  # a UTF-16 surrogate pair, as JSON escapes write it
 _BLANK_OR_INVISIBLE: Final = f" \t{INVISIBLE}"
 #: For each kind of quote, the hint on how to write it inside a string.
@@ -125,7 +126,7 @@ class ScalarReader(RowReader):
         """Reject an unquoted key that starts with a lookalike of a space, a dash or a quote."""
         if text.isascii():
             return
-        blank = text.removeprefix("-")[:1]
+        blank = text.removeprefix("-")[:1]  # the first character, or the one after a list item's dash
         if blank and blank in INVISIBLE:
             raise self.fault(f"expected a space, found {describe_character(blank)}", "use a plain space", path, at=at)
         if text[0] in TYPOGRAPHIC_QUOTES and text[-1] in TYPOGRAPHIC_QUOTES:
@@ -175,7 +176,7 @@ class ScalarReader(RowReader):
                 made = _ESCAPES.get(character)
             else:
                 code_point = int(code, 16)
-                made = chr(code_point) if code_point < 0x110000 else None
+                made = chr(code_point) if code_point <= _CODE_POINT_MAX else None
             if made is None:
                 raise self.fault(
                     f"'{found[0][:2]}' is not a valid escape in double quotes",
@@ -205,26 +206,36 @@ class ScalarReader(RowReader):
             raise self.fault(message, f"{QUOTE_IT}, or write the text below", path, at=rest)
         first = self.n + 1
         digit = header["digit"] or header["digit2"]
-        chomping = header["keep"] or header["keep2"]  # `+` keeps all final line breaks, `-` none, and the default one
+        chomping = header["keep"] or header["keep2"]
+        # An explicit indentation is relative to the enclosing block. The root's `parent` is -1, and counts as 0 here.
         indent = max(parent, 0) + int(digit) if digit else self._indent_below(first, parent)
         text_end, end = self._block_ends(first, indent)
         lines = [row[indent:] for row in self.rows[first:text_end]]
         is_literal = header[0].startswith("|")
         text = "\n".join(lines) if is_literal else _folded_block(lines)
-        ends_with_break = bool(lines) and text_end < len(self.rows)
-        if ends_with_break and chomping != "-":
-            text += "\n"
-        if chomping == "+":
-            trailing_breaks = end - text_end
-            if end == len(self.rows):  # the last line of the input has no line break
-                trailing_breaks -= 1
-            text += "\n" * trailing_breaks
-        self.n = end - 1
+        text += self._final_breaks(chomping, has_text=bool(lines), text_end=text_end, end=end)
+        self.n = end - 1  # the block's last line
         self.next_row()
         if self.indent > parent:
             message = f"this line is indented less than the block that starts on line {first + 1}"
             raise self.fault(message, "indent all lines of the block equally", path)
         return text
+
+    def _final_breaks(self, chomping: str | None, *, has_text: bool, text_end: int, end: int) -> str:
+        """Return the line breaks at the end of a block scalar. `text_end` and `end` come from `_block_ends`.
+
+        By default, the break after the last line of text is kept. The sign `-` drops it. The sign `+` also keeps the
+        blank lines that follow.
+        """
+        if chomping == "-":
+            return ""
+        last_break = "\n" if has_text and text_end < len(self.rows) else ""
+        if chomping != "+":
+            return last_break
+        trailing_breaks = end - text_end
+        if end == len(self.rows):  # the last line of the input has no line break
+            trailing_breaks -= 1
+        return last_break + "\n" * trailing_breaks
 
     def _block_ends(self, first: int, indent: int) -> tuple[int, int]:
         """Return the line after a block's last text, and the line after the blank lines that follow that text."""

@@ -354,7 +354,8 @@ class _Reader(FlowReader):
         line = self.n + 1
         if char in "[{":
             return self._bracketed(path, depth)
-        if char == "!":  # the only tag that is accepted is followed by a list in brackets
+        if char == "!":
+            # A tag is an error. `tagged` returns only if errors are being collected and the tag is on a list in `[]`.
             node: Node = self.tagged(path, depth)
             self.end_row(path, closed="']'")
             return node

@@ -34,10 +34,13 @@ async def probe_git(
     commit: str = "",
     pool: aiohttp.BaseConnector | None = None,
 ) -> GitAnswer:
-    """Send the first request of a fetch, the request for the files of `commit`, or the batch request for `lfs_object`.
+    """Send one request to a Git server, and classify its response.
 
-    `lfs_object` is a SHA-256 and a size. Redirects and LFS download links are not followed. `pool` may have an open
-    connection to the server.
+    - With `lfs_object`, which is a SHA-256 and a size, the request asks the LFS server for that object.
+    - With `commit`, it fetches the files of that commit.
+    - With neither, it is the first request of every fetch.
+
+    Redirects and LFS download links are not followed. `pool` may have an open connection to the server.
     """
     request = _request_for(remote, lfs_object, commit)
     try:
@@ -56,8 +59,10 @@ async def probe_git(
 
 
 def _request_for(remote: GitRemote, lfs_object: tuple[str, int] | None, commit: str) -> GitRequest:
-    if lfs_object:  # a server may reject an empty batch without reaching the service that is down
-        batch = json.dumps({"operation": "download", "objects": [{"oid": lfs_object[0], "size": lfs_object[1]}]})
+    if lfs_object:
+        # Ask for a real object. A server may reject an empty batch early, which would hide an outage of its storage.
+        sha256, size = lfs_object
+        batch = json.dumps({"operation": "download", "objects": [{"oid": sha256, "size": size}]})
         return GitRequest(url=f"{remote.lfs_url}/objects/batch", body=batch.encode(), headers=_LFS_TYPES)
     if commit:
         return command_request(remote, "fetch", commit, ("deepen 1", f"want {commit}", "done"))

@@ -89,7 +89,8 @@ async def run_git(
     (`too_large`).
     """
     with _settings_for(remote) as of_remote:
-        environment = _environment(_SETTINGS | of_remote | dict(settings or {}), personal) | dict(variables or {})
+        all_settings = _SETTINGS | of_remote | dict(settings or {})
+        environment = _environment(all_settings, personal) | dict(variables or {})
         process = await _start(directory, words, environment, () if lock is None else (lock,))
         try:
             async with asyncio.timeout(timeout_s):
@@ -127,18 +128,25 @@ def _environment(settings: Mapping[str, str], personal: Mapping[str, str] | None
 
     It is based on a user's `personal` variables. Without them, Git is isolated and inherits only `_INHERITED`.
     """
-    if personal is None:
-        settings = {"http.followRedirects": "false", **settings}  # a redirect would forward the Authorization header
-        if trusted := os.environ.get("SSL_CERT_FILE"):  # Python honors this variable, but Git does not
-            settings = {"http.sslCAInfo": trusted, **settings}
-        personal = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _ISOLATION
-        if proxy := personal.get("HTTP_PROXY"):  # Git reads only the lowercase spelling
-            personal.setdefault("http_proxy", proxy)
-        # Like Pistage's other requests, Git reaches localhost without a proxy. "*" already exempts every host.
-        direct_hosts = personal.get("no_proxy", personal.get("NO_PROXY", ""))
-        if direct_hosts != "*":
-            personal["no_proxy"] = personal["NO_PROXY"] = f"{direct_hosts},localhost,127.0.0.1,::1".lstrip(",")
-    return {**personal, **_ENVIRONMENT, **as_variables(settings, personal)}
+    if personal is not None:
+        return {**personal, **_ENVIRONMENT, **as_variables(settings, personal)}
+    settings = {"http.followRedirects": "false", **settings}  # a redirect would forward the Authorization header
+    if trusted := os.environ.get("SSL_CERT_FILE"):  # Python honors this variable, but Git does not
+        settings = {"http.sslCAInfo": trusted, **settings}
+    isolated = _isolated_variables()
+    return {**isolated, **_ENVIRONMENT, **as_variables(settings, isolated)}
+
+
+def _isolated_variables() -> dict[str, str]:
+    """Return the base environment of an isolated Git: the inherited variables, with the proxy settings adjusted."""
+    variables = {name: os.environ[name] for name in _INHERITED if name in os.environ} | _ISOLATION
+    if proxy := variables.get("HTTP_PROXY"):  # Git reads only the lowercase spelling
+        variables.setdefault("http_proxy", proxy)
+    # Like Pistage's other requests, Git reaches localhost without a proxy. "*" already exempts every host.
+    direct_hosts = variables.get("no_proxy", variables.get("NO_PROXY", ""))
+    if direct_hosts != "*":
+        variables["no_proxy"] = variables["NO_PROXY"] = f"{direct_hosts},localhost,127.0.0.1,::1".lstrip(",")
+    return variables
 
 
 async def _start(
@@ -209,15 +217,25 @@ async def _end(process: asyncio.subprocess.Process) -> None:
 def _masked(errors: bytes, remote: GitRemote | None) -> bytes:
     """Mask credentials in Git's error output, which may quote the proxy's URL, or a response that repeats them."""
     for proxy in (value for name, value in os.environ.items() if name.lower() in _PROXIES):
-        # The login of `http://user:password@host` is `user:password`.
-        login = proxy.rpartition("@")[0].split("://", 1)[-1].strip(":")
-        for quoted in filter(None, (login, re.split("[/?#]", login)[0])):  # Git cuts the URL at an unescaped delimiter
+        for quoted in _quotable_logins(proxy):
             errors = errors.replace(os.fsencode(quoted), b"***")
     if remote is None or not remote.password:
         return errors
     for secret in (remote.authorization.removeprefix("Basic "), remote.password):
         errors = errors.replace(secret.encode(), b"***")
     return errors
+
+
+def _quotable_logins(proxy_url: str) -> list[str]:
+    """Return the forms in which Git may print the login of a proxy's URL. A URL without a login has none.
+
+    `http://user:pass/word@host` gives `user:pass/word`, and also `user:pass`, because Git cuts the URL at an unescaped
+    `/`, `?` or `#`.
+    """
+    before_host, _, _ = proxy_url.rpartition("@")
+    login = before_host.split("://", 1)[-1].strip(":")
+    cut_login = re.split("[/?#]", login)[0]
+    return [text for text in (login, cut_login) if text]
 
 
 def _error_summary(errors: bytes) -> str:

@@ -21,7 +21,9 @@ from pistage.wire.git import GitRemote
 RESULT_TYPE: Final = "application/x-git-upload-pack-result"
 _ANSWER_S: Final = 5.0
 _REUSED_S = 2.0  # how long a reused connection may stay silent, because a proxy may have dropped it
-# Some servers use the Git protocol only for such user agents. With version 2, the first answer lists no refs.
+_PACKET_OVERHEAD: Final = 5  # four hex digits for the length, and the newline
+# Some servers use the Git protocol only if the user agent starts with "git/". With version 2 of the protocol, the
+# first answer lists no refs.
 _HEADERS: Final = {"User-Agent": f"git/2 (Pistage/{__version__})", "Git-Protocol": "version=2"}
 
 
@@ -48,8 +50,9 @@ def command_request(remote: GitRemote, command: str, commit: str, arguments: Seq
 
     `commit` is the id of any commit in the repository. Only its length matters, which tells the hash algorithm.
     """
-    # SHA-1 is the default, and Git before 2.28 rejects the capability.
-    capabilities = ["object-format=sha256"] if len(commit) == 64 else []
+    # SHA-1 is the default, so it is not announced. Git before 2.28 would reject the capability `object-format`.
+    is_sha256 = len(commit) == 64
+    capabilities = ["object-format=sha256"] if is_sha256 else []
     head = _packets([f"command={command}", *capabilities])
     # The packet 0001 separates the command from its arguments, and 0000 ends the request.
     return GitRequest(
@@ -65,9 +68,11 @@ async def sending(
 ) -> AsyncIterator[aiohttp.ClientResponse]:
     """Send `request` with the credentials of `remote`, and yield the response. Redirects are not followed.
 
-    The request must be safe to repeat: if an open connection of `pool` breaks or gives no prompt response, the request
-    is sent on a connection of its own, as it is without a `pool`. Raises aiohttp's errors, also after five seconds on
-    one connection.
+    Without a `pool`, the request opens a new connection. With a `pool`, it may reuse an open one. If the reused
+    connection breaks or stays silent for two seconds, the request is sent again on a new connection. The request must
+    therefore be safe to repeat.
+
+    Raises aiohttp's errors. Each try times out after five seconds.
     """
     # This timeout has no deadline until the request takes a connection that was already open.
     reuse_timeout = asyncio.timeout(None)
@@ -107,4 +112,4 @@ async def _send(
 
 def _packets(lines: Sequence[str]) -> str:
     """Encode `lines` as pkt-lines. Each starts with its length in four hex digits, counting these and the newline."""
-    return "".join(f"{len(line) + 5:04x}{line}\n" for line in lines)
+    return "".join(f"{len(line) + _PACKET_OVERHEAD:04x}{line}\n" for line in lines)

@@ -15,7 +15,7 @@ from pistage.git.smart_http import RESULT_TYPE, command_request, sending
 from pistage.wire.git import GitRemote
 
 _BYTES_MAX: Final = 32 * limits.MIB
-_FLUSH: Final = b"0000"
+_FLUSH: Final = b"0000"  # the packet that ends a complete answer
 #: One packet of the answer to `ls-refs`: its length in four hex digits, an object id, and a ref's name. A symbolic ref
 #: adds its target, and an annotated tag adds the "peeled" id of the object that it points to. For example:
 #: `0050<id> HEAD symref-target:refs/heads/main`. `[^\0- ]` is any byte above the space character.
@@ -31,7 +31,7 @@ async def fetch_tag_list(
     """Return a repository's tags, and its HEAD if `with_default_branch`, as `git ls-remote --symref` prints them.
 
     `commit` is any commit of the repository. Return None for anything but a complete list, such as an error or the
-    answer of a server with an older protocol. The caller must then ask Git, which also words the error.
+    answer of a server with an older protocol. The caller must then run `git ls-remote`, which reports any error.
     """
     head = ("symrefs", "ref-prefix HEAD") if with_default_branch else ()
     request = command_request(remote, "ls-refs", commit, ("peel", *head, f"ref-prefix {TAGS}"))
@@ -50,7 +50,11 @@ async def fetch_tag_list(
 
 
 def _as_lines(answer: bytes) -> bytes | None:
-    """Convert an answer to `ls-refs` to the lines of `git ls-remote`. Return None if it is malformed or incomplete."""
+    """Convert an answer to `ls-refs` to the lines of `git ls-remote`. Return None if it is malformed or incomplete.
+
+    Each ref gives a line such as `<id> refs/tags/v1`, with a tab as the separator. A symbolic ref has the line
+    `ref: refs/heads/main HEAD` before it. An annotated tag has the line `<peeled id> refs/tags/v1^{}` after it.
+    """
     lines = []
     at = 0
     while ref := _REF.match(answer, at):

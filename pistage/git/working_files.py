@@ -19,6 +19,7 @@ EXECUTABLE = "100755"
 LINK = "120000"
 SUBMODULE = "160000"
 _TARGET_BYTES_MAX: Final = 4095
+# The Git command that prints a boolean setting, or "true" if it is not set.
 _BOOLEAN: Final = ("config", "--default=true", "--get", "--bool")
 
 
@@ -54,16 +55,16 @@ class WorkingFile(NamedTuple):
 
 async def list_tree(git: Callable[..., Awaitable[bytes]]) -> TreeListing:
     """List the tracked and untracked files of a working tree. `git` runs a Git command in that tree."""
-    # A row is "TAG MODE OBJECT STAGE\tPATH". The tag is H for an ordinary file, and S for one that a sparse checkout
-    # skips. It is lowercase if the file is marked assume-unchanged.
-    rows = [row.split("\t", 1) for row in _rows(await git("ls-files", "-z", "-v", "--stage"))]
+    # The tag of a file is H if it is ordinary, and S if a sparse checkout skips it. The tag is lowercase if the file is
+    # marked assume-unchanged. Git lists a nested repository as an untracked path that ends with a slash.
+    tracked = [_tag_mode_and_path(row) for row in _rows(await git("ls-files", "-z", "-v", "--stage"))]
     others = _rows(await git("ls-files", "-z", "--others", "--exclude-standard"))
     return TreeListing(
-        modes={path: about.split()[1] for about, path in rows},
+        modes={path: mode for _, mode, path in tracked},
         others=frozenset(path for path in others if not path.endswith("/")),
         nested=frozenset(path for path in others if path.endswith("/")),
-        sparse=frozenset(path for about, path in rows if about[0] in "Ss"),
-        assumed=frozenset(path for about, path in rows if about[0] in "hs"),
+        sparse=frozenset(path for tag, _, path in tracked if tag in {"S", "s"}),
+        assumed=frozenset(path for tag, _, path in tracked if tag in {"h", "s"}),
         has_modes=(await git(*_BOOLEAN, "core.fileMode")).strip() == b"true",
         has_links=(await git(*_BOOLEAN, "core.symlinks")).strip() == b"true",
     )
@@ -92,10 +93,11 @@ def working_files(top: Path, listed: TreeListing) -> Iterator[WorkingFile]:
             mode = os.lstat(f"{top}/{path}").st_mode  # building a Path would take longer than the system call
         except OSError:
             continue
-        staged = listed.modes.get(path)
+        staged = listed.modes.get(path)  # the mode in Git's index; None for an untracked file
         if stat.S_ISLNK(mode):
             yield WorkingFile(path, LINK, os.readlink(os.fsencode(top / path)))  # noqa: PTH115 - exact target
         elif stat.S_ISREG(mode) and staged == LINK and not listed.has_links:
+            # On a file system without symbolic links, Git writes a link as a regular file that contains the target.
             yield WorkingFile(path, LINK, (top / path).read_bytes())
         elif stat.S_ISREG(mode):
             is_executable = bool(mode & stat.S_IXUSR) if listed.has_modes else staged == EXECUTABLE
@@ -130,5 +132,13 @@ def colliding_paths(top: Path, paths: Iterable[str]) -> list[str]:
     return sorted(path for group in collisions for path in group)
 
 
+def _tag_mode_and_path(row: str) -> tuple[str, str, str]:
+    """Parse a row of `git ls-files -v --stage`, which is "TAG MODE OBJECT STAGE", a tab, and the path."""
+    details, path = row.split("\t", 1)
+    tag, mode, *_ = details.split()
+    return tag, mode, path
+
+
 def _rows(listed: bytes) -> list[str]:
+    """Split Git's output for `-z`, in which each row ends with a NUL byte."""
     return os.fsdecode(listed).split("\0")[:-1]

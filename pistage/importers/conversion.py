@@ -37,7 +37,8 @@ Draft = dict[str, Any]
 KeyRule = Callable[[Node], object] | str | None
 #: Returns the content of a file in the repository, or None if the file does not exist.
 FileReader = Callable[[str], str | None]
-#: The subdirectory for the files that others call. Events never start files in subdirectories.
+#: The subdirectory for converted files that other pipelines call. Events, such as a push, never start a pipeline file
+#: in a subdirectory.
 CALLED: Final = "lib"
 SECRET_LIKE: Final = re.compile(r"TOKEN|PASSW|PASS$|SECRET|(?:^|_)KEY$|CREDENTIAL|WEBHOOK", re.IGNORECASE)
 # Limit on the work of one conversion, reached after a few seconds. One unit is one value visited or 100 characters.
@@ -55,8 +56,9 @@ _WRAPPERS: Final = (
 )
 #: The end of a shell word: whitespace, `;`, `)`, a quote or the end of the text comes next.
 _WORD_END: Final = r"""(?![^\s;)`"'])"""
-#: A command that only prints its arguments, treats them as files or packages, or runs them on another machine. The
-#: match ends before a command substitution.
+#: A command whose arguments start no program on this machine, such as `echo docker` or `apt install docker`. It only
+#: prints them, treats them as files or packages, or runs them elsewhere. The match ends before a command substitution
+#: such as `$(docker ps)`, because that does start a program.
 _INERT: Final = re.compile(
     # Group 1 is the program. A package manager counts only before an option, `install` or `add`.
     r"(?<![\w./-])(echo|printf|cd|ls|cp|mv|rm|mkdir|cat|grep|ssh"
@@ -99,11 +101,12 @@ class Conversion(Mutable, kw_only=False):
     remarks: list[ConversionRemark] = field(default_factory=list)
     secrets: dict[str, None] = field(default_factory=dict)
     work: int = 0  # the units spent so far; see `_WORK_MAX`
-    variables: dict[str, None] = field(default_factory=dict)  # those that the user may have to give a value
+    variables: dict[str, None] = field(default_factory=dict)  # the variables that the user may have to set
     is_dropped: bool = False  # the whole file has no use here, and a remark says why
     has_idle_jobs: bool = False  # a job has work, but no agent or event for it
     is_only_called: bool = False  # the file is converted with each of its callers instead
-    called: dict[str, tuple[Draft, Conversion]] = field(default_factory=dict)  # by the name of the calling task
+    # The converted files that this file calls, by the name of the calling task.
+    called: dict[str, tuple[Draft, Conversion]] = field(default_factory=dict)
     origin: str = ""  # the path of the file
     image: str = ""  # the user's replacement for GitHub's hosted runners
 
@@ -292,7 +295,9 @@ def atom(expression: str) -> str:
 def health_of(image: str) -> str | None:
     """Return the health check command for a well-known service image, or None."""
     # Keep only the image's name: `docker.io/library/postgres:{{ version }}` becomes `postgres`.
-    name = image.partition("{")[0].rpartition("/")[2].partition(":")[0]
+    before_template, _, _ = image.partition("{")
+    _, _, name_and_tag = before_template.rpartition("/")
+    name, _, _ = name_and_tag.partition(":")
     return next((command for names, command in _HEALTH.items() if re.fullmatch(names, name)), None)
 
 
@@ -313,7 +318,8 @@ def has_command(script: str, names: str) -> bool:
 def has_word(script: str, names: str) -> bool:
     """Return whether any word of a shell script that could start a program matches the regular expression `names`.
 
-    Unlike `has_command`, this finds a program behind an unknown wrapper. It may take an argument for a program.
+    Unlike `has_command`, this finds a program behind an unknown wrapper, as in `retry docker push`. The price is that
+    it can mistake an argument for a program, as in `make docker`.
     """
     # The name must follow `bin/`, or else not be the tail of another word, path, variable or option.
     return re.search(rf"(?:(?<![\w./$-])|bin/)(?:{names}){_WORD_END}", local_commands(script)) is not None
@@ -325,7 +331,7 @@ def local_commands(script: str) -> str:
     # A here-document for `ssh` runs on the other machine. Remove everything from `ssh host <<EOF` to the line `EOF`, or
     # to the end of the script. The group is the delimiter.
     script = re.sub(r"""(?ms)\bssh [^\n<]{0,500}<<-? *["'\\]?(\w+).*?(?:^[ \t]*\1$|\Z)""", "ssh", script)
-    return _INERT.sub(r"\1 ", script)
+    return _INERT.sub(r"\1 ", script)  # keeps the program, and drops its arguments
 
 
 def read_foreign(text: str) -> MapNode:

@@ -50,29 +50,46 @@ def converted_crontab(text: str, machine: CronMachine) -> Iterator[tuple[Draft, 
     variables: dict[str, str] = {}
     for number, line in _lines(text):
         if found := _VARIABLE.fullmatch(line):
-            variables[found[1]] = re.sub(r"""^(["'])(.*)\1$""", r"\2", found[2].strip())  # without enclosing quotes
-            continue
-        conversion = Conversion()
-        at = SourcePosition(line=number)
-        draft: Draft = {"name": f"line-{number}", "description": line}
-        entry = _ENTRY.fullmatch(line)
-        schedule, rest = entry.groups() if entry else ("", "")
-        user, command = _user_and_command(rest, has_users=has_users)
-        if not command:
-            conversion.todo(draft, at, f"this is not a valid crontab line: {shortened(line)}")
+            name, value = found.groups()
+            variables[name] = _unquoted(value.strip())
         else:
-            draft |= {"name": _name_of(command) or draft["name"], "retry": 0, "timeout": "7d", "checkout": False}
-            draft["agent"] = [f"host={machine.host}", "runtime=host"]
-            draft["schedule"] = {
-                "cron": " ".join(schedule.split()),
-                "timezone": variables.get("CRON_TZ") or machine.timezone,
-            }
-            _set_command(draft, command, variables, conversion, at)
-            if user:  # an agent cannot switch users, so check the user instead
-                message = shlex.quote(f"this command is for an agent that runs as {user}")
-                check = f'[ "$(id -un)" = {shlex.quote(user)} ] || {{ echo {message} >&2; exit 1; }}\n'
-                draft["run"] = escaped(check) + draft["run"]
-        yield draft, conversion
+            yield _converted_entry(line, number, variables, machine, has_users=has_users)
+
+
+def _unquoted(value: str) -> str:
+    """Remove a matching pair of single or double quotes that encloses `value`."""
+    return re.sub(r"""^(["'])(.*)\1$""", r"\2", value)
+
+
+def _converted_entry(
+    line: str, number: int, variables: Mapping[str, str], machine: CronMachine, *, has_users: bool
+) -> tuple[Draft, Conversion]:
+    """Convert one line, such as `0 3 * * * backup.sh`. An invalid line gives a draft with a `todo`."""
+    conversion = Conversion()
+    at = SourcePosition(line=number)
+    draft: Draft = {"name": f"line-{number}", "description": line}
+    entry = _ENTRY.fullmatch(line)
+    schedule, rest = entry.groups() if entry else ("", "")
+    user, command = _user_and_command(rest, has_users=has_users)
+    if not command:
+        conversion.todo(draft, at, f"this is not a valid crontab line: {shortened(line)}")
+        return draft, conversion
+    draft |= {"name": _name_of(command) or draft["name"], "retry": 0, "timeout": "7d", "checkout": False}
+    draft["agent"] = [f"host={machine.host}", "runtime=host"]
+    draft["schedule"] = {
+        "cron": " ".join(schedule.split()),
+        "timezone": variables.get("CRON_TZ") or machine.timezone,
+    }
+    _set_command(draft, command, variables, conversion, at)
+    if user:
+        draft["run"] = escaped(_user_check(user)) + draft["run"]
+    return draft, conversion
+
+
+def _user_check(user: str) -> str:
+    """Return a shell line that fails unless it runs as `user`. An agent cannot switch users as cron does."""
+    message = shlex.quote(f"this command is for an agent that runs as {user}")
+    return f'[ "$(id -un)" = {shlex.quote(user)} ] || {{ echo {message} >&2; exit 1; }}\n'
 
 
 def _lines(text: str) -> Iterator[tuple[int, str]]:
@@ -87,7 +104,8 @@ def _names_users(text: str) -> bool:
     """Return whether any entry has a well-known user name before its command, as in a system crontab."""
     for _, line in _lines(text):
         if entry := _ENTRY.fullmatch(line):
-            first, *rest = entry[2].split()
+            _schedule, after_schedule = entry.groups()
+            first, *rest = after_schedule.split()
             if first in _USERS and rest:
                 return True
     return False
@@ -114,7 +132,8 @@ def _name_of(command: str) -> str:
             continue
         for word in words:
             if not _WRAPPER.fullmatch(word):
-                stem = word.rstrip("/").rpartition("/")[2].partition(".")[0]
+                _, _, file_name = word.rstrip("/").rpartition("/")
+                stem, _, _ = file_name.partition(".")
                 return re.sub(r"[^\w-]+", "-", stem).strip("-")[:50]
     return ""
 

@@ -1,5 +1,9 @@
 """GitHub Actions contexts (`github.*`, `env.*`, `matrix.*`): their equivalents in Pistage, and how scripts receive
 their values.
+
+A reference resolves to a term. A `KnownTerm` is known during the import. A `PlannedTerm` is a Pistage template
+expression, such as `.git.commit`, which is evaluated when a run is planned. A `RunningTerm` is shell code, for a value
+that is known only while a step runs.
 """
 
 from __future__ import annotations
@@ -125,6 +129,13 @@ _DIFFERENCES: Final = {
     )
     for name in names.split()
 }
+#: How much of the script around an expression is examined to decide whether a shell variable can replace it.
+_CHARS_BEFORE: Final = 200
+_CHARS_AFTER: Final = 2
+#: The kind of quoting at a place where the shell expands no variables, other than single quotes. See `_quoting_in`.
+_NO_EXPANSION: Final = "closed"
+#: The kind of quoting outside of all quotes and parentheses.
+_UNQUOTED: Final = ""
 #: GitHub pastes an expression's value into a script. If the value matches one of these patterns, a shell variable
 #: behaves the same. `_OPTIONS` allows several words.
 WORD: Final = re.compile(r"[\w./:@+,-]*")
@@ -165,7 +176,7 @@ class WorkflowContexts(Mutable):
     ports: dict[str, str] = field(default_factory=dict)  # host ports, by names such as `job.services.db.ports.5432`
     variables: dict[str, SourcePosition] = field(default_factory=dict)  # the `vars` that the whole workflow reads
 
-    def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:  # noqa: PLR0911 - one per source of values
+    def look_up(self, scope: ExpressionScope, tree: Tree) -> Term:
         """Resolve a context reference to its value. For `github.sha`, `tree` is ("name", "github", "sha").
 
         Any other tree is a function call.
@@ -175,12 +186,20 @@ class WorkflowContexts(Mutable):
         path = tree[1:]
         name = self._full_name(path)
         if path[0] == "matrix":
-            values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
-            for key in path[1:]:
-                values = {job: OPERATIONS["["](value, key) for job, value in values.items()}  # `value[key]`
-            return KnownTerm(values)
+            return self._matrix_value(scope, keys=path[1:])
         if name in self.values:
             return self.values[name]
+        return self._predefined(scope, name, path)
+
+    def _matrix_value(self, scope: ExpressionScope, keys: Sequence[str]) -> KnownTerm:
+        """Return a matrix value for each matrix job. For `matrix.target.os`, `keys` is ("target", "os")."""
+        values: dict[int, Any] = {job: self.legs[job] for job in scope.jobs}
+        for key in keys:
+            values = {job: OPERATIONS["["](value, key) for job, value in values.items()}  # `value[key]`
+        return KnownTerm(values)
+
+    def _predefined(self, scope: ExpressionScope, name: str, path: Sequence[str]) -> Term:
+        """Resolve a reference that is neither a matrix value nor in `values`. `name` is the dotted form of `path`."""
         is_for_closed_pull = OF_CLOSED_PULL.keys() <= self.values.keys()
         if name == "github.event.pull_request.base.sha" and is_for_closed_pull:
             raise NotConvertedError(_why_not(name))  # a closed pull request has no base commit
@@ -267,7 +286,8 @@ class WorkflowContexts(Mutable):
 
     def _declared(self, scope: ExpressionScope, variable: str, text: str) -> Term:
         """Return the value of `env.VARIABLE`, which the workflow declares as `text`."""
-        # A declaration cannot read the variables of its own `env`: a step's sees those of the job, and a job's none.
+        # A declaration cannot read the variables of its own `env` block. A step's `env` can read the job's variables,
+        # and a job's `env` can read no variables.
         outer = self.of_job or replace(self, env={})
         term = replace(scope, look_up=outer.look_up).term(text)
         if isinstance(term, RunningTerm):
@@ -308,8 +328,8 @@ def converted_script(text: str, scope: ExpressionScope) -> str:
             made.append(part)
             continue
         quoting, found = next(places)
-        before = masked[max(0, found.start() - 200) : found.start()]
-        after = masked[found.end() : found.end() + 2]
+        before = masked[max(0, found.start() - _CHARS_BEFORE) : found.start()]
+        after = masked[found.end() : found.end() + _CHARS_AFTER]
         made.append(_in_script(scope.evaluate(part), scope, quoting, before, after))
     return "".join(made)
 
@@ -321,7 +341,7 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
     `after` is the two characters that follow it.
     """
     # A variable reference does not work as part of another reference, after an escape, or as an assignment's name.
-    can_expand = quoting != "closed" and not before.endswith(("$", "\\", "{")) and not after.startswith("=")
+    can_expand = quoting != _NO_EXPANSION and not before.endswith(("$", "\\", "{")) and not after.startswith("=")
     if isinstance(term, KnownTerm):
         texts = term.texts
         is_same_for_all_jobs = len(set(texts.values())) == 1
@@ -329,11 +349,7 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
         if is_same_for_all_jobs and not has_usable_variable:
             return texts[scope.jobs[0]]
         # Use a variable if it behaves like the pasted value. Otherwise, each value needs its own copy of the step.
-        allowed = _OPTIONS if before[-1:].isspace() else WORD
-        are_words = all(WORD.fullmatch(one) or allowed.fullmatch(one) for one in texts.values())
-        is_plain = quoting == "'" or are_words
-        has_quote = any("'" in one for one in texts.values())
-        if not can_expand or not is_plain or has_quote:
+        if not can_expand or _has_shell_syntax(texts, quoting, before):
             raise VariesError(texts)
     elif not can_expand:
         raise NotConvertedError("the shell does not expand variables at this position: pass its value through 'env'")
@@ -343,13 +359,23 @@ def _in_script(term: Term, scope: ExpressionScope, quoting: str, before: str, af
     return f"'\"{word}\"'" if quoting == "'" else word  # leave the single quotes around it: 'a'"${NAME}"'b'
 
 
+def _has_shell_syntax(texts: Mapping[int, str], quoting: str, before: str) -> bool:
+    """Return whether the value of any matrix job, if pasted after `before`, could act as shell syntax."""
+    if any("'" in text for text in texts.values()):
+        return True
+    if quoting == "'":  # nothing else is special inside single quotes
+        return False
+    allowed = _OPTIONS if before[-1:].isspace() else WORD
+    return not all(WORD.fullmatch(text) or allowed.fullmatch(text) for text in texts.values())
+
+
 def _may_be_whole_script(term: Term, quoting: str, before: str, after: str) -> bool:
     """Return whether an expression stands in the place of a command, and may hold more than a program's name.
 
     A line that is only `${{ inputs.command }}` may run a whole script, which the shell would not parse from a variable.
     In `${{ steps.find.outputs.python }} -m build`, the value only names a program, which a variable can do too.
     """
-    is_unquoted = quoting in {"", "("}
+    is_unquoted = quoting in {_UNQUOTED, "("}
     ends_word = not after[:1].strip()
     names_program = isinstance(term, RunningTerm) and re.fullmatch(r" [\w+-]", after)  # an argument follows
     return is_unquoted and ends_word and not names_program and _BEFORE_COMMAND.search(before) is not None
@@ -361,44 +387,56 @@ def _quoting_in(script: str) -> Iterator[str]:
     In `script`, the caller has replaced each expression with a NUL character. Each result is one of these:
 
     - `'`: inside single quotes.
-    - `closed`: in another place where the shell expands no variables, which is `$'…'` or a quoted here-document.
+    - `_NO_EXPANSION`: in another place where the shell expands no variables, which is `$'…'` or a quoted here-document.
     - `"`, `(` or a backtick: directly inside that construct, where variables are expanded.
-    - the empty string: anywhere else. Variables are expanded.
+    - `_UNQUOTED`: anywhere else. Variables are expanded.
     """
-    stack = [""]  # the open quotes and parentheses, innermost last, above "" for the top level
+    stack = [_UNQUOTED]  # the top level, and then the open quotes and parentheses, innermost last
     documents = []  # (delimiter, quoting) of each here-document whose body starts at the next line
     at = 0
     while found := _OF_SHELL.search(script, at):
         token = found[0]
         at = found.end()
         top = stack[-1]
+        delimiter_quote, new_delimiter = found.groups()  # set only if the token starts a here-document
         if token == "\0":
-            yield "closed" if top == "$'" else top
+            yield _NO_EXPANSION if top == "$'" else top
         elif top in {"'", "$'"}:
             # Only `'` is special inside single quotes. A longer token may contain one, so scan its rest again.
             if top == "'" and len(token) > 1:
                 at = found.start() + 1
             if token == "'":
                 stack.pop()
-        elif token == top or (token == ")" and top == "("):
+        elif _closes(token, top):
             stack.pop()
-        elif token in {"$(", "`"} or (top != '"' and token in {"(", '"', "'", "$'"}):
-            # A command substitution opens anywhere. The other constructs open only outside of double quotes.
+        elif _opens(token, top):
             stack.append(token.replace("$(", "("))
         elif top == '"':
             if token.startswith("<<"):  # not a here-document in quotes, and the token may contain the closing quote
                 at = found.start() + 1
-        elif found[2]:  # the start of a here-document, whose body expands nothing if its delimiter is quoted
-            documents.append((found[2], "closed" if found[1] else ""))
+        elif new_delimiter:  # the start of a here-document, whose body expands nothing if its delimiter is quoted
+            documents.append((new_delimiter, _NO_EXPANSION if delimiter_quote else _UNQUOTED))
         elif token == "#":  # skip the comment, up to the end of its line
             end = _end_of_match(r"(?=\n)|\Z", script, at)
-            yield from [""] * script.count("\0", at, end)
+            yield from [_UNQUOTED] * script.count("\0", at, end)
             at = end
         elif token == "\n" and documents:  # skip the body of the here-document, up to the line with its delimiter
             delimiter, quoting = documents.pop(0)
             end = _end_of_match(rf"(?m)^\t*{delimiter}$|\Z", script, at)
             yield from [quoting] * script.count("\0", at, end)
             at = end
+
+
+def _closes(token: str, innermost: str) -> bool:
+    """Return whether `token` ends the innermost open quote or parenthesis."""
+    return token == innermost or (token == ")" and innermost == "(")
+
+
+def _opens(token: str, innermost: str) -> bool:
+    """Return whether `token` opens a quote, a parenthesis or a command substitution inside `innermost`."""
+    if token in {"$(", "`"}:  # a command substitution also opens inside double quotes
+        return True
+    return innermost != '"' and token in {"(", '"', "'", "$'"}
 
 
 def _end_of_match(pattern: str, script: str, start: int) -> int:

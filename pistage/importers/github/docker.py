@@ -1,4 +1,9 @@
-"""Converts Docker's GitHub actions for logins and builds to `build` steps, and gives an engine to jobs that use one."""
+"""Converts Docker's GitHub actions for logins and builds to `build` steps, and gives an engine to jobs that use one.
+
+`DOCKER_ACTIONS`, at the end, maps each action to its converter. A converter returns a script that replaces the action,
+or sets keys of the Pistage step. It reads the action's inputs with `step.source`, `step.text` and `step.lines`, drops
+inputs with `step.ignore`, and tells the user about a change in behavior with `step.say`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +20,8 @@ from pistage.importers.github.image_tags import metadata_script
 from pistage.value import replace
 
 LOGIN: Final = 'printf %s "$REGISTRY_PASSWORD" | docker login --password-stdin'
-# By default, the action builds from the commit, which has no .git. This is a copy of the workspace without it.
+# By default, docker/build-push-action builds from the commit, which has no .git directory. To imitate that, the script
+# `_COPY` copies the workspace to the directory `_CONTEXT`, and deletes every .git in the copy.
 _CONTEXT: Final = "_context"
 _COPY: Final = f"cp -a . /tmp/{_CONTEXT}; mv /tmp/{_CONTEXT} .\nfind {_CONTEXT} -name .git -prune -exec rm -rf '{{}}' +"
 #: The term that replaces a build action's output `digest`.
@@ -30,9 +36,11 @@ jq -Rs '{{full_description: .[:25000], description: env.HUB_SUMMARY}} | del(.des
 
 
 def add_engine(job: JobDraft, reason: str, at: SourcePosition) -> None:
-    """Give the task a private engine if there is a `reason`, or if the job prepares Docker but has no `build` step.
+    """Give the task a private Docker engine if the job needs one.
 
-    Otherwise remove the `docker login` steps, because each build has its own logins.
+    `reason` tells the user why the job needs an engine, and is "" if the caller found no reason. A job that sets up
+    Docker but has no `build` step also gets an engine. A job without an engine loses its `docker login` steps, because
+    each `build` step has its own logins.
     """
     steps = job.task["steps"]
     has_build = any("build" in one for one in steps)
@@ -47,9 +55,9 @@ def add_engine(job: JobDraft, reason: str, at: SourcePosition) -> None:
 
 
 def remove_contexts(steps: list[Draft]) -> None:
-    """Insert a step that removes the copied context after each build, unless the build is the last step.
+    """After each build from a copy of the workspace, insert a step that deletes the copy.
 
-    Such a build is the step after one that runs `_COPY`.
+    A step builds from a copy if the previous step runs `_COPY`. No clean-up follows the last step of the task.
     """
     for index in reversed(range(1, len(steps))):  # backwards, so that an insertion shifts no step that is still to come
         builds_from_copy = _COPY in steps[index - 1].get("run", "")
@@ -119,6 +127,11 @@ def _build(step: ActionStep) -> None:
     for directory in re.findall(r"\bdest=([\w/.-]+)", step.given.get("cache-to", "")):
         step.prepare(f"mkdir -p {directory}")  # later scripts usually move it
     step.ignore("cache-from cache-to", "the agent keeps a layer cache")
+    _provide_digest(step)
+
+
+def _provide_digest(step: ActionStep) -> None:
+    """Let later steps read the `digest` output of this build."""
     # Each build overwrites BUILD_DIGEST, so later steps can no longer read the `digest` output of an earlier build.
     contexts = step.job.contexts
     contexts.values = {name: term for name, term in contexts.values.items() if term != _DIGEST}
@@ -188,26 +201,32 @@ def _with_output(step: ActionStep, tags: list[str], push: str) -> tuple[list[str
     if any(one.startswith("annotation") for one in entries):
         step.say("the image gets no annotations")
         entries = [one for one in entries if not one.startswith("annotation")]
-    options = {}
-    for entry in entries:
-        name, _, value = entry.strip('"').partition("=")
-        options[name] = value
-    if not options:
+    if not entries:
         return tags, push
-    kind = options.pop("type", "")
-    known = {"name", "push", "push-by-digest", "name-canonical", "oci-mediatypes"}
-    has_unknown_option = bool(options.keys() - known)
-    has_repeated_key = len(entries) > len(options) + 1  # 1 for `type`; a repeat indicates several outputs
-    if kind not in {"image", "registry", "docker"} or has_unknown_option or has_repeated_key:
-        raise NotConvertedError("'outputs' is converted only for an image: run docker buildx build with docker: true")
+    options = _image_options(entries)
     if not tags and "name" in options:
         tags = [options["name"]]
     if options.get("push-by-digest", "false") != "false":
         step.say("a push needs a tag, so the image also gets the tag 'by-digest'")
         tags = [f"{one}:by-digest" for one in tags]
-    if kind == "registry":  # this type always pushes
+    if options["type"] == "registry":  # this type always pushes
         return tags, "true"
     return tags, options.get("push", push)
+
+
+def _image_options(entries: list[str]) -> dict[str, str]:
+    """Parse the `NAME=VALUE` entries of `outputs`. Raise `NotConvertedError` unless they describe a single image."""
+    options = {}
+    for entry in entries:
+        name, _, value = entry.strip('"').partition("=")
+        options[name] = value
+    is_image = options.get("type", "") in {"image", "registry", "docker"}
+    known = {"type", "name", "push", "push-by-digest", "name-canonical", "oci-mediatypes"}
+    has_unknown_option = bool(options.keys() - known)
+    has_repeated_key = len(entries) > len(options)  # which indicates several outputs
+    if not is_image or has_unknown_option or has_repeated_key:
+        raise NotConvertedError("'outputs' is converted only for an image: run docker buildx build with docker: true")
+    return options
 
 
 def _condition(step: ActionStep, source: str) -> bool | str:
@@ -269,15 +288,18 @@ def _secret(step: ActionStep, source: str) -> str:
 
 
 def _logins(step: ActionStep) -> list[Draft]:
+    """Convert the job's earlier login steps to the `login` list of the build step `step`."""
     found: list[Draft] = []
     for number, login in enumerate(step.job.logins, 1):
         if not login.is_unconditional:
             login.say("the login is used whenever the build pushes, whatever its condition")
         # Evaluate the inputs in the contexts of the login step, but add any variables to the build step.
-        own = replace(step, scope=replace(step.scope, look_up=login.scope.look_up))
-        names = {key: own.value(login.given[key], f"BUILD_{key.upper()}_{number}") for key in ("registry", "username")}
-        entry = {key: value for key, value in names.items() if value}
-        entry["password"] = _secret(own, login.given["password"])
+        evaluator = replace(step, scope=replace(step.scope, look_up=login.scope.look_up))
+        entry: Draft = {}
+        for key in ("registry", "username"):
+            if value := evaluator.value(login.given[key], f"BUILD_{key.upper()}_{number}"):
+                entry[key] = value
+        entry["password"] = _secret(evaluator, login.given["password"])
         if entry not in found:
             found.append(entry)
     return found

@@ -1,4 +1,9 @@
-"""The working state of the GitHub importer: the job that is being converted, and a step that uses an action."""
+"""The working state of the GitHub importer: the job that is being converted, and a step that uses an action.
+
+A `Draft` is a dict that becomes a part of the generated pipeline file. A term is an evaluated `${{ }}` expression: a
+`KnownTerm` is known during the import, and a `RunningTerm` only while a step runs. `conversion.spend` charges work to
+a budget that limits the import's time, at one unit for every 100 characters of text.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,8 @@ class UploadedArtifact(Mutable):
     at: SourcePosition
     options: Draft
     problem: str = ""
-    is_copy: bool = False  # a step copies the files, and the artifact has them in a directory with GitHub's name
+    # True if a script first copies the files to a directory that is named like the GitHub artifact.
+    is_copy: bool = False
     is_of_matrix: bool = False
 
 
@@ -39,10 +45,12 @@ class JobDraft(Mutable):
     task: Draft
     uploads: list[UploadedArtifact]  # shared by the whole workflow
     earlier: Mapping[str, object]  # the jobs that this job needs, directly or indirectly
-    defaults: dict[str, str]
+    defaults: dict[str, str]  # the defaults for scripts: `shell` and `working-directory`
     is_needed: bool = True  # another job may need this one
-    language: str = ""  # `container` if the job has one, and `images` then has its image for each matrix job
-    images: dict[int, str] = field(default_factory=dict)
+    # The language whose official image the task gets, such as "rust". It is "container" if the job names its own
+    # image, and "" while no image is chosen.
+    language: str = ""
+    images: dict[int, str] = field(default_factory=dict)  # the chosen image, by the index of the matrix job
     toolchains: dict[str, dict[int, str]] = field(default_factory=dict)  # the images that `setup-*` actions chose
     tools: dict[str, dict[int, str]] = field(default_factory=dict)  # the version of each tool, by matrix job
     set_up: set[str] = field(default_factory=set)  # the languages and programs that actions have set up
@@ -83,10 +91,11 @@ class ActionStep(Frozen):
     name: str
     version: str
     given: dict[str, str]
-    state: str  # `success`, `failure` or `always`
+    state: str  # the status of the job in which the step runs: `success`, `failure` or `always`
     is_certain: bool  # the step has no condition other than `state`, for the matrix jobs in scope
     id: str = ""
-    is_tested_by_script: bool = False  # its condition is known only in the shell, so its step always runs
+    # True if only the shell can evaluate the step's `if`. The converted step then starts whatever the result is.
+    is_tested_by_script: bool = False
     # A script step that prepares this one, if the action becomes `build` or `dep`.
     preparation: Draft = field(default_factory=dict)
 
@@ -106,7 +115,11 @@ class ActionStep(Frozen):
         return self.scope.text(self.source(key)).strip()
 
     def lines(self, key: str, separators: str = "\n") -> list[str]:
-        """Return the entries of a list input as written. A variable or matrix value with several lines is evaluated."""
+        """Split the list input `key` into its entries, without evaluating their expressions.
+
+        There is one exception. If the whole input is a reference such as `${{ env.TAGS }}`, and its value has several
+        lines, that value is split instead.
+        """
         source = self.source(key)
         is_one_reference = re.fullmatch(r"\$\{\{\s*[\w.-]+\s*\}\}", source)  # such as ${{ env.TAGS }}
         term = self.scope.term(source) if is_one_reference else None
@@ -128,9 +141,10 @@ class ActionStep(Frozen):
         return "".join(map(self.scope.word, self.scope.terms(source)))
 
     def value(self, source: str, variable: str) -> str | Draft:
-        """Convert a string with expressions to a template, or else to `{from_env: NAME}`.
+        """Convert a string with expressions to a Pistage template, if its value is known before the steps run.
 
-        If only a script can build the value, `preparation` stores it in `variable`.
+        Otherwise return `{from_env: NAME}`, which makes the step read the value from an environment variable. If no
+        variable holds the value yet, the `preparation` script computes it and stores it in `variable`.
         """
         term = self.scope.term(source)
         if not isinstance(term, RunningTerm):
@@ -142,7 +156,9 @@ class ActionStep(Frozen):
 
     def export(self, source: str, variable: str) -> None:
         """Let `preparation` evaluate a string with expressions, and pass it to the step in `variable`."""
-        word = replace(self, scope=replace(self.scope, step=self.preparation)).word(source)
+        # Any variables and secrets that the expressions need are added to `preparation`, not to the step itself.
+        preparation_scope = replace(self.scope, step=self.preparation)
+        word = replace(self, scope=preparation_scope).word(source)
         if "secrets" in self.preparation:
             raise NotConvertedError("a secret cannot be a part of a name or an option: write that part literally")
         self.prepare(f'printf \'%s\\n\' "{word}" >"$PISTAGE_ENV/{variable}"')
@@ -167,7 +183,10 @@ class ActionStep(Frozen):
                 self.job.conversion.drop(self.at, f"'{key}' of {self.name}: {reason}")
 
     def exports(self, variables: Mapping[str, str]) -> str:
-        """Pass inputs to the script in the variables that they map to. Return the commands that must precede it."""
+        """Pass inputs to the step's script in environment variables, given as in `{"username": "HUB_USER"}`.
+
+        Return `export` commands for the values that only the shell can compute. Put them at the start of the script.
+        """
         assignments = (self.scope.set_variable(name, self.source(key)) for key, name in variables.items())
         return "".join(f"export {one}\n" for one in assignments if one)
 

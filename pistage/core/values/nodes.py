@@ -59,7 +59,8 @@ def describe_text(text: str) -> str:
                 return f"{shown} with {describe_character(char)} in it"
     if text == text.strip():
         return shown
-    return f"{shown} with a space {'after' if text == text.lstrip() else 'before'} it"
+    starts_with_space = text != text.lstrip()
+    return f"{shown} with a space {'before' if starts_with_space else 'after'} it"
 
 
 class SourcePosition(Frozen, eq=False):

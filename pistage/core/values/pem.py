@@ -7,12 +7,15 @@ from typing import Final
 
 from pistage.core.values.text import NoTextError, encoding_of
 
-#: A block must start a line or directly follow the previous block. Any other block is commented out and must not be
-#: trusted. The pattern's first line checks that, and skips indentation and byte-order marks. The second captures the
-#: label and the body, which may contain single hyphens, as in the header `Proc-Type: 4,ENCRYPTED`.
+#: Matches one block, and captures its label and its body. A block with other text before it on the same line, such as
+#: `# -----BEGIN`, is commented out and must not be trusted.
 _BLOCK: Final = re.compile(
-    r"(?:(?<![^\r\n])|(?<=[A-Z]-----))(?:[^\S\r\n]|\ufeff)*"
-    r"-----BEGIN ([A-Z0-9 ]{1,40})-----([^-]*(?:-[^-]+)*)-----END \1-----"
+    r"(?:(?<![^\r\n])"  # at the start of a line,
+    r"|(?<=[A-Z]-----))"  # or directly after the end of the previous block
+    r"(?:[^\S\r\n]|\ufeff)*"  # indentation and byte-order marks
+    r"-----BEGIN ([A-Z0-9 ]{1,40})-----"  # the label, such as CERTIFICATE
+    r"([^-]*(?:-[^-]+)*)"  # the body, which may contain single hyphens, as in `Proc-Type: 4,ENCRYPTED`
+    r"-----END \1-----"
 )
 
 
@@ -27,8 +30,9 @@ def pem_in(content: str | bytes, kind: str = "") -> str:
         for label, body in _BLOCK.findall(text)
         if label.endswith(kind)
     )
-    lines = filter(None, map(str.strip, "\n".join(blocks).splitlines()))
-    return "".join(f"{line}\n" for line in lines).encode("ascii", "replace").decode()
+    lines = (line.strip() for line in "\n".join(blocks).splitlines())
+    pem = "".join(f"{line}\n" for line in lines if line)
+    return pem.encode("ascii", "replace").decode()
 
 
 def certificates_in(content: str | bytes) -> str:
@@ -39,6 +43,7 @@ def certificates_in(content: str | bytes) -> str:
 def _text_of(content: bytes) -> str:
     """Decode a PEM file leniently, since its comments may be in any encoding."""
     try:
-        return content.decode(encoding_of(content)[1], "replace")
+        _byte_order_mark, encoding = encoding_of(content)
+        return content.decode(encoding, "replace")
     except NoTextError:
         return ""

@@ -6,19 +6,33 @@ import codecs
 import re
 from typing import Final
 
-# ECMA-48, as xterm implements it. A string sequence (a title, a link, the clipboard) also ends at a newline or at the
-# start of another sequence. Otherwise a program that dies in the middle of one would hide all later output.
-# Each of the next three patterns matches a sequence without its end. `_SEQUENCE` adds the ends.
-# A control sequence such as `ESC [ 1;31 m`: the introducer, parameter bytes (0 to ?), intermediate bytes (space to /).
-_CSI = r"(?:\x1b\[|\x9b)[0-?]*+[ -/]*+"
-# A string sequence such as `ESC ] 0;title BEL`: the introducer and the content.
-_STRING = r"(?:\x1b[\]PX^_]|[\x90\x98\x9d-\x9f])[^\x07\x18\x1a\x1b\x80-\x9f\n]*+"
-# Any other escape sequence, such as `ESC ( B`: the ESC and intermediate bytes.
-_SHORT = r"\x1b(?![\[\]PX^_])[ -/]*+"
-_SEQUENCE: Final = re.compile(  # a malformed sequence is removed up to where it breaks off
-    rf"{_CSI}(?:[@-~]|(?!\Z))"  # colors and cursor movement
-    rf"|{_STRING}(?:[\x07\x18\x1a\x9c]|\x1b\\|(?=[\n\x80-\x9f])|(?=\x1b[^\\]))"
-    rf"|{_SHORT}(?:[0-~]|(?!\Z))"
+# There are three kinds of escape sequences (ECMA-48, as xterm implements it). ESC is the character \x1b. Each of the
+# next three patterns matches one kind without its end. `_SEQUENCE` adds the ends.
+
+# A control sequence such as `ESC [ 1;31 m`, which sets a color or moves the cursor.
+_CSI = (
+    r"(?:\x1b\[|\x9b)"  # `ESC [`, or its one-character form
+    r"[0-?]*+"  # parameter bytes, such as `1;31`
+    r"[ -/]*+"  # intermediate bytes, which range from the space to `/`
+)
+# A string sequence such as `ESC ] 0;title BEL`, which sets a title, a link or the clipboard.
+_STRING = (
+    r"(?:\x1b[\]PX^_]|[\x90\x98\x9d-\x9f])"  # ESC and one of `]PX^_`, or the one-character form of such a pair
+    r"[^\x07\x18\x1a\x1b\x80-\x9f\n]*+"  # the content, up to a character that can end the sequence
+)
+# Any other escape sequence, such as `ESC ( B`.
+_SHORT = (
+    r"\x1b(?![\[\]PX^_])"  # an ESC that starts neither of the kinds above
+    r"[ -/]*+"  # intermediate bytes
+)
+# A complete sequence. `(?!\Z)` accepts a malformed sequence up to where it breaks off, but not at the end of the chunk.
+_SEQUENCE: Final = re.compile(
+    rf"{_CSI}(?:[@-~]|(?!\Z))"  # ends with a final byte, such as `m`
+    rf"|{_STRING}(?:[\x07\x18\x1a\x9c]|\x1b\\"  # ends with a terminator: BEL, CAN, SUB, ST or `ESC \`
+    # A string sequence also ends before a newline or another sequence. Otherwise a program that dies in the middle of
+    # a string sequence would hide all later output.
+    r"|(?=[\n\x80-\x9f])|(?=\x1b[^\\]))"
+    rf"|{_SHORT}(?:[0-~]|(?!\Z))"  # ends with a final byte, such as `B`
 )
 #: An incomplete sequence at the end of a chunk, which the next chunk may complete.
 _BEGUN: Final = re.compile(rf"(?:(?P<string>{_STRING})(?P<escape>\x1b?)|(?P<csi>{_CSI})|(?P<short>{_SHORT}))\Z")
@@ -48,13 +62,24 @@ class PlainText:
         has_buffer = self._begun or self._has_returned
         if not has_buffer and (text.isprintable() or not _has_controls(text)):
             return text
+        text = self._strip_sequences(text, is_last=is_last)
+        text = _CONTROL.sub("", text)
+        return self._convert_returns(text, is_last=is_last)
+
+    def _strip_sequences(self, text: str, *, is_last: bool) -> str:
+        """Remove escape sequences. An incomplete sequence at the end is buffered for the next chunk."""
         text = _SEQUENCE.sub("", self._begun + text)
         self._begun = ""
-        begun = _BEGUN.search(text, text.rfind("\n") + 1)  # no sequence spans a newline
-        if begun is not None:
-            text = text[: begun.start()]
-            self._begun = "" if is_last else _shortened(begun)
-        text = _CONTROL.sub("", text)
+        last_line_start = text.rfind("\n") + 1  # no sequence spans a newline
+        begun = _BEGUN.search(text, last_line_start)
+        if begun is None:
+            return text
+        if not is_last:
+            self._begun = _shortened(begun)
+        return text[: begun.start()]
+
+    def _convert_returns(self, text: str, *, is_last: bool) -> str:
+        """Turn carriage returns into newlines. Any at the end are held back, since a newline may still follow."""
         if self._has_returned:
             text = "\r" + text
         self._has_returned = not is_last and text.endswith("\r")
@@ -96,8 +121,10 @@ def _shortened(begun: re.Match[str]) -> str:
     leaves the parser in the same state as the original would.
     """
     if begun["string"]:
-        return f"\x1b]{begun['escape']}"
+        return f"\x1b]{begun['escape']}"  # a trailing ESC is kept, since it may be the first half of the terminator
+    # An intermediate byte changes which characters may follow. One space stands for any number of such bytes.
     if begun["csi"]:
-        # After an intermediate byte no parameter may follow.
-        return "\x1b[ " if " " <= begun["csi"][-1] <= "/" else "\x1b["
-    return "\x1b " if len(begun["short"]) > 1 else "\x1b"
+        ends_with_intermediate = " " <= begun["csi"][-1] <= "/"
+        return "\x1b[ " if ends_with_intermediate else "\x1b["
+    has_intermediate = begun["short"] != "\x1b"
+    return "\x1b " if has_intermediate else "\x1b"

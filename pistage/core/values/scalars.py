@@ -61,6 +61,8 @@ class Number:
     text: str
 
     def __new__(cls, text: str) -> Number:
+        # `Number("3")` returns an `_Integer`, and `Number("1.50")` a `_Float`. Calling `_Integer(...)` would run this
+        # method again, so the instance is created with the `__new__` of the built-in type.
         value = number_of(text)
         made: Number = int.__new__(_Integer, value) if isinstance(value, int) else float.__new__(_Float, value)
         made.text = text

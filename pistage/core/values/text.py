@@ -32,11 +32,12 @@ _NAMES: Final = {
 }
 #: An encoding declaration such as `# -*- coding: latin-1 -*-`, on the first line, or after one blank or comment line.
 _DECLARED: Final = rb"(?:[ \t\f]*(?:#[^\n]*)?\n)?[ \t\f]*#[^\n]*?coding[:=][ \t]*(?P<name>[-\w.]+)"
-#: Each byte-order mark with its encoding, or with "" for UTF-32, which is rejected. UTF-32 comes first, since its marks
-#: start like those of UTF-16.
+_SAVE: Final = "save it as UTF-8"
+_REJECTED: Final = ""  # takes the place of an encoding in `_MARKS`
+#: Each byte-order mark with its encoding. UTF-32 comes first, since its marks start like those of UTF-16.
 _MARKS: Final = (
-    (codecs.BOM_UTF32_LE, ""),
-    (codecs.BOM_UTF32_BE, ""),
+    (codecs.BOM_UTF32_LE, _REJECTED),
+    (codecs.BOM_UTF32_BE, _REJECTED),
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
@@ -71,14 +72,10 @@ def decode_source(data: bytes) -> str:
     try:
         return decode_text(data)
     except NoTextError:
-        declared = re.match(_DECLARED, data)
-        try:
-            text = data.decode(declared["name"].decode() if declared else "")  # the encoding "" raises LookupError
-        except (LookupError, UnicodeError):
-            text = ""
-        if declared is None or not text:
+        text = _decoded_as_declared(data)
+        if text is None:
             raise
-    return with_newlines(text[: declared.start("name")] + "utf-8" + text[declared.end("name") :])
+    return with_newlines(text)
 
 
 def with_newlines(text: str) -> str:
@@ -112,7 +109,8 @@ def truncate_end(text: str, chars_max: int) -> str:
 
 def end_of(text: str, chars_max: int) -> str:
     """Truncate `text` to its last `chars_max` characters, starting with `…` if it was cut."""
-    return text if len(text) <= chars_max else f"…{text[1 - chars_max :]}"
+    kept_chars = chars_max - 1  # the ellipsis takes one
+    return text if len(text) <= chars_max else f"…{text[-kept_chars:]}"
 
 
 def describe_character(char: str) -> str:
@@ -125,12 +123,27 @@ def describe_character(char: str) -> str:
 
 def encoding_of(data: bytes) -> tuple[bytes, str]:
     """Detect the byte-order mark and the encoding from the first bytes of a file. Raise `NoTextError` for UTF-32."""
-    mark, encoding = next(((mark, name) for mark, name in _MARKS if data.startswith(mark)), (b"", "utf-8"))
-    if mark and not encoding:
-        raise NoTextError("is UTF-32, not UTF-8", _SAVE)
-    if not mark and b"\0" in data:
-        encoding = _unmarked(data)
-    return mark, encoding
+    for mark, encoding in _MARKS:
+        if data.startswith(mark):
+            if encoding == _REJECTED:
+                raise NoTextError("is UTF-32, not UTF-8", _SAVE)
+            return mark, encoding
+    guessed = _unmarked(data) if b"\0" in data else "utf-8"
+    return b"", guessed
+
+
+def _decoded_as_declared(data: bytes) -> str | None:
+    """Decode a script in its declared encoding, and rewrite the declaration to UTF-8. Return None if that fails."""
+    declared = re.match(_DECLARED, data)
+    if declared is None:
+        return None
+    try:
+        text = data.decode(declared["name"].decode())
+    except (LookupError, UnicodeError):
+        return None
+    if not text:
+        return None
+    return text[: declared.start("name")] + "utf-8" + text[declared.end("name") :]
 
 
 def _decoded(data: bytes) -> str:
@@ -145,17 +158,22 @@ def _decoded(data: bytes) -> str:
     raise NoTextError("is not UTF-8: the bytes here are binary or in another encoding", _SAVE, line, column)
 
 
-_SAVE: Final = "save it as UTF-8"
-
-
 def _unmarked(data: bytes) -> str:
     """Guess the encoding of data without a byte-order mark. In UTF-16, every other byte of ASCII is zero."""
     start = data[:4096]
-    for first, encoding in ((1, "utf-16-le"), (0, "utf-16-be")):
-        high_zeros = start[first::2].count(0)
-        low_zeros = start[1 - first :: 2].count(0)
-        is_mostly_ascii = high_zeros > 1 and 4 * high_zeros > len(start)  # over half of the two-byte units
-        has_few_low_zeros = 8 * low_zeros < high_zeros  # some are normal: 一 and 😀 have one
-        if is_mostly_ascii and has_few_low_zeros:
-            return encoding
+    even_bytes = start[0::2]
+    odd_bytes = start[1::2]
+    if _looks_like_utf16(high_bytes=odd_bytes, low_bytes=even_bytes):
+        return "utf-16-le"
+    if _looks_like_utf16(high_bytes=even_bytes, low_bytes=odd_bytes):
+        return "utf-16-be"
     return "utf-8"
+
+
+def _looks_like_utf16(*, high_bytes: bytes, low_bytes: bytes) -> bool:
+    """Return whether two-byte units with these high and low bytes are mostly ASCII characters."""
+    unit_count = (len(high_bytes) + len(low_bytes)) / 2
+    high_zeros = high_bytes.count(0)
+    is_mostly_ascii = high_zeros > 1 and high_zeros > unit_count / 2
+    has_few_low_zeros = low_bytes.count(0) < high_zeros / 8  # some are normal: 一 and 😀 have one
+    return is_mostly_ascii and has_few_low_zeros

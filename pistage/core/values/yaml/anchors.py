@@ -76,7 +76,11 @@ class Anchors:
 
 
 def merge_in_order(entries: dict[str, Node], keys: dict[str, ScalarNode], bounds: DocumentBounds) -> None:
-    """Apply a `<<` that was just added to `entries` over the earlier keys, if `bounds` asks for that."""
+    """Apply a `<<` merge key as soon as it is parsed, as Ruby's parser does, if `bounds.merges_in_order` is set.
+
+    `entries` and `keys` belong to the mapping that is being parsed. The merged values override the keys above the `<<`.
+    For example, if `base` is `{a: 2}`, then `{a: 1, <<: *base}` gives `a: 2`. With `merge`, it would give `a: 1`.
+    """
     if not bounds.merges_in_order:
         return
     to_merge = entries.get(MERGE)
@@ -84,11 +88,12 @@ def merge_in_order(entries: dict[str, Node], keys: dict[str, ScalarNode], bounds
         return
     items = to_merge.items if isinstance(to_merge, ListNode) else (to_merge,)
     sources = [one for one in items if isinstance(one, MapNode)]
-    if len(sources) == len(items):  # otherwise `merge` reports it
-        del entries[MERGE], keys[MERGE]
-        for source in reversed(sources):
-            entries.update(source.entries)
-            keys.update(source.keys)
+    if len(sources) != len(items):  # an item is not a mapping, so leave the `<<` for `merge` to report
+        return
+    del entries[MERGE], keys[MERGE]
+    for source in reversed(sources):  # the first source is applied last, so that it wins
+        entries.update(source.entries)
+        keys.update(source.keys)
 
 
 def merge(node: MapNode, bounds: DocumentBounds | None = None) -> None:
@@ -100,19 +105,22 @@ def merge(node: MapNode, bounds: DocumentBounds | None = None) -> None:
     if to_merge is None:
         return
     at = node.keys.pop(MERGE)
-    own = dict(node.entries)
-    keys = dict(node.keys)
+    own_entries = dict(node.entries)
+    own_keys = dict(node.keys)
     node.entries.clear()
     node.keys.clear()
-    for source in to_merge.items if isinstance(to_merge, ListNode) else (to_merge,):
+    sources = to_merge.items if isinstance(to_merge, ListNode) else (to_merge,)
+    for source in sources:
         if not isinstance(source, MapNode):
             hint = "write the items of that list out" if isinstance(to_merge, ListNode) else "write <<: *NAME"
             fault = UnreadableError("merge-key", "'<<' takes a mapping, or a list of them", hint, at)
-            (bounds or DocumentBounds()).refuse(fault)
+            if bounds is None:
+                raise fault
+            bounds.refuse(fault)  # raises, unless errors are being collected
             break
         for key, item in source.entries.items():
-            if key not in own and key not in node.entries:
+            if key not in own_entries and key not in node.entries:
                 node.entries[key] = item
                 node.keys[key] = source.keys[key]
-    node.entries.update(own)
-    node.keys.update(keys)
+    node.entries.update(own_entries)
+    node.keys.update(own_keys)

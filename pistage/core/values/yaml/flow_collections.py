@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from pistage.core.values.nodes import ListNode, MapNode, Node, Path, ScalarNode, UnreadableError
+from pistage.core.values.nodes import ListNode, MapNode, Node, Path, ScalarNode, SourcePosition, UnreadableError
 from pistage.core.values.scalars import ScalarKind, kind_of
 from pistage.core.values.yaml.anchors import NAME as ANCHOR
 from pistage.core.values.yaml.anchors import merge, merge_in_order
@@ -14,12 +14,15 @@ from pistage.core.values.yaml.rows import QUOTE_IT, match_end, skip_blanks
 from pistage.core.values.yaml.scalars import ScalarReader
 
 #: One line of a plain (unquoted) scalar. It ends at a comma, a bracket, a `:` that ends a key, or a `#` after a blank.
-_PLAIN: Final = re.compile(r"(?>(?:[^:#,\[\]{}]++|:(?=[^ \t,\[\]{}])|(?<![ \t])#)*)")
+_PLAIN: Final = re.compile(
+    r"(?>(?:[^:#,\[\]{}]++"  # ordinary characters,
+    r"|:(?=[^ \t,\[\]{}])"  # or a `:` inside a word, as in `12:30`,
+    r"|(?<![ \t])#)*)"  # or a `#` inside a word, as in `C#`
+)
 #: A key without a space after its colon, as in `{a:1}`. A URL does not match.
 _NO_BLANK: Final = re.compile(r"[\w-]+:(?!//)(?=\S)")
 #: A tag before a list, as in `!reference [`.
 _TAG_OF_LIST: Final = re.compile(r"![\w!]+ *(?=\[)")
-_CLOSERS: Final = {"[": "]", "{": "}"}
 #: A `:`, `?` or `-` is an indicator, and not part of a scalar, if one of these follows it. "" is the end of the line.
 _AFTER_INDICATOR: Final = frozenset((" ", "\t", "", ",", "[", "]", "{", "}"))
 _NOT_PLAIN: Final = frozenset("&*!|>%@`#")  # a plain scalar cannot start with one of these
@@ -33,6 +36,7 @@ class FlowReader(ScalarReader):
     Each method parses from the current position, and moves that position past the value. The position is character `at`
     of line `n`, whose text is `row`. Both count from 0, whereas the `line` and `column` of a node count from 1.
     `path / key` extends a path. A value `is_closed` unless it is an unquoted scalar, which has no closing mark.
+    `bounds.node` and `bounds.depth` enforce the document's limits on size and nesting.
     """
 
     def flow(self, path: Path, depth: int) -> ListNode | MapNode:
@@ -40,32 +44,9 @@ class FlowReader(ScalarReader):
         place = self.place(path)
         self.bounds.node(place.line, place.column)
         self.bounds.depth(depth, place)
-        is_map = self.row[self.at] == "{"
-        start_line = self.n
-        closer = _CLOSERS[self.row[self.at]]
-        items: list[Node] = []
-        entries: dict[str, Node] = {}
-        keys: dict[str, ScalarNode] = {}
-        self.at += 1
-        while (char := self._next_char()) != closer:
-            if not char:
-                raise self._unclosed(closer, start_line, path if is_map else path / len(items))
-            if is_map:
-                self._entry(path, depth + 1, entries, keys)
-                merge_in_order(entries, keys, self.bounds)
-            else:
-                items.append(self._item(path / len(items), depth + 1))
-            char = self._next_char()
-            if char == ",":
-                self.at += 1
-            elif char != closer:
-                raise self._unclosed(closer, start_line, path if is_map else path / len(items))
-        self.at += 1
-        if is_map:
-            node = MapNode(line=place.line, column=place.column, path=path, entries=entries, keys=keys)
-            merge(node, self.bounds)
-            return node
-        return ListNode(line=place.line, column=place.column, path=path, items=tuple(items))
+        if self.row[self.at] == "{":
+            return self._flow_mapping(place, path, depth)
+        return self._flow_list(place, path, depth)
 
     def tagged(self, path: Path, depth: int) -> ScalarNode:
         """Report a YAML tag, such as `!reference`, as an error, because tags are not supported.
@@ -84,8 +65,9 @@ class FlowReader(ScalarReader):
         self.bounds.refuse(fault)  # raises, unless errors are being collected
         self.at = tag.end()
         listed = self.flow(path, depth)
-        items = getattr(listed, "items", ()) if is_reference else ()
-        rows = tuple(getattr(item, "text", "") for item in items)  # the reference's target, for `pistage import`
+        rows: tuple[str, ...] = ()  # the reference's target, such as (".job", "script"), for `pistage import`
+        if is_reference and isinstance(listed, ListNode):
+            rows = tuple(item.text if isinstance(item, ScalarNode) else "" for item in listed.items)
         return ScalarNode(text="", rows=rows, is_unknown=True, line=place.line, column=place.column, path=path)
 
     def refuse_second_anchor(self, behind_first: int, path: Path) -> None:
@@ -94,10 +76,47 @@ class FlowReader(ScalarReader):
         if self.row.startswith("&", at) and ANCHOR.match(self.row, at):
             raise self.fault("a value can have only one anchor", "remove this one, or quote the value", path, at=at)
 
+    def _flow_mapping(self, place: SourcePosition, path: Path, depth: int) -> MapNode:
+        start_line = self.n
+        entries: dict[str, Node] = {}
+        keys: dict[str, ScalarNode] = {}
+        self.at += 1  # the opening brace
+        while (char := self._next_char()) != "}":
+            if not char:
+                raise self._unclosed("}", start_line, path)
+            self._entry(path, depth + 1, entries, keys)
+            merge_in_order(entries, keys, self.bounds)
+            char = self._next_char()
+            if char == ",":
+                self.at += 1
+            elif char != "}":
+                raise self._unclosed("}", start_line, path)
+        self.at += 1  # the closing brace
+        node = MapNode(line=place.line, column=place.column, path=path, entries=entries, keys=keys)
+        merge(node, self.bounds)
+        return node
+
+    def _flow_list(self, place: SourcePosition, path: Path, depth: int) -> ListNode:
+        start_line = self.n
+        items: list[Node] = []
+        self.at += 1  # the opening bracket
+        while (char := self._next_char()) != "]":
+            if not char:
+                raise self._unclosed("]", start_line, path / len(items))
+            items.append(self._item(path / len(items), depth + 1))
+            char = self._next_char()
+            if char == ",":
+                self.at += 1
+            elif char != "]":
+                raise self._unclosed("]", start_line, path / len(items))
+        self.at += 1  # the closing bracket
+        return ListNode(line=place.line, column=place.column, path=path, items=tuple(items))
+
     def _item(self, path: Path, depth: int) -> Node:
         """Parse an item of a flow list. An item `key: value` is a mapping without braces."""
         place = self.place(path)
-        if not self._skip_indicator("?"):
+        has_explicit_key = self._skip_indicator("?")  # as in `[? key: value]`
+        if not has_explicit_key:
             node, is_closed = self._node(path, depth)
             if not self._is_colon(is_closed):
                 return node
@@ -119,14 +138,15 @@ class FlowReader(ScalarReader):
         if not isinstance(node, ScalarNode):
             raise self.bounds.no_key(node)
         key = ScalarNode(text=node.text, kind=node.kind, line=node.line, column=node.column, path=path / node.text)
-        if not is_closed:
-            self.check_key(key.text, path, key.column - 1)
+        is_unquoted = not is_closed
+        if is_unquoted:
+            self.check_key(key.text, path, at=key.column - 1)
         self.bounds.key(key, keys)
         value_path = key.path
         has_value = self._is_colon(is_closed)
         if has_value:
             self.at += 1
-        elif not is_closed and (found := _NO_BLANK.match(key.text)):
+        elif is_unquoted and (found := _NO_BLANK.match(key.text)):  # `{a:1}` is read as the single key "a:1"
             self.remarks.append(missing_blank(key, found[0]))
         if not has_value or self._next_char() in (",", "}", "]"):
             entries[key.text] = ScalarNode(
@@ -192,7 +212,7 @@ class FlowReader(ScalarReader):
             self.has_comment = False
             ends_within_line = end < len(row)
             if ends_within_line or not self._move_to_continuation():
-                return self.seen("".join(parts), place)
+                return self.seen("".join(parts), place)  # `seen` strips invisible characters from both ends
             empty_lines = self.n - start_line - 1
             parts.append("\n" * empty_lines if empty_lines > 0 else " ")
 

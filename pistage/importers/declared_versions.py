@@ -113,6 +113,8 @@ _CONSTRAINT: Final = re.compile(r"([<>=~^!]{0,2}) ?(?:v|ruby-)?(\d{1,4}(?:\.\d{1
 #: Up to ten constraints, separated by spaces or commas.
 _RANGE: Final = re.compile(rf"(?:{_CONSTRAINT.pattern}(?:[ ,]+|\Z)){{1,10}}", re.ASCII)
 _RANGE_CHARS_MAX: Final = 200
+#: The operators that name a version exactly. The first is for a bare version, such as `3.12`.
+_EXACT_SIGNS: Final = frozenset({"", "=", "=="})
 
 _Release = tuple[int, ...]
 
@@ -120,7 +122,8 @@ _Release = tuple[int, ...]
 def version_of(language: str, read: Callable[[str], str | None], default: str = "") -> str:
     """Return the release that the project declares for `language`, as numbers with dots.
 
-    A range gives its release that is nearest to `default`, which is also the result without a usable declaration.
+    If the project declares a range, return the release in that range that is nearest to `default`. If it has no usable
+    declaration, return `default`. `read` returns the text of one of the project's files, or None if it is missing.
     """
     default = default or DEFAULT_VERSIONS[language]
     for declaration in _DECLARATIONS[language]:
@@ -175,7 +178,10 @@ def _as_range(language: str, declared: str) -> str:
 
 
 def _nearest(language: str, declared: str, default: _Release) -> _Release | None:
-    """Return the release in the range `declared` that is nearest to `default`, or None if it is not a range."""
+    """Return the release in the range `declared` that is nearest to `default`, or None if it is not a range.
+
+    Of alternatives such as `18 || 20`, the newest is chosen, unless one of them allows `default`.
+    """
     alternatives = [one.strip() for one in declared.split("||")]
     if not all(_RANGE.fullmatch(one) for one in alternatives):
         return None
@@ -190,26 +196,46 @@ def _nearest_in(language: str, constraints: str, default: _Release) -> _Release:
     it. If they conflict, the lower bound wins.
     """
     depth = len(default)  # how many numbers name a release series
-    lowest: _Release = ()
+    lowest: _Release = ()  # no lower bound yet: the empty tuple sorts before every release
     highest = default
     for sign, number, wildcard in _CONSTRAINT.findall(constraints):
         release = _numbers(number)
-        series = release[:depth]
-        if len(series) < depth and sign.startswith("<"):
-            continue  # such as Python's `<4`
-        if sign in {"", "=", "=="} and language in _KEEPS_PATCH and len(release) > depth:
-            return release
-        if _names_one_series(sign, has_patch=len(release) > depth or bool(wildcard), depth=depth):
-            return default if default[: len(series)] == series else series
-        if language == "node" and sign == "<=" and release == series:
-            highest = min(highest, series)  # for npm, `<=20` includes every 20.x
-        elif sign.startswith("<"):
-            # An image has the newest patch release, which even `<=3.12` excludes.
-            previous_series = (*series[:-1], max(0, series[-1] - 1))
-            highest = min(highest, previous_series)
+        pinned = _pinned_release(language, sign, release, default, has_wildcard=bool(wildcard))
+        if pinned is not None:
+            return pinned
+        if sign.startswith("<"):
+            if len(release) >= depth:  # a bound with too few numbers, such as Python's `<4`, is ignored
+                highest = min(highest, _newest_series_below(language, sign, release, depth))
         elif sign != "!=":
-            lowest = max(lowest, series)
+            lowest = max(lowest, release[:depth])
     return max(lowest, highest)
+
+
+def _pinned_release(
+    language: str, sign: str, release: _Release, default: _Release, *, has_wildcard: bool
+) -> _Release | None:
+    """Return the release that one constraint pins, such as 3.12 for `==3.12.1`, or None if it is only a bound."""
+    depth = len(default)
+    has_patch_number = len(release) > depth
+    if has_patch_number and sign in _EXACT_SIGNS and language in _KEEPS_PATCH:
+        return release
+    if not _names_one_series(sign, has_patch=has_patch_number or has_wildcard, depth=depth):
+        return None
+    series = release[:depth]
+    includes_default = default[: len(series)] == series  # as Python's `3` includes 3.13
+    return default if includes_default else series
+
+
+def _newest_series_below(language: str, sign: str, release: _Release, depth: int) -> _Release:
+    """Return the newest series that an upper bound allows entirely. `sign` is `<` or `<=`.
+
+    Both `<3.12` and `<=3.12` give 3.11. An image of 3.12 has the newest patch release, such as 3.12.8, and that is
+    greater than 3.12.
+    """
+    series = release[:depth]
+    if language == "node" and sign == "<=" and release == series:
+        return series  # for npm, `<=20` includes every 20.x
+    return (*series[:-1], max(0, series[-1] - 1))
 
 
 def _names_one_series(sign: str, *, has_patch: bool, depth: int) -> bool:
@@ -222,7 +248,7 @@ def _names_one_series(sign: str, *, has_patch: bool, depth: int) -> bool:
         return has_patch
     if sign == "^":
         return depth == 1
-    return sign in {"", "=", "==", "~"}
+    return sign in _EXACT_SIGNS or sign == "~"
 
 
 def _numbers(version: str) -> _Release:

@@ -5,8 +5,11 @@ The actions themselves are never run.
 Each converter takes an `ActionStep`, and returns the script that replaces the action, if any. It must consume every
 input: `step.source`, `step.text`, `step.lines` and `step.ignore` all remove one from `step.given`, so a call whose
 result is unused only marks the input as handled. Versions are mappings from the number of a matrix job to its version.
-`step.scope.jobs` has those numbers. The version "*" means any. Placeholders such as `<args:>` are explained in
-`commands`.
+`step.scope.jobs` has those numbers. The version "*" means any. `step.say` tells the user how the result differs from
+the action.
+
+`filled` replaces the placeholders in a script with the step's inputs. `<args>` is the input `args`, `<work-dir:.>` has
+the default `.`, and `<workdir?cd >` puts `cd ` before the value if the input is given.
 """
 
 from __future__ import annotations
@@ -87,6 +90,9 @@ _INSTALLED: Final = {
 _MAJOR_ONLY: Final = frozenset({"node", "java", "gradle", "goreleaser", "helm", "deno"})
 #: The versions that a set-up action leaves in place if it is given none.
 _RUNNER_VERSIONS: Final = {"node": "22", "python": "3.12", "java": "17"}
+#: Two special values of the input `fetch-depth`. The whole history includes the tags, and the default is one commit.
+_WHOLE_HISTORY: Final = "0"
+_DEFAULT_DEPTH: Final = ""
 #: The scripts of these actions need nothing that the image lacks.
 SELF_CONTAINED: Final = frozenset({"actions/checkout", *ARTIFACT_ACTIONS, *CACHE_ACTIONS, *DOCKER_ACTIONS})
 
@@ -113,7 +119,9 @@ def _checkout(step: ActionStep) -> str:
     ref = step.source("ref")
     if _is_own(ref, _OWN_REF):
         ref = ""
-    if step.source("path") not in {"", ".", "./"} or (ref and step.given.keys() & {"submodules", "lfs"}):
+    has_other_path = step.source("path") not in {"", ".", "./"}
+    needs_more_than_fetch = bool(ref and step.given.keys() & {"submodules", "lfs"})
+    if has_other_path or needs_more_than_fetch:
         raise NotConvertedError(
             "a task starts with the run's commit in /workspace: for another checkout, write dep: Clone Repository"
         )
@@ -122,23 +130,34 @@ def _checkout(step: ActionStep) -> str:
     step.ignore("token ssh-key", "the agent checks out with the repository's credentials, which steps do not get")
     if step.job.contexts.has_own_script or not step.is_unconditional:
         step.say("the files are checked out before the first step, whatever the condition")
-    # A depth of "0" means the whole history, which includes the tags. "" means the default of one commit.
-    depth = "0" if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given else step.text("fetch-depth")
-    asked: Draft = {}
-    if depth not in {"", "1"}:
-        asked["depth"] = int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth
-    asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
-    step.job.has_checkout = True
-    step.job.task["checkout"] = step.job.task.get("checkout", {}) | asked
+    depth = _fetch_depth(step)
+    _add_checkout(step, depth)
     if not ref:
         return ""
     step.say("'ref' became git fetch, which has no credentials: for a private repository, write dep: Clone Repository")
     return f'ref="{step.word(ref)}"\n[ "$ref" ] || exit 0\n{_fetch(depth, "$ref")}'
 
 
+def _fetch_depth(step: ActionStep) -> str:
+    """Return the input `fetch-depth`. A step that only asks for the tags gets the whole history."""
+    if step.text("fetch-tags") == "true" and "fetch-depth" not in step.given:
+        return _WHOLE_HISTORY
+    return step.text("fetch-depth")
+
+
+def _add_checkout(step: ActionStep, depth: str) -> None:
+    """Set the task's key `checkout`, with the depth and the step's inputs `submodules` and `lfs`."""
+    asked: Draft = {}
+    if depth not in {_DEFAULT_DEPTH, "1"}:
+        asked["depth"] = int(depth) if re.fullmatch("[0-9]{1,6}", depth) else depth
+    asked |= {key: True for key in ("submodules", "lfs") if step.text(key) not in {"", "false"}}
+    step.job.has_checkout = True
+    step.job.task["checkout"] = step.job.task.get("checkout", {}) | asked
+
+
 def _fetch(depth: str, ref: str) -> str:
     """Return the commands that check out `ref`, which is shell text."""
-    limit = "" if depth == "0" else f" --depth {depth or 1}"
+    limit = "" if depth == _WHOLE_HISTORY else f" --depth {depth or 1}"
     return f'git fetch{limit} -- origin "{ref}"\ngit checkout -q FETCH_HEAD\n'
 
 
@@ -201,27 +220,45 @@ def _set_up(step: ActionStep, language: str, *files: str) -> str:
     versions = _requested_versions(step, language, files)
     if step.text("architecture") not in {"", "x64"}:
         raise NotConvertedError("another architecture needs an 'agent' that has it")
-    pattern, script, how = _INSTALLED.get(language, ("", "", ""))
-    # For each matrix job, the version that a script must install, or "" if conda-forge or an image has it.
-    installed = {job: one if re.fullmatch(pattern, one) else "" for job, one in versions.items()}
-    if len(set(installed.values())) > 1:
-        raise VariesError(installed)
-    script_version = installed[step.scope.jobs[0]]  # the same for all matrix jobs
-    if language in OFFICIAL_IMAGES:
-        _record_version(
-            step, language, {job: official_image(language, one) for job, one in versions.items()}, is_image=True
-        )
-    else:
-        default = _RUNNER_VERSIONS.get(language, "")
-        if script_version:  # the script installs the requested version
-            _take_tool(step, language, dict.fromkeys(versions, default))
-        else:
-            _take_tool(step, language, {job: one or default for job, one in versions.items()})
+    script_version = _version_for_script(step, language, versions)
+    _take_language(step, language, versions, is_installed_by_script=bool(script_version))
     asked = step.text("cache")
     # setup-go caches unless `cache` is false. For the other actions, `cache` names a package manager.
     cache_downloads(step, "go" if language == "go" and asked != "false" else asked, "cache-dependency-path")
-    if not script_version:
+    return _install_script(step, language, script_version) if script_version else ""
+
+
+def _version_for_script(step: ActionStep, language: str, versions: Mapping[int, str]) -> str:
+    """Return the version that a script must install because conda-forge lacks it, or "" if no script is needed.
+
+    Raise `VariesError` if the answer differs between the matrix jobs.
+    """
+    if language not in _INSTALLED:
         return ""
+    pattern, _, _ = _INSTALLED[language]
+    installed = {job: one if re.fullmatch(pattern, one) else "" for job, one in versions.items()}
+    if len(set(installed.values())) > 1:
+        raise VariesError(installed)
+    return installed[step.scope.jobs[0]]
+
+
+def _take_language(
+    step: ActionStep, language: str, versions: Mapping[int, str], *, is_installed_by_script: bool
+) -> None:
+    """Give the job the official image of `language` if there is one, and otherwise the tool from conda-forge."""
+    default = _RUNNER_VERSIONS.get(language, "")
+    if language in OFFICIAL_IMAGES:
+        images = {job: official_image(language, one) for job, one in versions.items()}
+        _record_version(step, language, images, is_image=True)
+    elif is_installed_by_script:  # the script uses the default version to install the requested one
+        _take_tool(step, language, dict.fromkeys(versions, default))
+    else:
+        _take_tool(step, language, {job: one or default for job, one in versions.items()})
+
+
+def _install_script(step: ActionStep, language: str, script_version: str) -> str:
+    """Return the script that installs a version that conda-forge lacks, and tell the user about it."""
+    _, script, how = _INSTALLED[language]
     step.say(f"'{script_version}' is not on conda-forge, so {how}")
     return script.format(script_version.removesuffix("-dev").replace("-", ""))  # uv writes pypy-3.10 as pypy3.10
 
@@ -237,7 +274,7 @@ def _requested_versions(step: ActionStep, language: str, files: tuple[str, ...])
     named = versions[step.scope.jobs[0]]
     if named in {*files, "default"}:  # setup-ruby takes a file name as the version, or "default" to search `files`
         versions = dict.fromkeys(versions, "")
-        file = named.removeprefix("default")
+        file = named.removeprefix("default")  # "default" names no file, so one is looked for below
     if not any(versions.values()):
         file = file or next((one for one in files if read(one)), "")
         if file:
@@ -320,18 +357,24 @@ def _php(step: ActionStep) -> str:
     packages = _composer_packages(tools)
     extensions = php_extensions([one for one in names if one not in disabled])
     lines = [f"sudo install-php-extensions {extensions}"] if extensions else []
-    if (preset := step.text("ini-file")) in {"development", "production"}:
-        lines.append(f'cp "$PHP_INI_DIR/php.ini-{preset}" "$PHP_INI_DIR/php.ini"')
-    settings = step.lines("ini-values", ",\n")
-    if "xdebug" in names:
-        settings.append("xdebug.mode=coverage")
-    lines += [f'echo "{step.word(one)}" >>"$PHP_INI_DIR/conf.d/runner.ini"' for one in settings]
+    lines += _php_ini_commands(step, has_xdebug="xdebug" in names)
     if packages:
         lines += [
             f"composer global require {' '.join(packages)}",
             'composer global config bin-dir --absolute >>"$GITHUB_PATH"',
         ]
     return "".join(f"{line}\n" for line in lines)
+
+
+def _php_ini_commands(step: ActionStep, *, has_xdebug: bool) -> list[str]:
+    """Return the commands that apply the inputs `ini-file` and `ini-values` of `setup-php`."""
+    commands = []
+    if (preset := step.text("ini-file")) in {"development", "production"}:
+        commands.append(f'cp "$PHP_INI_DIR/php.ini-{preset}" "$PHP_INI_DIR/php.ini"')
+    settings = step.lines("ini-values", ",\n")
+    if has_xdebug:
+        settings.append("xdebug.mode=coverage")
+    return commands + [f'echo "{step.word(one)}" >>"$PHP_INI_DIR/conf.d/runner.ini"' for one in settings]
 
 
 def _composer_packages(tools: str) -> list[str]:
@@ -378,6 +421,14 @@ def _rust(step: ActionStep, default: str = "") -> str:
         _take_tool(step, "rust", {job: rust_channel(step.job, one) for job, one in term.texts.items()})
         return ""
     _record_version(step, "rust", dict.fromkeys(step.job.scope.jobs, RUST_IMAGE), is_image=True)
+    return _rustup_script(toolchain, list(names), extras)
+
+
+def _rustup_script(toolchain: str, names: list[str], extras: str) -> str:
+    """Return the script that installs a toolchain with the options `extras`, and makes it the default.
+
+    `toolchain` may be an expression such as `${{ matrix.rust }}`. `names` are its values in the matrix jobs, if known.
+    """
     install = f"rustup toolchain install {toolchain} --profile minimal --no-self-update{extras}\n"
     components = "rustup component add --toolchain stable clippy rustfmt\n"  # preinstalled on GitHub's runners
     if len(set(names)) > 1:  # only the matrix jobs with the stable toolchain get them
@@ -392,11 +443,12 @@ def _needs_rustup(step: ActionStep, toolchains: list[str], options: str) -> bool
     `--target` options that rustup would get.
     """
     job = step.job
-    is_pinned = _has_toolchain_file(step)
-    if "rust" in job.set_up or job.is_read_later("toolchain") or not step.is_unconditional:
+    has_toolchain_file = _has_toolchain_file(step)
+    may_have_other_toolchain = "rust" in job.set_up or job.is_read_later("toolchain")  # from an earlier or later step
+    if may_have_other_toolchain or not step.is_unconditional:
         return True
     file_needs_rustup = rust_channel(job, "*") == ""  # "" is a toolchain that only rustup can install
-    if file_needs_rustup or (is_pinned and len(set(toolchains)) > 1):
+    if file_needs_rustup or (has_toolchain_file and len(set(toolchains)) > 1):
         return True
     is_stable = all(re.fullmatch(r"stable|1\.[\d.]+", one) for one in toolchains)
     other_options = re.sub(r" --component (?:clippy|rustfmt)", "", options)

@@ -32,7 +32,9 @@ class Code(StrEnum):
 TRANSIENT_CODES: frozenset[Code] = frozenset({Code.UNAVAILABLE, Code.STORAGE, Code.TIMEOUT})
 
 
-class _Mapping:
+class _Statuses:
+    """The HTTP status and the CLI exit code of one error code."""
+
     __slots__ = ("exit", "http")
 
     def __init__(self, http: int, exit: int) -> None:
@@ -42,21 +44,21 @@ class _Mapping:
 
 #: The HTTP status and CLI exit code of each error code. Exit codes: 0 ok, 1 run failed, 2 usage, 3 cancelled, 4 not
 #: allowed, 5 not found, 6 cannot be placed, 7 no leader or unreachable, 8 wait timed out.
-TABLE: dict[Code, _Mapping] = {
-    Code.INVALID: _Mapping(422, 2),
-    Code.USAGE: _Mapping(400, 2),
-    Code.UNAUTHENTICATED: _Mapping(401, 4),
-    Code.FORBIDDEN: _Mapping(403, 4),
-    Code.NOT_FOUND: _Mapping(404, 5),
-    Code.GONE: _Mapping(410, 4),
-    Code.CONFLICT: _Mapping(409, 2),
-    Code.STALE_FENCE: _Mapping(412, 2),
-    Code.TOO_LARGE: _Mapping(413, 2),
-    Code.UNPLACEABLE: _Mapping(424, 6),
-    Code.UNAVAILABLE: _Mapping(503, 7),
-    Code.TIMEOUT: _Mapping(504, 8),
-    Code.STORAGE: _Mapping(507, 7),
-    Code.INTERNAL: _Mapping(500, 70),
+TABLE: dict[Code, _Statuses] = {
+    Code.INVALID: _Statuses(422, 2),
+    Code.USAGE: _Statuses(400, 2),
+    Code.UNAUTHENTICATED: _Statuses(401, 4),
+    Code.FORBIDDEN: _Statuses(403, 4),
+    Code.NOT_FOUND: _Statuses(404, 5),
+    Code.GONE: _Statuses(410, 4),
+    Code.CONFLICT: _Statuses(409, 2),
+    Code.STALE_FENCE: _Statuses(412, 2),
+    Code.TOO_LARGE: _Statuses(413, 2),
+    Code.UNPLACEABLE: _Statuses(424, 6),
+    Code.UNAVAILABLE: _Statuses(503, 7),
+    Code.TIMEOUT: _Statuses(504, 8),
+    Code.STORAGE: _Statuses(507, 7),
+    Code.INTERNAL: _Statuses(500, 70),
 }
 
 
@@ -64,7 +66,8 @@ class PistageError(Exception):
     """An error that the caller can act on: it states what was expected, what was found, and what to do.
 
     `message` is one sentence. The optional `hint` suggests the next step. `details` holds JSON values, such as a list
-    of diagnostics, that are included in the HTTP response. A `remedy` supplies the hint, and joins the details as data.
+    of diagnostics, that are included in the HTTP response. `remedy` is a machine-readable fix. It is added to `details`
+    as JSON, and it provides the hint if `hint` is not given.
     """
 
     def __init__(
@@ -127,6 +130,8 @@ class PistageError(Exception):
 _SEPARATORS = r"[-_. ]"
 _NON_DIGIT = r"\D"
 _CHARS_MAX = 100
+_SHORT_WORD_CHARS_MAX = 2
+_LONG_WORD_CHARS_MIN = 8
 
 
 def closest_match(word: str, known: Iterable[str]) -> str | None:
@@ -136,9 +141,9 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
     never match. Letter differences are not tolerated in short words, or in writing systems where one character can be a
     word.
     """
-    written = re.sub(_SEPARATORS, "", word[:_CHARS_MAX]).lower()
+    written = _normalized(word)
     digits = re.sub(_NON_DIGIT, "", written)
-    spellings = {other: re.sub(_SEPARATORS, "", other[:_CHARS_MAX]).lower() for other in known if other != word}
+    spellings = {other: _normalized(other) for other in known if other != word}
     has_case = written != written.upper()  # scripts without case may have words of one character
     most_typos = 2 if has_case else 0
     for typos in range(most_typos + 1):  # the closest entries first
@@ -149,16 +154,24 @@ def closest_match(word: str, known: Iterable[str]) -> str | None:
     return None
 
 
+def _normalized(word: str) -> str:
+    return re.sub(_SEPARATORS, "", word[:_CHARS_MAX]).lower()
+
+
 def _typos_max(one: str, other: str) -> int:
-    if min(len(one), len(other)) > 7:
+    """Return how many typos to tolerate: two if both words are long, none if both are short, and otherwise one."""
+    if min(len(one), len(other)) >= _LONG_WORD_CHARS_MIN:
         return 2
-    return 1 if max(len(one), len(other)) > 2 else 0
+    if max(len(one), len(other)) <= _SHORT_WORD_CHARS_MAX:
+        return 0
+    return 1
 
 
 def _is_within(one: str, other: str, typos: int) -> bool:
     """Return whether two words differ by at most `typos` missing, extra, wrong or swapped letters."""
     if abs(len(one) - len(other)) > typos:
         return False
+    # Drop the common prefix. Then try each kind of typo that could explain the first differing letter.
     same = 0
     while same < min(len(one), len(other)) and one[same] == other[same]:
         same += 1

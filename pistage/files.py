@@ -45,7 +45,10 @@ def read_text(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND) 
 
 
 def read_bytes(file: str | Path, *, what: str = "", code: Code = Code.NOT_FOUND, bytes_max: int = -1) -> bytes:
-    """Read up to `bytes_max` bytes from a file (`-` is stdin). Raise `PistageError` with `code` on failure."""
+    """Read up to `bytes_max` bytes from a file (`-` is stdin). The default of -1 reads the whole file.
+
+    Raise `PistageError` with `code` on failure.
+    """
     try:
         with os.fdopen(os.dup(0), "rb") if str(file) == "-" else Path(file).open("rb") as stream:
             return stream.read(bytes_max)

@@ -1,11 +1,12 @@
-"""Reads the sentences that released versions store and exchange. No other module takes a fact from such text.
+"""Parses and rewords the messages that released versions store and exchange. No other module parses these messages.
 
-Masters, agents and clients of different releases must agree on these sentences, so they can never be edited.
-`displayed` rewords them as they leave the master. Do not extend this module: a new reason is a `ReasonCode`.
+Masters, agents and clients of different releases must agree on the messages, so they can never be edited. Instead,
+`displayed` rewords them as they leave the master. For example, "task 'test': its matrix has no legs" is shown as
+"task 'test': its matrix has no jobs". Do not extend this module: a new reason is a `ReasonCode`.
 
-Stored messages are recognized by templates. A template matches only at the start of a string, or directly after another
-template: at that template's `{reason}`, or after "; ". Rewording stops at the first part that no template matches, so
-quoted names, comments and logs remain unchanged.
+A stored message is matched against the templates in `WORDINGS`, one part at a time. The first part starts at the start
+of the string. The next part starts after "; ", or where the previous template has `{reason}`. Rewording stops at the
+first part that no template matches, so quoted names, comments and logs remain unchanged.
 """
 
 from __future__ import annotations
@@ -240,15 +241,18 @@ _PLACEHOLDERS: Final = {
     "rest": r".*",  # the rest of the string
     "reason": r"",  # the position of a nested stored string; only at the end of a template
 }
+#: The first characters of the stored templates. `_compiled` builds a separate regular expression for each character.
 _INITIALS: Final = frozenset(stored[0] for stored, _ in WORDINGS)
+#: Stands for every other character. Only a template that starts with a placeholder can match there.
+_OTHER_INITIAL: Final = ""
 _SEPARATOR: Final = "; "
 #: Display names for the reserved identities of `core.access`, which would read as user names.
 _IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
-#: SQL condition: `paths` has skipped `task`, as released versions record it: in its reason, or in its retried plan.
-#: A reason with a code is JSON after its first character. Any other is plain text.
+#: SQL condition: the text of `task.reason` says that the task was skipped because no changed file matched its `paths`
+#: filter. The column holds either a marker character followed by JSON, with the text in `message`, or the plain text.
 UNCHANGED_IN_TEXT: Final = """IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.message') GLOB 'no changed file *', task.reason GLOB 'no changed file *')"""
-#: The start of the refusal of a task with `todo`.
+#: The prefix of the message that explains why a task with the `todo` key cannot run.
 TODO: Final = "todo: "
 #: The prefix of the reason that an agent gives for refusing tasks when its only problem is low disk space.
 LOW_DISK: Final = "its disk is nearly full"
@@ -270,19 +274,17 @@ def displayed(stored: str | None) -> str | None:
     parts = []
     position = 0
     while position < len(stored):
-        pattern, rows = _compiled(stored[position] if stored[position] in _INITIALS else "")
+        initial = stored[position] if stored[position] in _INITIALS else _OTHER_INITIAL
+        pattern, wordings_by_group = _compiled(initial)
         found = pattern.match(stored, position)
         if found is None:
             break
-        # `lastindex` is the outer group of the template that matched. Its placeholders are the groups after it.
-        group = found.lastindex or 0
-        template, names = rows[group]
-        values = {name: found[group + offset] for offset, name in enumerate(names, 1)}
-        if "users" in values:
-            values["users"] = ", ".join(map(actor_name, values["users"].split(", ")))
-        parts.append(template.format_map(values))
+        template_group = found.lastindex or 0  # the group around the whole template that matched
+        shown, names = wordings_by_group[template_group]
+        parts.append(shown.format_map(_placeholder_values(found, template_group, names)))
         position = found.end()
-        if "reason" not in values and position < len(stored):
+        # A nested reason follows immediately. Any other part follows after a separator.
+        if "reason" not in names and position < len(stored):
             parts.append(_SEPARATOR)
             position += len(_SEPARATOR)
     return "".join(parts) + stored[position:]
@@ -321,11 +323,15 @@ def displayed_in_cli(reason: str) -> str:
     """
     if (found := re.fullmatch(_UNMET_NEED, reason)) is None:
         return reason
-    return f"{found[1]} failed" if found[2] == "failed" else f"{found[1]} was {found[2]}"
+    subject, state = found.groups()  # for example "needs 'build', which" and "skipped"
+    return f"{subject} failed" if state == "failed" else f"{subject} was {state}"
 
 
 def reason_in(stored: str) -> Reason:
-    """Return the code of a stored sentence. Only the two that views treat specially are recognized."""
+    """Convert a stored message to a `Reason`.
+
+    Only "task 'NAME': CAUSE" and "reused from RUN" get their own codes. Every other message gets the code `TEXT`.
+    """
     if found := re.match(r"task '([^'\\]+)': ", stored):
         return ReasonCode.TASK_ENDED.of(task=found[1], cause=ReasonCode.TEXT.of(message=stored[found.end() :]))
     found = re.fullmatch("reused from (.+)", stored)
@@ -333,12 +339,12 @@ def reason_in(stored: str) -> Reason:
 
 
 def place_in(refusal: str) -> str:
-    """Return the pipeline file and line with which a plan's refusal starts, or ""."""
+    """Return the location at the start of a pipeline's error message, such as ".pistage/ci.yml:12", or "" if none."""
     return found[0] if (found := re.match(r"\.pistage/[^\s:]+(:[0-9]+)?", refusal)) else ""
 
 
 def is_todo(refusal: str) -> bool:
-    """Return whether a task's refusal is a `todo`."""
+    """Return whether the message `refusal` says that a task cannot run because it has the `todo` key."""
     return refusal.startswith(TODO)
 
 
@@ -368,6 +374,14 @@ def actor_name(name: str) -> str:
     return _IDENTITIES.get(name, name)
 
 
+def _placeholder_values(found: re.Match[str], template_group: int, names: list[str]) -> dict[str, str]:
+    """Return the text to display for each placeholder. The placeholders' groups directly follow `template_group`."""
+    values = {name: found[group] for group, name in enumerate(names, start=template_group + 1)}
+    if "users" in values:
+        values["users"] = ", ".join(map(actor_name, values["users"].split(", ")))
+    return values
+
+
 @cache
 def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[str]]]]:
     """Compile a regular expression that recognizes stored messages which need rewording for display.
@@ -379,21 +393,45 @@ def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[
     placeholders.
     """
     alternatives = []
-    rows = {}
+    wordings_by_group = {}
     group = 1
-    for stored, shown in (row for row in WORDINGS if row[0][0] in {initial, "{"}):
-        parsed = list(Formatter().parse(stored))
-        names = [name for _, name, _, _ in parsed if name]
-        # The text before, between and after the placeholders. It is "" at the end if a placeholder comes last.
-        literals = [*(re.escape(literal) for literal, _, _, _ in parsed), ""][: len(names) + 1]
-        if "reason" not in names:  # the template must reach to the end of the string or of a clause
-            literals[-1] += rf"(?=\Z|{_SEPARATOR})"
-        # Atomic groups prevent backtracking from one placeholder into the previous one.
-        atoms = (
-            f"(?>({_PLACEHOLDERS[name.rstrip(digits)]}){literal})"
-            for name, literal in zip(names, literals[1:], strict=True)
-        )
-        alternatives.append(f"({literals[0]}{''.join(atoms)})")
-        rows[group] = (shown or stored, names)
-        group += 1 + len(names)
-    return re.compile("|".join(alternatives), re.DOTALL), rows
+    for stored, shown in WORDINGS:
+        can_match = stored[0] in {initial, "{"}  # a placeholder at the start may match any character
+        if not can_match:
+            continue
+        literals, names = _split_template(stored)
+        alternatives.append(_template_pattern(literals, names))
+        wordings_by_group[group] = (shown or stored, names)
+        group += 1 + len(names)  # one group for the whole template, and one for each placeholder
+    return re.compile("|".join(alternatives), re.DOTALL), wordings_by_group
+
+
+def _split_template(template: str) -> tuple[list[str], list[str]]:
+    """Split a template into the literal texts around its placeholders, and the placeholders' names.
+
+    There is always one more literal than there are names: "no forge {name}" gives `["no forge ", ""]` and `["name"]`.
+    """
+    literals = []
+    names = []
+    for literal, name, _, _ in Formatter().parse(template):
+        literals.append(literal)
+        if name:
+            names.append(name)
+    ends_with_placeholder = len(literals) == len(names)
+    if ends_with_placeholder:
+        literals.append("")
+    return literals, names
+
+
+def _template_pattern(literals: list[str], names: list[str]) -> str:
+    """Return the regular expression of one template, given the results of `_split_template`."""
+    escaped = [re.escape(literal) for literal in literals]
+    if "reason" not in names:  # the template must reach to the end of the string or of a clause
+        escaped[-1] += rf"(?=\Z|{_SEPARATOR})"
+    leading_text, *following_texts = escaped
+    # Each placeholder and the text after it form an atomic group, so a failure cannot backtrack into an earlier one.
+    atomic_groups = (
+        f"(?>({_PLACEHOLDERS[name.rstrip(digits)]}){following_text})"
+        for name, following_text in zip(names, following_texts, strict=True)
+    )
+    return f"({leading_text}{''.join(atomic_groups)})"

@@ -14,6 +14,7 @@ from pistage.value import Frozen, field
 REMOTE_BRANCHES: Final = "refs/remotes/origin/"
 _COMMIT: Final = re.compile(r"[0-9a-f]{40}|[0-9a-f]{64}")
 _SHA1_CHARS: Final = 40
+_LISTING_GROWTH_FACTOR: Final = 8
 
 
 class RunGit(Protocol):
@@ -67,18 +68,25 @@ async def history_of(git: RunGit, commit: str, depth: int, cut: frozenset[str], 
     commits whose parents the source lacks.
     """
     if depth:
-        return await _generations(git, commit, depth, cut)
-    listed = await git("for-each-ref", "--format=%(refname) %(objectname)", *places)
+        return await _shallow_history(git, commit, depth, source_boundary=cut)
+    return await _full_history(git, commit, ref_prefixes=places, source_boundary=cut)
+
+
+async def _full_history(
+    git: RunGit, commit: str, ref_prefixes: Sequence[str], source_boundary: frozenset[str]
+) -> History:
+    """Return all the history that the source repository has for `commit` and for the refs under `ref_prefixes`."""
+    listed = await git("for-each-ref", "--format=%(refname) %(objectname)", *ref_prefixes)
     refs = dict(line.split(" ") for line in os.fsdecode(listed).split("\n") if line)
     tips = as_lines([commit, *refs.values()])
     # The reachable commits matter only for a shallow source. Otherwise the command only checks that the tips exist.
-    limit = () if cut else ("--max-count=1",)
+    limit = () if source_boundary else ("--max-count=1",)
     reached = (await git("rev-list", "--stdin", *limit, stdin=tips)).decode().split()
-    boundary = tuple(sorted(cut.intersection(reached)))
+    boundary = tuple(sorted(source_boundary.intersection(reached)))
     return History(commit=commit, refs=refs, boundary=boundary, is_short=bool(boundary))
 
 
-async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]) -> History:
+async def _shallow_history(git: RunGit, commit: str, depth: int, source_boundary: frozenset[str]) -> History:
     """Return the history that a shallow clone of `commit` with this `depth` would have.
 
     `git rev-list` orders commits by date, not by distance from `commit`. The command is therefore repeated with a
@@ -87,19 +95,37 @@ async def _generations(git: RunGit, commit: str, depth: int, cut: frozenset[str]
     count = depth
     while True:
         listed = await git("rev-list", "--parents", f"--max-count={count}", commit, "--")
-        parents = {row[0]: row[1:] for row in map(str.split, listed.decode().splitlines())}
-        # Walk back one generation at a time. `last` is the generation reached, and `inner` has all newer ones.
-        inner: set[str] = set()
-        last = {commit}
-        for _ in range(depth - 1):
-            if not last or not last <= parents.keys():
-                break
-            inner |= last
-            last = {parent for one in last for parent in parents[one]} - inner
+        parents = {child: its_parents for child, *its_parents in map(str.split, listed.decode().splitlines())}
+        oldest, newer = _walk_generations(commit, depth, parents)
+        is_depth_covered = oldest <= parents.keys()
         is_history_exhausted = len(parents) < count
-        if last <= parents.keys() or is_history_exhausted:
-            # Parents are missing for the last generation, except for root commits, and where the source lacks them.
-            boundary = {one for one in last if parents.get(one)} | (cut & (inner | last))
-            commits = tuple(sorted(inner | last))
-            return History(commit=commit, boundary=tuple(sorted(boundary)), is_short=bool(cut & inner), commits=commits)
-        count *= 8
+        if is_depth_covered or is_history_exhausted:
+            break
+        count *= _LISTING_GROWTH_FACTOR
+
+    included = newer | oldest
+    cut_by_depth = {one for one in oldest if parents.get(one)}  # a root commit has no parents to leave out
+    cut_by_source = source_boundary & included
+    source_ends_early = bool(source_boundary & newer)
+    return History(
+        commit=commit,
+        boundary=tuple(sorted(cut_by_depth | cut_by_source)),
+        is_short=source_ends_early,
+        commits=tuple(sorted(included)),
+    )
+
+
+def _walk_generations(commit: str, depth: int, parents: Mapping[str, Sequence[str]]) -> tuple[set[str], set[str]]:
+    """Walk back from `commit`, and return the commits of the oldest generation reached and those of all newer ones.
+
+    `commit` is generation 1, its parents are generation 2, and so on. The walk stops at generation `depth`, or earlier
+    at a generation that is empty or has a commit that `parents` does not list.
+    """
+    newer: set[str] = set()
+    generation = {commit}
+    for _ in range(depth - 1):
+        if not generation or not generation <= parents.keys():
+            break
+        newer |= generation
+        generation = {parent for child in generation for parent in parents[child]} - newer
+    return generation, newer

@@ -21,12 +21,16 @@ from pistage.git.user_git import run_git_in_tree
 from pistage.git.working_files import SUBMODULE, TreeListing
 from pistage.value import Frozen, replace
 
-_NAMED_MAX: Final = 5
+_NAMED_MAX: Final = 5  # paths that one warning lists by name
 _NO_VALUE: Final = frozenset({"unspecified", "unset", "set"})  # `git check-attr` prints these if there is no value
 
 
 class LocalSubmodules(Frozen):
-    """The paths of a repository's `fetched` and `unfetched` submodules, and what `.gitmodules` says of the former."""
+    """The submodules of a local repository.
+
+    `fetched` has the paths of the submodules that are cloned on this machine, and `declared` has their sections in
+    `.gitmodules`. `unfetched` has the paths of the submodules that `.gitmodules` lists but that are not cloned.
+    """
 
     fetched: tuple[str, ...] = ()
     unfetched: tuple[str, ...] = ()
@@ -64,7 +68,11 @@ class LocalRepository:
         return NamedRefs.of(await self.git("show-ref", "--head", "--tags", "--dereference"))
 
     async def history(self, commit: str, depth: int, places: Sequence[str]) -> History:
-        """Select up to `depth` levels of history with their tags. See `history_of` for `places`."""
+        """Select the history of `commit` as `git clone --depth` would, with the tags that point into it.
+
+        A `depth` of 0 selects the full history, plus all refs that start with a prefix in `places`, such as
+        `refs/tags/`. `commit` is "" if the repository has no commits yet.
+        """
         if not commit:
             return History(commit="")
         cut = read_shallow_commits(await self._path_of("shallow"))
@@ -76,14 +84,14 @@ class LocalRepository:
     async def submodules(self, listed: TreeListing, present: AbstractSet[str]) -> LocalSubmodules:
         """Find the submodules, apart from those outside a sparse checkout. `present` has the paths that exist."""
         outside_sparse_checkout = listed.sparse - present
-        linked = {path for path, mode in listed.modes.items() if mode == SUBMODULE} - outside_sparse_checkout
-        fetched = {path for path in linked & present if await self._is_repository(self.top / path)}
+        in_index = {path for path, mode in listed.modes.items() if mode == SUBMODULE} - outside_sparse_checkout
+        fetched = {path for path in in_index & present if await self._is_repository(self.top / path)}
         declared = []
-        if linked and (self.top / ".gitmodules").is_file():
+        if in_index and (self.top / ".gitmodules").is_file():
             declared = submodules_in(await self.git("config", "--no-includes", "--list", "-z", "--file=.gitmodules"))
         return LocalSubmodules(
             fetched=tuple(sorted(fetched)),
-            unfetched=tuple(linked.intersection(one.path for one in declared) - fetched),
+            unfetched=tuple(in_index.intersection(one.path for one in declared) - fetched),
             declared=tuple(one for one in declared if one.path in fetched),
         )
 
@@ -98,7 +106,8 @@ class LocalRepository:
     ) -> None:
         """Stage exactly the paths in `present`, in a copy of the index in the empty directory `scratch`.
 
-        The paths in `unread` keep what is staged for them.
+        The files in `unread` are not read from disk, so they keep the content that the user's index has for them. If
+        `writes_blobs` is false, the index gets the files' object ids, but their contents are not stored.
         """
         objects = await self._path_of("objects")
         index = await self._path_of("index")
@@ -111,6 +120,7 @@ class LocalRepository:
         self._settings["lfs.storage"] = str(scratch / "lfs")
         if index.exists():  # keep the mtime, which lets Git skip unchanged files
             await asyncio.to_thread(shutil.copy2, index, scratch / "staged")
+        # Clear the two flags that make Git ignore changes to a file, then drop the missing files and add the others.
         await self.update_index(listed.assumed & present, "--no-assume-unchanged")
         await self.update_index(listed.sparse & present, "--no-skip-worktree")
         await self.update_index(listed.modes.keys() - present, "--force-remove")
@@ -134,7 +144,9 @@ class LocalRepository:
         """Return the name of the filter for each of `paths` that has one in Git's attributes."""
         fields = os.fsdecode(await self.git("check-attr", "-z", "--stdin", "filter", stdin=_as_input(paths)))
         values = fields.split("\0")[:-1]  # three for each file: its path, the attribute's name, and its value
-        return {path: name for path, name in zip(values[::3], values[2::3], strict=True) if name not in _NO_VALUE}
+        file_paths = values[::3]
+        filter_names = values[2::3]
+        return {path: name for path, name in zip(file_paths, filter_names, strict=True) if name not in _NO_VALUE}
 
     async def write_unfiltered(self, paths: Iterable[str], directory: Path, filters: Iterable[str]) -> None:
         """Write staged files into `directory`, as a clone on Linux would, but without these `filters`."""
@@ -175,7 +187,11 @@ def describe_gaps(
     is_short: bool,
     overlooked: Collection[str] = (),
 ) -> list[str]:
-    """Return warnings about what a checkout of the repository at `prefix` lacks, compared with a clone."""
+    """Return warnings about what a checkout of the repository at `prefix` lacks, compared with a clone.
+
+    `present` has the paths that exist on disk, and `is_short` says that the local repository lacks requested commits.
+    The other keyword arguments each list the paths with one kind of gap, which the message next to it describes.
+    """
     gaps = (
         (colliding, "separate contents for names that this file system cannot tell apart: {}"),
         (listed.sparse - present, "files that are outside the sparse checkout: {}"),
@@ -185,14 +201,14 @@ def describe_gaps(
         (pointers, "the contents of LFS files: {}; run `git lfs pull`"),
         ([".git"] if is_short else [], "older commits, since {} is shallow; run `git fetch --unshallow`"),
     )
-    return [f"the checkout lacks {what.format(_some(prefix, sorted(paths)))}" for paths, what in gaps if paths]
+    return [f"the checkout lacks {what.format(_list_paths(prefix, sorted(paths)))}" for paths, what in gaps if paths]
 
 
 def _as_input(paths: Iterable[str]) -> bytes:
     return b"".join(os.fsencode(path) + b"\0" for path in paths)
 
 
-def _some(prefix: str, paths: Sequence[str]) -> str:
+def _list_paths(prefix: str, paths: Sequence[str]) -> str:
     named = ", ".join(display_path(prefix + path) for path in paths[:_NAMED_MAX])
     more = len(paths) - _NAMED_MAX
     return f"{named} and {more:,} more" if more > 0 else named

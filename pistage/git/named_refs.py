@@ -31,17 +31,34 @@ class NamedRefs(Frozen):
         The line `ref: refs/heads/main HEAD` names the default branch.
         """
         rows = [os.fsdecode(line).replace("\t", " ").split(" ") for line in listed.splitlines()]
-        every = {row[-1]: row[0] for row in rows if is_commit_name(row[0])}
-        tags = {name: one for name, one in every.items() if name.startswith(TAGS)}
-        default = next((row[1].removeprefix(BRANCHES) for row in rows if row[::2] == ["ref:", "HEAD"]), "")
-        head = {REMOTE_BRANCHES + default: every["HEAD"]} if default and "HEAD" in every else {}
-        return NamedRefs(
-            objects={name: one for name, one in tags.items() if not name.endswith(_PEELED)} | head,
-            peeled={name.removesuffix(_PEELED): one for name, one in tags.items() if name.endswith(_PEELED)},
-            default_branch=default,
-        )
+        ids_by_name = {row[-1]: row[0] for row in rows if is_commit_name(row[0])}
+        objects = {}
+        peeled = {}
+        for name, object_id in ids_by_name.items():
+            if not name.startswith(TAGS):
+                continue
+            if name.endswith(_PEELED):
+                peeled[name.removesuffix(_PEELED)] = object_id
+            else:
+                objects[name] = object_id
+        default_branch = _default_branch_in(rows)
+        if default_branch and "HEAD" in ids_by_name:
+            objects[REMOTE_BRANCHES + default_branch] = ids_by_name["HEAD"]
+        return NamedRefs(objects=objects, peeled=peeled, default_branch=default_branch)
 
     def within(self, commits: Collection[str]) -> dict[str, str]:
         """Return the refs that point to one of `commits`."""
         known = set(commits)
-        return {name: one for name, one in self.objects.items() if self.peeled.get(name, one) in known}
+        return {
+            name: object_id for name, object_id in self.objects.items() if self.peeled.get(name, object_id) in known
+        }
+
+
+def _default_branch_in(rows: list[list[str]]) -> str:
+    """Return the branch in the row `ref: refs/heads/BRANCH HEAD`, or "" if there is no such row."""
+    for row in rows:
+        first_and_third_word = row[::2]
+        if first_and_third_word == ["ref:", "HEAD"]:
+            target = row[1]
+            return target.removeprefix(BRANCHES)
+    return ""

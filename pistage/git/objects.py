@@ -13,14 +13,17 @@ from typing import Final
 from pistage.core import limits
 from pistage.errors import Code, PistageError
 
-#: The rows of `git ls-tree -r -z`. Each path maps to the mode, type and object id, such as `100644 blob e69d…`.
+#: The output of `git ls-tree -r -z`. Each path maps to a "row" of mode, type and object id: `100644 blob e69d…`.
 Listing = dict[bytes, bytes]
 
-#: The row of a path that a tree lacks, in a difference of two listings.
+#: Marks a deleted path in the result of `difference`, in place of the path's row.
 ABSENT: Final = b"000000"
 LFS_POINTER_START: Final = b"version https://git-lfs.github.com/spec/v1"
+_SUBMODULE_MODE: Final = b"160000"
+_DIRECTORY_MODE: Final = b"40000"
+_MODE_CHARS: Final = 6  # at the start of a row
 _DEPTH_MAX: Final = 256  # levels of directories
-_DIRECTORY_BYTES_MAX: Final = 64 * limits.MIB  # of all their paths together
+_DIRECTORY_BYTES_MAX: Final = 64 * limits.MIB  # the total length of all directory paths
 
 
 def object_id(algorithm: str, kind: bytes, size: int, pieces: Iterable[bytes]) -> bytes:
@@ -38,7 +41,7 @@ def id_in(row: bytes) -> bytes:
 
 def row_of(mode: bytes, name: bytes) -> bytes:
     """Return the row of a listing for this mode and object id."""
-    return b"%s %s %s" % (mode, b"commit" if mode == b"160000" else b"blob", name)
+    return b"%s %s %s" % (mode, b"commit" if mode == _SUBMODULE_MODE else b"blob", name)
 
 
 def listing_lines(listing: Listing) -> dict[bytes, bytes]:
@@ -70,7 +73,7 @@ def with_difference(listing: Listing, changes: Listing) -> Listing:
 
 
 def tree_objects(listing: Mapping[bytes, bytes], algorithm: str) -> dict[bytes, bytes]:
-    """Return the content of each tree object of a listing by its id. The root comes last.
+    """Build Git's tree object for each directory of a listing. Return their contents by object id, the root last.
 
     Raise the errors of `directories_of`.
     """
@@ -78,15 +81,17 @@ def tree_objects(listing: Mapping[bytes, bytes], algorithm: str) -> dict[bytes, 
     members: dict[bytes, list[tuple[bytes, bytes]]] = {directory: [] for directory in directories_of(listing)}
     for path, row in listing.items():
         directory, _, name = path.rpartition(b"/")
-        members[directory].append((name, _member(row[:6], name, id_in(row))))
+        mode = row[:_MODE_CHARS]
+        members[directory].append((name, _member(mode, name, id_in(row))))
     trees = {}
     for directory in sorted(members, key=len, reverse=True):  # a directory comes before its parent, which needs its id
         content = b"".join(member for _, member in sorted(members[directory]))
-        tree = object_id(algorithm, b"tree", len(content), [content])
-        trees[tree] = content
+        tree_id = object_id(algorithm, b"tree", len(content), [content])
+        trees[tree_id] = content
         if directory:
             parent, _, name = directory.rpartition(b"/")
-            members[parent].append((name + b"/", _member(b"40000", name, tree)))  # Git sorts it with the slash
+            sort_key = name + b"/"  # Git sorts a directory as if its name ended with a slash
+            members[parent].append((sort_key, _member(_DIRECTORY_MODE, name, tree_id)))
     return trees
 
 
@@ -95,7 +100,7 @@ def directories_of(paths: Iterable[bytes]) -> list[bytes]:
 
     Raise `PistageError` (`too_large`) if they are too many, too deep or too long.
     """
-    found = {b"": None}
+    found = {b"": None}  # used as an ordered set
     size = 0
     for path in paths:
         if path.count(b"/") > _DEPTH_MAX:
@@ -111,4 +116,5 @@ def directories_of(paths: Iterable[bytes]) -> list[bytes]:
 
 
 def _member(mode: bytes, name: bytes, hexadecimal: bytes) -> bytes:
+    """Encode one entry of a tree object. `hexadecimal` is the entry's object id, which Git stores as raw bytes."""
     return b"%s %s\0%s" % (mode, name, bytes.fromhex(hexadecimal.decode()))

@@ -1,8 +1,15 @@
 """Converts `docker/metadata-action` to a script that derives image tags and labels from the run's Git context.
 
-Each line of the action's `tags` is a rule, such as `type=ref,event=branch`. It becomes one line of bash, in order of
-priority: `! TEST || add "TAG" IS_LATEST`. The input `flavor` sets a prefix and a suffix for all rules, and whether the
-tag `latest` is added. In the script, `names` collects the tags, and `tags` combines each of them with each image.
+Each line of the action's `tags` is a rule. The rules are sorted by priority, and each becomes one line of bash. For
+example, `type=ref,event=branch` becomes:
+
+    ! [ "$PISTAGE_GIT_BRANCH" ] || add "${PISTAGE_GIT_BRANCH}" false
+
+This adds the branch's name as a tag, if the run has a branch. The last word tells whether that tag implies the tag
+`latest`. The input `flavor` sets a prefix and a suffix for all rules, and can force `latest` on or off.
+
+In the script, the array `names` collects the tags, such as `main`. The array `tags` combines each of them with each
+image, as in `shop/web:main`.
 """
 
 from __future__ import annotations
@@ -34,7 +41,7 @@ _REFS: Final = {
     "tag": _TagRule('[ "$PISTAGE_GIT_TAG" ]', "${PISTAGE_GIT_TAG}", implies_latest=True),
     "pr": _TagRule('[ "$GITHUB_EVENT_NAME" = pull_request ]', "${PISTAGE_GIT_PULL_REQUEST}"),
 }
-#: Tests for the default branch. Without a branch, it compares "/", which is no valid branch name.
+#: Tests whether the run is on the default branch. A run without a branch compares "/" instead, which never matches.
 _IS_DEFAULT: Final = '[ "${PISTAGE_GIT_BRANCH:-/}" = "$PISTAGE_GIT_DEFAULT_BRANCH" ]'
 #: The action's own `{{ }}` placeholders.
 _GLOBALS: Final = {
@@ -181,15 +188,12 @@ def _images(step: ActionStep) -> str:
 
 
 def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> str:
-    """Convert one tag rule to a line of the script."""
+    """Convert one tag rule to a line of the script.
+
+    Each attribute is removed from `rule` when it is converted, so that the unsupported ones remain.
+    """
     kind = rule.pop("type", "raw")
-    if kind == "sha":
-        prefix = "sha-"
-    elif rule.get("event") == "pr":
-        prefix = "pr-"
-    else:
-        prefix = flavor["prefix"]
-    before = _expanded(step, rule.pop("prefix", prefix), _GLOBALS)
+    before = _expanded(step, rule.pop("prefix", _default_prefix(kind, rule, flavor)), _GLOBALS)
     after = _expanded(step, rule.pop("suffix", flavor["suffix"]), _GLOBALS)
     enable = _expanded(step, rule.pop("enable", "true"), _GLOBALS)
 
@@ -206,18 +210,33 @@ def _rule(step: ActionStep, rule: dict[str, str], flavor: Mapping[str, str]) -> 
     else:
         test, name, is_latest = _parts(step, kind, rule)
         command = add(name, is_latest)
-    if unknown := rule.keys() - {"priority", "format", "pattern", "event"}:  # the action ignores those of other types
+    # These attributes may remain: `priority` was used for sorting, and the action ignores the others in a rule whose
+    # type does not use them.
+    if unknown := rule.keys() - {"priority", "format", "pattern", "event"}:
         raise NotConvertedError(f"'{shortened(min(unknown))}' of a tag rule is not converted")
+    guards = [f"! {one} || " for one in (_enable_test(enable), test) if one]
+    return "".join(guards) + command
+
+
+def _default_prefix(kind: str, rule: Mapping[str, str], flavor: Mapping[str, str]) -> str:
+    if kind == "sha":
+        return "sha-"
+    if rule.get("event") == "pr":
+        return "pr-"
+    return flavor["prefix"]
+
+
+def _enable_test(enable: str) -> str:
+    """Return the shell test for a rule's expanded attribute `enable`, or "" if the rule is always enabled."""
     if enable == "true":
-        enable_test = ""
-    elif enable == _GLOBALS["is_default_branch"]:
-        enable_test = _IS_DEFAULT
-    else:
-        enable_test = f'[ "{enable}" = true ]'
-    return "".join(f"! {one} || " for one in (enable_test, test) if one) + command
+        return ""
+    if enable == _GLOBALS["is_default_branch"]:
+        return _IS_DEFAULT
+    return f'[ "{enable}" = true ]'
 
 
 def _value(step: ActionStep, rule: dict[str, str]) -> str:
+    """Return the text that a `semver` or `match` rule examines: its `value`, or by default the Git tag."""
     return _expanded(step, rule.pop("value", ""), _GLOBALS) or "$PISTAGE_GIT_TAG"
 
 
@@ -238,14 +257,22 @@ def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> _TagRule:
         return _TagRule(test="", tag=_expanded(step, rule.pop("value"), _GLOBALS))
     pattern = step.scope.text(rule.pop("pattern", "")).replace(r"\d", "[0-9]")
     group = rule.pop("group", "0")
-    # The action matches with JavaScript, and the script with POSIX, so accept only the syntax that both share: plain
-    # characters, groups, anchors, simple classes, `\.` and single quantifiers. Without `|`, both find the same match.
-    portable = r"(?:[\w.()^$-]|\[[\w-]+\]|\\\.|(?<![(*+?])[*+?])+"
-    if kind == "match" and group.isdecimal() and re.fullmatch(portable, pattern):
-        value = _value(step, rule)  # empty for a branch, which no pattern may match
+    if kind == "match" and group.isdecimal() and _is_portable(pattern):
+        value = _value(step, rule)
+        # On a branch, the Git tag is empty. The first condition keeps a pattern such as `.*` from matching that.
         test = f'[[ "{value}" && "{value}" =~ {pattern} ]]'
         return _TagRule(test=test, tag=f"${{BASH_REMATCH[{group}]}}", implies_latest=True)
     raise NotConvertedError(f"this rule of type '{kind}' is not converted: write the tags in 'build'")
+
+
+def _is_portable(pattern: str) -> bool:
+    """Return whether a regular expression means the same in JavaScript, which the action uses, and in bash.
+
+    Plain characters, groups, anchors, simple classes, escaped dots and single quantifiers are accepted. `|` is not,
+    because the two may choose different alternatives.
+    """
+    portable = r"(?:[\w.()^$-]|\[[\w-]+\]|\\\.|(?<![(*+?])[*+?])+"
+    return re.fullmatch(portable, pattern) is not None
 
 
 def _expanded(step: ActionStep, source: str, known: Mapping[str, str]) -> str:
@@ -254,13 +281,17 @@ def _expanded(step: ActionStep, source: str, known: Mapping[str, str]) -> str:
     # Each part is a `${{ expression }}`, a `{{ placeholder }}` or plain text.
     for expression, placeholder, text in re.findall(rf"({EMBEDDED})|\{{\{{([^{{}}]*)\}}\}}|([^${{]+|.)", source):
         name = placeholder.strip()
-        # For example, {{date 'YYYYMMDD'}} becomes $(date -u +%Y%m%d).
-        date = re.fullmatch(rf"date '((?:{'|'.join(_DATE_FIELDS)}|[._T-]){{1,20}})'", name)
-        if date:
-            date_format = re.sub("|".join(_DATE_FIELDS), lambda one: _DATE_FIELDS[one[0]], date[1])
-            words.append(f"$(date -u +{date_format})")
-        elif name and name not in known:
-            raise NotConvertedError(f"the placeholder '{shortened(name)}' is not converted")
-        else:
-            words.append(known[name] if name else step.word(expression or text))
+        words.append(_placeholder_text(name, known) if name else step.word(expression or text))
     return "".join(words)
+
+
+def _placeholder_text(name: str, known: Mapping[str, str]) -> str:
+    """Return the shell text for the placeholder `{{name}}`, which must be a date or one of `known`."""
+    # For example, {{date 'YYYYMMDD'}} becomes $(date -u +%Y%m%d).
+    any_field = "|".join(_DATE_FIELDS)
+    if date := re.fullmatch(rf"date '((?:{any_field}|[._T-]){{1,20}})'", name):
+        date_format = re.sub(any_field, lambda field: _DATE_FIELDS[field[0]], date[1])
+        return f"$(date -u +{date_format})"
+    if name not in known:
+        raise NotConvertedError(f"the placeholder '{shortened(name)}' is not converted")
+    return known[name]

@@ -10,10 +10,12 @@ from pistage.importers.conversion import NotConvertedError
 from pistage.importers.declared_versions import DEFAULT_VERSIONS
 from pistage.importers.github.versions import series_of
 
+#: The code name of the Ubuntu release for each runner label, such as "jammy" for `ubuntu-22.04`.
 _UBUNTU: Final = {"20.04": "focal", "22.04": "jammy", "26.04": "resolute"} | dict.fromkeys(
     ("24.04", "latest", "slim"), "noble"
 )
-#: conda-forge has too few releases of these languages, or builds their extensions with other libraries.
+#: The languages that get their official image instead of the key `tools`. That key installs from conda-forge, which has
+#: too few releases of these languages, or builds their extensions with other libraries.
 OFFICIAL_IMAGES: Final = {"php": "php", "ruby": "ruby", "elixir": "elixir", "dotnet": "mcr.microsoft.com/dotnet/sdk"}
 #: The image for jobs that install their toolchain with rustup.
 RUST_IMAGE: Final = f"rust:{DEFAULT_VERSIONS['rust']}"
@@ -36,4 +38,5 @@ def official_image(language: str, version: str) -> str:
     tag = series_of(language, version.removeprefix("ruby-") or DEFAULT_VERSIONS.get(language, ""), depth=3)
     if language == "dotnet" and tag.isdecimal():  # its images have the tag `8.0`, but not `8`
         tag += ".0"
-    return f"{OFFICIAL_IMAGES[language]}:{'latest' if tag == '*' else tag}"
+    is_any_version = tag == "*"
+    return f"{OFFICIAL_IMAGES[language]}:{'latest' if is_any_version else tag}"

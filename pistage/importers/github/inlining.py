@@ -17,13 +17,16 @@ from pistage.importers.conversion import Conversion, NotConvertedError, as_items
 from pistage.importers.github.syntax import EXPRESSIONS, has_status_function
 from pistage.value import replace
 
-#: Returns the text, which may have `${{ }}`, that replaces a lowercase reference such as `inputs.name`; or None.
+#: Gets a lowercase reference, such as `inputs.name`, and returns the text that replaces it. That text may contain
+#: `${{ }}`. None leaves the reference as it is.
 ReferenceResolver = Callable[[str], str | None]
 #: The steps that replace a step, and the text for each of its outputs.
 InlinedStep = tuple[list[Node], dict[str, str]]
 #: The only key of the placeholder for a step that cannot be inlined. Its value is the reason.
 PROBLEM: Final = "$problem"
 _DEPTH_MAX: Final = 10  # GitHub's limit
+_COST_PER_FILE: Final = 1_000  # what reading a file costs of the conversion's budget, in addition to its length
+_GROWTH_CHARS_MAX: Final = 100_000  # how much longer a value may become through substitution
 #: Captures a reference such as `inputs.name` or `inputs['name']`. String literals match too, so that they are skipped.
 _REFERENCE: Final = re.compile(r"'[^']*'|(?<![\w.-])([A-Za-z_][\w-]*(?:\.[\w*-]+|\['[\w-]+'\])*)", re.ASCII)
 #: A reference whose value is always a string.
@@ -69,8 +72,7 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
     as_mapping(step, "name", "id", "if", "env", "uses", "with", "timeout-minutes", "continue-on-error")
     body = node_of({"steps": runs.get("steps") or [], "outputs": as_mapping(action.get("outputs"))}, step)
     body = inlined_job(body, lambda one, its_name: composite_steps(conversion, [*chain, path], one, its_name))
-    defaults = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
-    given = {key.lower(): as_text(one) for key, one in (defaults | as_mapping(step.get("with")).entries).items()}
+    given = _input_values(action, step)
     action_text = _searchable_text(body)
     _refuse_changed_variables(step, action_text)
     location = posixpath.normpath(f"${{{{ github.workspace }}}}/{directory}")
@@ -92,6 +94,13 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
     declared = as_mapping(body.get("outputs")).entries
     outputs = {key: output_of(step, as_text(as_mapping(one).get("value"))) for key, one in declared.items()}
     return [_with_caller_keys(step, name, one, env) for one in inner], outputs
+
+
+def _input_values(action: MapNode, step: MapNode) -> dict[str, str]:
+    """Return the action's inputs by lowercase name: the values in the calling step's `with`, or else the defaults."""
+    defaults = {key: as_mapping(one).get("default") for key, one in as_mapping(action.get("inputs")).entries.items()}
+    values = defaults | as_mapping(step.get("with")).entries
+    return {key.lower(): as_text(one) for key, one in values.items()}
 
 
 def _searchable_text(node: MapNode) -> str:
@@ -158,22 +167,37 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
     for at, step in enumerate(steps):
         keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
         name = keys.get("id", "").lower()
-        # With `continue-on-error`, a step's conclusion can differ from its outcome, so only the outcome is converted.
-        properties = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
-        references = [f"steps.{name}.{one}" for one in properties] if name else []
-        read = [one for one in references if one in source]
-        is_shell_script = keys.get("run") and keys.get("shell", shell) != "python"
-        # A step that times out may not pass on its variables.
-        if read and is_shell_script and "timeout-minutes" not in keys:
-            path = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"'
-            script = keys["run"].rstrip()
-            run = f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
+        read = [one for one in _outcome_references(name, keys) if one in source]
+        if read and _can_record_outcome(keys, shell):
+            run = _recording_outcome(keys["run"], name)
             steps[at] = node_of({"name": name} | as_mapping(step).entries | {"run": run}, step)
             values |= dict.fromkeys(read, f"${{{{ steps.{name}.outputs.step_outcome || 'skipped' }}}}")
     if not values:
         return job
     job = replace(job, entries=job.entries | {"steps": ListNode(items=tuple(steps))})
     return as_mapping(substituted(job, values.get, at=None))
+
+
+def _outcome_references(name: str, keys: Mapping[str, str]) -> list[str]:
+    """Return the convertible references to the result of the step with the id `name`, whose scalar keys are `keys`."""
+    if not name:
+        return []
+    # With `continue-on-error`, a step's conclusion can differ from its outcome, so only the outcome is converted.
+    properties = ("outcome",) if "continue-on-error" in keys else ("outcome", "conclusion")
+    return [f"steps.{name}.{one}" for one in properties]
+
+
+def _can_record_outcome(keys: Mapping[str, str], default_shell: str) -> bool:
+    """Return whether a step is a shell script without a timeout. After a timeout, its outputs might be lost."""
+    is_shell_script = bool(keys.get("run")) and keys.get("shell", default_shell) != "python"
+    return is_shell_script and "timeout-minutes" not in keys
+
+
+def _recording_outcome(run: str, name: str) -> str:
+    """Wrap the script of the step `name`, so that it writes its outcome to the output `step_outcome`."""
+    path = f'"$PISTAGE_ENV/{output_variable_of(name, "step_outcome")}"'
+    script = run.rstrip()
+    return f"echo failure >{path}\n(\n{script}\n)\n[ $? = 0 ] || exit 1\necho success >{path}\n"
 
 
 def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[str]) -> tuple[str, MapNode]:
@@ -186,12 +210,14 @@ def read_called(conversion: Conversion, paths: Sequence[str], chain: Sequence[st
         raise NotConvertedError(f"{shortened(paths[0])} cannot be read: run pistage import in its repository")
     if path in chain or len(chain) >= _DEPTH_MAX:
         raise NotConvertedError(f"{shortened(path)} calls itself, or is nested more than {_DEPTH_MAX} deep")
-    conversion.spend(1_000 + len(text))
+    conversion.spend(_COST_PER_FILE + len(text))
     return path, read_foreign(text)
 
 
 def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | None, key: str = "") -> Node:
-    """Replace the references in all expressions below `node`. With `at`, remarks then point to that position.
+    """Replace the references in all expressions below `node`.
+
+    If `at` is given, all nodes move to its line, so that later messages about an action point to the calling step.
 
     An expression that is just one reference is replaced by the resolved text: `${{ inputs.os }}` becomes `linux`.
     Inside a larger expression, the text is written as an expression: `${{ inputs.os == 'x' }}` becomes
@@ -205,6 +231,14 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
         return replace(node, entries=entries, keys=keys)
     if isinstance(node, ListNode):
         return replace(node, items=tuple(substituted(one, resolve, at=at) for one in node.items))
+    text = _substituted_text(node.text, resolve, is_condition=key == "if")
+    if len(text) > len(node.text) + _GROWTH_CHARS_MAX:
+        raise NotConvertedError("a value is too long after its inputs are inserted")
+    return node if text == node.text else replace(node, text=text, kind=ScalarKind.TEXT)
+
+
+def _substituted_text(original: str, resolve: ReferenceResolver, *, is_condition: bool) -> str:
+    """Replace the references in one string, as `substituted` describes. `is_condition` marks the value of an `if`."""
 
     def value_of(found: re.Match[str]) -> str | None:
         """Return the text for a match of `_REFERENCE`, or None if the match is to stay as it is."""
@@ -223,14 +257,15 @@ def substituted(node: Node, resolve: ReferenceResolver, *, at: SourcePosition | 
 
     def pasted(found: re.Match[str]) -> str:
         """Return the replacement for one `${{ }}`: the resolved text if it is a lone reference, else an expression."""
-        whole = _REFERENCE.fullmatch(found[1].strip()) if key != "if" else None
-        text = value_of(whole) if whole else None
-        return f"${{{{{rewritten(found[1])}}}}}" if text is None else text
+        source = found[1]
+        lone_reference = None if is_condition else _REFERENCE.fullmatch(source.strip())
+        if lone_reference and (text := value_of(lone_reference)) is not None:
+            return text
+        return "${{" + rewritten(source) + "}}"
 
-    text = rewritten(node.text) if key == "if" and "${{" not in node.text else EXPRESSIONS.sub(pasted, node.text)
-    if len(text) > len(node.text) + 100_000:
-        raise NotConvertedError("a value is too long after its inputs are inserted")
-    return node if text == node.text else replace(node, text=text, kind=ScalarKind.TEXT)
+    if is_condition and "${{" not in original:
+        return rewritten(original)
+    return EXPRESSIONS.sub(pasted, original)
 
 
 def expression_for(text: str) -> str:
@@ -243,11 +278,25 @@ def expression_for(text: str) -> str:
         source = parts[1].strip()
         return source if re.fullmatch(r"[\w.*-]+", source) else f"({source})"
     arguments = parts[1::2]
-    if arguments:
-        # Each expression becomes a placeholder such as {0}, so literal braces must be doubled.
-        parts = [f"{{{at // 2}}}" if at % 2 else re.sub(r"[{}]", r"\g<0>\g<0>", one) for at, one in enumerate(parts)]
-    quoted = "'" + "".join(parts).replace("'", "''") + "'"
-    return f"format({quoted},{','.join(arguments)})" if arguments else quoted
+    if not arguments:
+        return _string_literal(text)
+    return f"format({_string_literal(_format_string(parts))},{','.join(arguments)})"
+
+
+def _format_string(parts: Sequence[str]) -> str:
+    """Join alternating texts and expressions for GitHub's `format`. For example, ["v", "x", "!"] gives "v{0}!"."""
+    pieces = []
+    for at, part in enumerate(parts):
+        argument_number, is_expression = divmod(at, 2)
+        if is_expression:
+            pieces.append(f"{{{argument_number}}}")
+        else:
+            pieces.append(re.sub(r"[{}]", r"\g<0>\g<0>", part))  # literal braces are doubled
+    return "".join(pieces)
+
+
+def _string_literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
 
 
 def node_of(value: Mapping[str, Any], at: SourcePosition) -> MapNode:

@@ -22,6 +22,11 @@ jq -n '{event_type: env.EVENT_TYPE, client_payload: (env.PAYLOAD | fromjson)}' >
 curl -fsS -H "Authorization: Bearer $DISPATCH_TOKEN" --data-binary @/tmp/dispatch.json \\
   "https://api.github.com/repos/<repository>/dispatches"
 """
+#: Pushes a directory to the branch `$PAGES_BRANCH` as a new commit. The script:
+#: 1. refuses an empty directory, and refuses to overwrite the branch that is being built;
+#: 2. creates a temporary repository that authenticates with `$PAGES_TOKEN`, and continues the branch if it exists;
+#: 3. copies the site without .git and .github, and adds the files .nojekyll and, for a custom domain, CNAME;
+#: 4. commits if anything changed, and pushes.
 _PAGES: Final = """\
 site=$(cd "<publish_dir:public>" && pwd); cd "$(mktemp -d)"
 [ "$(ls -A "$site")" ] || { echo "$site is empty" >&2; exit 1; }
@@ -40,6 +45,7 @@ git push origin "HEAD:refs/heads/$PAGES_BRANCH"
 
 
 def _pypi(step: ActionStep) -> str:
+    """Convert the action that uploads packages to PyPI to a `twine upload` command."""
     step.ignore("verbose print-hash")
     if not step.given.keys() & {"password", "repository-url"}:
         step.given["password"] = "${{ secrets.PYPI_TOKEN }}"
@@ -49,7 +55,9 @@ def _pypi(step: ActionStep) -> str:
 
 
 def _dispatch(step: ActionStep) -> str:
-    if not re.search(r"(?i)secrets\.(?!github_token)", step.given.get("token", "")):
+    """Convert the action that sends a `repository_dispatch` event to a request to GitHub's API."""
+    uses_stored_secret = re.search(r"(?i)secrets\.(?!github_token)", step.given.get("token", ""))
+    if not uses_stored_secret:
         raise NotConvertedError("it is converted only with a stored 'token'; within this repository, write 'after'")
     step.given.setdefault("client-payload", "{}")
     exports = step.exports({"token": "DISPATCH_TOKEN", "event-type": "EVENT_TYPE", "client-payload": "PAYLOAD"})

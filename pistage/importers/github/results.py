@@ -78,7 +78,8 @@ def condition_of(
 ) -> JobCondition:
     """Convert `source`, the `if` of a job.
 
-    `needs` has its direct dependencies, and `earlier` the indirect ones too. It inherits the condition `caller`.
+    `needs` has the job's direct dependencies, and `earlier` has the indirect ones too. The job also inherits the
+    condition `caller`. In a reusable workflow, that is the condition of the job that calls the workflow.
     """
     tree = _tree_of(source)
     has_status = has_status_function(source)
@@ -89,15 +90,12 @@ def condition_of(
         """Evaluate the `if` with these context values and status functions. An omitted function is false."""
         functions = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
         extended = replace(contexts, values={**contexts.values, **values, **functions})
-        own = replace(scope, outcome="", look_up=extended.look_up)  # without an `outcome`, the functions are looked up
-        return own.planned(own.evaluate(tree)).truth
+        # A scope without an `outcome` looks up `success()` and the other status functions in the contexts.
+        evaluator = replace(scope, outcome="", look_up=extended.look_up)
+        return evaluator.planned(evaluator.evaluate(tree)).truth
 
     inherited = [one for job in earlier for one in job.condition.if_green]
-    statuses = {
-        "success": both(job.results["success"] for job in earlier),
-        "failure": either(job.results["failure"] for job in earlier),
-        "cancelled": either(job.results["cancelled"] for job in needs.values()),
-    }
+    statuses = _status_conditions(needs, earlier)
     events = caller.events
     implicit_green: list[str] = []
     implicit_exact = "true"
@@ -107,8 +105,9 @@ def condition_of(
         implicit_exact = statuses["success"]
     waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
     if_green = (*caller.if_green, *implicit_green, truth(green_values, success=both(inherited)))
-    made = JobCondition(
-        events=frozenset(one for one in events if truth(exact_values | _event_is(one), **statuses) != "false"),
+    possible_events = [event for event in events if truth(exact_values | _event_is(event), **statuses) != "false"]
+    condition = JobCondition(
+        events=frozenset(possible_events),
         if_green=tuple(dict.fromkeys(if_green)),
         exact=both([caller.exact, implicit_exact, truth(exact_values, **statuses)]),
         waits=_merged(waits),
@@ -119,11 +118,10 @@ def condition_of(
     if has_status and earlier:
         if_failed = truth(exact_values, failure="true")
         if_cancelled = truth(exact_values, cancelled="true")
-    if caller.keyword == "success" and if_failed == "false" and if_cancelled == "false":
-        return replace(made, values=green_values)  # it never runs after a failure or a cancellation
-    # A failure handler runs only after a failure: neither in a green run nor after a cancellation.
-    is_handler = caller.exact == "true" and both(made.if_green) == "false" and if_cancelled == "false"
-    return replace(made, keyword="failure" if is_handler else "always", if_failed=if_failed)
+    keyword = _keyword_for(condition, caller, if_failed=if_failed, if_cancelled=if_cancelled)
+    if keyword == "success":
+        return replace(condition, values=green_values)
+    return replace(condition, keyword=keyword, if_failed=if_failed)
 
 
 def converted_task(name: str, condition: JobCondition, *, may_fail: bool, outputs: Iterable[str]) -> ConvertedJob:
@@ -133,7 +131,8 @@ def converted_task(name: str, condition: JobCondition, *, may_fail: bool, output
         states["success"] = _STATES["success"] + _STATES["failure"]
         states["failure"] = []
     states["skipped"] = ["skipped"]
-    # The success of a task implies that of the tasks before it, unless it also runs after their failure.
+    # If a task with the default `when` succeeds, no earlier task has failed, so later jobs need only wait for this
+    # task. A task with another keyword can succeed after a failure, so later jobs must also list the earlier tasks.
     waits = (name,) if condition.keyword == "success" else (*condition.waits, name)
     return ConvertedJob(
         condition=replace(condition, waits=waits, earlier=(*condition.earlier, name)),
@@ -152,7 +151,10 @@ def dropped_job(condition: JobCondition, outputs: Mapping[str, Term] | None = No
 
 
 def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob]) -> ConvertedJob:
-    """Describe a job that became the calls `jobs`, one for each matrix job. It is skipped if all of them are."""
+    """Describe a job that calls a reusable workflow.
+
+    `jobs` has one converted call for each matrix job. The job counts as skipped if all of these calls are skipped.
+    """
     passed = either(job.results["success"] for job in jobs)
     failed = either(job.results["failure"] for job in jobs)
     cancelled = either(job.results["cancelled"] for job in jobs)
@@ -177,6 +179,27 @@ def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob]) -> Conver
 def task_reference(name: str) -> str:
     """Return the expression with which a template reads the dependency `name`."""
     return f".needs.{name}" if name.isidentifier() else f".needs[{literal(name)}]"
+
+
+def _status_conditions(needs: Mapping[str, ConvertedJob], earlier: Sequence[ConvertedJob]) -> dict[str, str]:
+    """Return the exact conditions under which GitHub's `success()`, `failure()` and `cancelled()` are true."""
+    return {
+        "success": both(job.results["success"] for job in earlier),
+        "failure": either(job.results["failure"] for job in earlier),
+        "cancelled": either(job.results["cancelled"] for job in needs.values()),
+    }
+
+
+def _keyword_for(condition: JobCondition, caller: JobCondition, *, if_failed: str, if_cancelled: str) -> str:
+    """Choose the keyword for a task's `when`.
+
+    `if_failed` and `if_cancelled` are the conditions under which the job runs after a failure and after a cancellation.
+    """
+    if caller.keyword == "success" and if_failed == "false" and if_cancelled == "false":
+        return "success"
+    # A failure handler runs only after a failure: neither in a green run nor after a cancellation.
+    is_handler = caller.exact == "true" and both(condition.if_green) == "false" and if_cancelled == "false"
+    return "failure" if is_handler else "always"
 
 
 def _tree_of(source: str) -> Tree:

@@ -1,4 +1,8 @@
-"""Makes the secrets of converted jobs optional, because a secret that GitHub does not give to a run is empty."""
+"""Makes the secrets of converted jobs optional.
+
+On GitHub, a secret that is not available to a run is the empty string, and the job still runs. In Pistage, a secret is
+required unless it is written as `{"name": NAME, "optional": True}` instead of as a plain name.
+"""
 
 from __future__ import annotations
 

@@ -46,6 +46,8 @@ from pistage.value import replace
 
 _KEYS: Final = ("name", "id", "if", "env", "timeout-minutes", "continue-on-error")
 _COPIES_MAX: Final = 20
+#: Takes the place of a template condition if only the step's script can test the step's `if`.
+_TESTED_BY_SCRIPT: Final = ""
 _PLAIN: Final = re.compile(r"[\w./:@+,= -]*")  # such a value behaves the same in a variable as when it is pasted
 #: A script that only adds or removes problem matchers.
 _MATCHERS: Final = re.compile(r"""(?:echo ["']?::(?:add|remove)-matcher[^\n;&|]*(?:\n|\Z))+""")
@@ -66,9 +68,7 @@ def add_steps(job: JobDraft, steps: Node) -> None:
 def _add_step(job: JobDraft, node: Node) -> None:
     # If the conversion fails, `attempt` adds a "todo" key to this placeholder, which then takes the step's place.
     todo: Draft = {ORIGINAL: text_values(node)}
-    named = (node.get(key) for key in ("uses", "name", "run")) if isinstance(node, MapNode) else ()
-    label = next((getattr(one, "text", "") for one in named if one), "step")
-    with job.conversion.attempt(todo, node, label.partition("@")[0]):
+    with job.conversion.attempt(todo, node, _label_of(node)):
         step = as_mapping(node)
         action = as_text(step.get("uses")).partition("@")[0].lower()
         if action in DROPPED:
@@ -90,6 +90,13 @@ def _add_step(job: JobDraft, node: Node) -> None:
             job.contexts.env_scripts += f"{script}\n"
     if "todo" in todo:
         job.task["steps"].append(todo)
+
+
+def _label_of(node: Node) -> str:
+    """Return what messages call a step: its `uses`, or else its `name`, or else its `run`, up to the first `@`."""
+    candidates = (node.get(key) for key in ("uses", "name", "run")) if isinstance(node, MapNode) else ()
+    label = next((getattr(one, "text", "") for one in candidates if one), "step")
+    return label.partition("@")[0]
 
 
 def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
@@ -193,15 +200,14 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
     if isinstance(term, KnownTerm):  # the condition only selects matrix jobs, so keep the jobs for which it holds
         scope = replace(scope, jobs=scope.jobs_with(term))
         term = planned_condition("true" if scope.jobs else "false")
-    # `truth` is the condition for `when`, or "" if only the step's script can test it.
-    truth = "" if isinstance(term, RunningTerm) else scope.planned(term).truth
+    truth = _TESTED_BY_SCRIPT if isinstance(term, RunningTerm) else scope.planned(term).truth
     if truth == "false":
         is_only_copy = len(jobs) == len(job.scope.jobs)
         if is_only_copy:
             job.conversion.drop(node, f"a step with 'if: {shortened(as_text(node.get('if')))}': it never runs on Linux")
         return []
     matrix_condition = scope.rows.condition(scope.jobs, job.scope.jobs)
-    when = both([matrix_condition, truth or "true"])
+    when = both([matrix_condition, "true" if truth == _TESTED_BY_SCRIPT else truth])
     action = _action_of(job, node, scope, state, truth=truth) if node.get("uses") else None
     if action is None:
         script, cd_lines = _own_script(job, node, scope, env)
@@ -210,20 +216,31 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
     elif scope.step.keys() & {"build", "dep"}:  # `script_for` has turned `scope.step` into another kind of step
         return _without_script(action, node, None if isinstance(term, RunningTerm) else when)
     else:
-        for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
-            job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
+        _drop_step_options(job, node)
         return []
     step = scope.step
     preamble = _exports(env, replace(scope, look_up=job.contexts.look_up))
     if isinstance(term, RunningTerm):
-        if not (step.get("shell") or job.task.get("shell") or "bash").startswith("bash"):
-            raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
-        preamble.append(f"(shopt -s nocasematch; {scope.test(term)}) || exit 0")
+        preamble.append(_exit_unless(term, job, scope))
     step["run"] = escaped("".join(f"{line}\n" for line in (*preamble, *cd_lines)) + script)
     _set_options(node, scope, state, when)
     _note_script(job, script, is_own=action is None)
     job.runs_programs |= action is None or action.name not in SELF_CONTAINED
     return with_caches(job, step)
+
+
+def _drop_step_options(job: JobDraft, node: MapNode) -> None:
+    """Report the keys that have no effect because the step's action became a setting of the task."""
+    for key in node.entries.keys() & {"env", "timeout-minutes", "continue-on-error"}:
+        job.conversion.drop(node, f"'{key}' of an action: the action became a task setting, so no step runs")
+
+
+def _exit_unless(condition: RunningTerm, job: JobDraft, scope: ExpressionScope) -> str:
+    """Return a bash line that ends the script successfully unless `condition` holds. Like GitHub, it ignores case."""
+    shell = scope.step.get("shell") or job.task.get("shell") or "bash"
+    if not shell.startswith("bash"):
+        raise NotConvertedError("a condition with values of earlier steps needs bash: test it in the script")
+    return f"(shopt -s nocasematch; {scope.test(condition)}) || exit 0"
 
 
 def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list[Draft]:
@@ -294,7 +311,7 @@ def _name_of(node: MapNode, scope: ExpressionScope) -> str | None:
 
 
 def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str, *, truth: str) -> ActionStep:
-    """Read a `uses` step. `truth` is the condition for `when`, or "" if only the step's script can test it."""
+    """Read a `uses` step. `truth` is the condition for `when`, or `_TESTED_BY_SCRIPT`."""
     uses = as_text(node.get("uses"))
     name, _, version = uses.partition("@")
     if name.lower() not in ACTIONS:
@@ -309,7 +326,7 @@ def _action_of(job: JobDraft, node: MapNode, scope: ExpressionScope, state: str,
         given=given,
         state=state,
         is_certain=truth == "true",
-        is_tested_by_script=not truth,
+        is_tested_by_script=truth == _TESTED_BY_SCRIPT,
         id=as_text(node.get("id")),
     )
 
@@ -329,22 +346,35 @@ def _own_script(job: JobDraft, node: MapNode, scope: ExpressionScope, env: dict[
     elif shell:
         # On GitHub, a command with `{0}`, the script's path, gets no default options. So `bash {0}` becomes `bash +e`.
         scope.step["shell"] = re.sub(r"^(\S+) \{0\}$", r"\1 +e", shell).removesuffix(" {0}")
-    if not re.search("%(?:0A|0D|25)", source):  # only `::set-output` decodes these escapes
-        # Rewrite `echo "::set-output name=a::b"` as `echo >>"$GITHUB_OUTPUT" "a=b"`.
-        source = re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
-    # GitHub's runners come with the system libraries that browsers need. Here, Playwright must install them.
-    source = re.sub(r"\bplaywright install(?![\w-]|.*--with-deps)", r"\g<0> --with-deps", source)
+    source = _with_playwright_libraries(_without_set_output(source))
     script = converted_script(source, scope)
     _refuse_unsupported(script, {*env, *job.contexts.env})
+    _refuse_conflicting_writes(job, source, env)
+    if name := as_text(node.get("id")):
+        scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
+    return script, _enter_directory(job, node, scope)
+
+
+def _without_set_output(source: str) -> str:
+    """Rewrite `echo "::set-output name=a::b"` as `echo >>"$GITHUB_OUTPUT" "a=b"`."""
+    if re.search("%(?:0A|0D|25)", source):  # only `::set-output` decodes these escapes
+        return source
+    return re.sub(r"""\becho (["']?)::set-output name=([\w-]+)::""", r'echo >>"$GITHUB_OUTPUT" \1\2=', source)
+
+
+def _with_playwright_libraries(source: str) -> str:
+    """Make `playwright install` also install the system libraries for browsers, which GitHub's runners come with."""
+    return re.sub(r"\bplaywright install(?![\w-]|.*--with-deps)", r"\g<0> --with-deps", source)
+
+
+def _refuse_conflicting_writes(job: JobDraft, source: str, env: dict[str, str]) -> None:
+    """Raise NotConvertedError if a script writes a variable to $GITHUB_ENV that both its step and its job declare."""
     # In Pistage, a value written to $GITHUB_ENV overrides only the `env` of the step that wrote it, so the job's `env`
     # would still win.
     writes = re.findall(r"\b(\w{1,99})(?:=|<<)", source) if "GITHUB_ENV" in source else ()
     for name in writes:
         if name in env and name.lower() in job.contexts.env:
             raise NotConvertedError(f"the job, this step and $GITHUB_ENV all set {name}: rename the step's variable")
-    if name := as_text(node.get("id")):
-        scope.step.setdefault("env", {})["GITHUB_ACTION"] = name
-    return script, _enter_directory(job, node, scope)
 
 
 def _enter_directory(job: JobDraft, node: MapNode, scope: ExpressionScope) -> list[str]:

@@ -27,6 +27,8 @@ _TOKEN: Final = re.compile(r"'(?:[^']|'')*'|-?\d+(?:\.\d+)?|[A-Za-z_][\w-]*|&&|\
 #: The binary operators, from the lowest precedence to the highest.
 _LEVELS: Final = (("||",), ("&&",), ("==", "!="), ("<", "<=", ">", ">="))
 _WORDS: Final = {"true": True, "false": False, "null": None}
+#: The token after the last one of an expression.
+_END: Final = ""
 _TOKENS_MAX: Final = 200
 _BRACKETS_MAX: Final = 40
 
@@ -51,12 +53,12 @@ def parts_of(text: str) -> list[str | Tree]:
 
 def tree_of(source: str) -> Tree:
     """Parse an expression, given without the surrounding `${{ }}`."""
-    tokens = ["", *reversed(_TOKEN.findall(source))]  # a stack with the next token last; "" marks the end
+    tokens = [_END, *reversed(_TOKEN.findall(source))]  # a stack with the next token last
     if len(tokens) > _TOKENS_MAX or source.count("(") + source.count("[") > _BRACKETS_MAX:
         raise NotConvertedError(f"the expression {shortened(source)} is too long")
     try:
         tree = _binary(tokens, 0)
-        _expect(tokens, "")
+        _expect(tokens, _END)
     except (ValueError, IndexError):
         raise NotConvertedError(f"the expression {shortened(source)} cannot be read") from None
     return tree
@@ -88,14 +90,19 @@ def _operand(tokens: list[str]) -> Tree:
     tree = _simple(token, tokens)
     while tokens[-1] in {".", "["}:
         if tokens.pop() == ".":
-            # The key is a name, and any other token counts as the filter `*`. The pattern also matches the empty
-            # string, so the match is never None, which the type checker cannot know.
-            key: Tree = ("value", re.match(r"[\w-]*", tokens.pop())[0] or "*")  # type: ignore[index]
+            key: Tree = ("value", _property_name(tokens.pop()))
         else:
             key = _binary(tokens, 0)
             _expect(tokens, "]")
         tree = _indexed(tree, key)
     return tree
+
+
+def _property_name(token: str) -> str:
+    """Return the name that follows a dot. Any other token counts as the filter `*`, as in `needs.*.result`."""
+    found = re.match(r"[\w-]*", token)
+    assert found is not None, "the pattern also matches the empty string"
+    return found[0] or "*"
 
 
 def _indexed(owner: Tree, key: Tree) -> Tree:

@@ -1,4 +1,8 @@
-"""Converts the `on` key of a GitHub Actions workflow: its events, their filters, and the inputs of manual runs."""
+"""Converts the `on` key of a GitHub Actions workflow: its events, their filters, and the inputs of manual runs.
+
+A `Draft` is a part of the generated pipeline. `conversion.drop` and `conversion.change` tell the user what was left out
+or behaves differently. `contexts.values` holds the translation of each GitHub name, such as `github.event_name`.
+"""
 
 from __future__ import annotations
 
@@ -54,23 +58,13 @@ def without_spare_events(workflow: MapNode, conversion: Conversion) -> MapNode:
     """
     on = workflow.get("on")
     scalars = (one for one in walk_nodes(workflow.without("on")) if isinstance(one, ScalarNode))
-    rest = " ".join(one.text for one in scalars).lower()
+    other_text = " ".join(one.text for one in scalars).lower()
     events = events_in(on)
     has_main_event = "push" in events or "pull_request" in events
-    reads_event_variable = "github_event_" in rest  # a script that reads $GITHUB_EVENT_NAME may test for any event
+    reads_event_variable = "github_event_" in other_text  # a script may test $GITHUB_EVENT_NAME for any event
     if on is None or not has_main_event or reads_event_variable:
         return workflow
-    push = events.get("push")
-    filters = push.entries if isinstance(push, MapNode) else {}
-    filters_tags = "tags" in filters or "tags-ignore" in filters
-    filters_branches = any(name in filters for name in _BRANCH_FILTERS)
-    has_tags = "push" in events and (filters_tags or not filters_branches)  # whether a pushed tag starts the workflow
-    # An event in `_CONVERTED` is never spare. Three more are spare only if another event covers them. All others are.
-    is_spare = dict.fromkeys(_CONVERTED, False)
-    is_spare |= {"release": has_tags, "create": has_tags, "pull_request_target": "pull_request" in events}
-    candidates = [one for one in events if is_spare.get(one, True)]
-    # An event is named as in `event_name == 'release'` or `github.event.release`.
-    spare = [one for one in candidates if not re.search(rf"(?:['\"]|event\.){re.escape(one)}\b", rest)]
+    spare = [event for event in events if _is_spare(event, events) and not _is_named_in(other_text, event)]
     for one in spare:
         conversion.drop(on, f"the event '{shortened(one)}': it has no equivalent, so only the other events start a run")
     kept = node_of({name: one for name, one in events.items() if name not in spare}, on)
@@ -88,18 +82,18 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
     for event in sorted(events, key=lambda one: one in {"release", "merge_group"}):
         settings = events[event]
         with conversion.attempt(draft, node.keys[event] if isinstance(node, MapNode) else node, f"on.{event}"):
-            is_lone_pull_request = event == "pull_request" and len(events) == 1
-            if is_lone_pull_request and as_texts(as_mapping(settings).get("types")) == ["closed"]:
+            if len(events) == 1 and _is_closed_pull_request(event, settings):
                 _set_closed(as_mapping(settings, "types", *_BRANCH_FILTERS), scope, contexts)
             elif event in {"push", "pull_request"}:
-                refs, changed[event] = _filters_of(event, settings, conversion)
+                refs, paths = _filters_of(event, settings, conversion)
                 on |= refs
+                changed[event] = paths
             elif event == "schedule":
-                times = [as_mapping(one, "cron", "timezone").entries for one in as_items(settings)]
-                draft[event] = [{key: as_text(value) for key, value in one.items()} for one in times]
+                draft["schedule"] = _schedules_of(settings)
             elif event == "workflow_dispatch":
                 inputs = as_mapping(as_mapping(settings, "inputs").get("inputs"))
-                _set_inputs(inputs, draft, contexts, is_alone=events.keys() <= {event, "workflow_call"})
+                is_only_manual = events.keys() <= {"workflow_dispatch", "workflow_call"}
+                _set_inputs(inputs, draft, contexts, is_only_manual=is_only_manual)
                 on["manual"] = True
             elif event == "release":
                 _set_release(node, settings, scope, contexts)
@@ -114,12 +108,48 @@ def set_events(node: Node, scope: ExpressionScope, contexts: WorkflowContexts) -
     _set_event_name(node, events, conversion, contexts)
 
 
+def _is_spare(event: str, events: dict[str, Node]) -> bool:
+    """Return whether `event` can be dropped from a workflow that has `events`."""
+    if event in {"release", "create"}:
+        return _runs_on_pushed_tags(events)
+    if event == "pull_request_target":
+        return "pull_request" in events
+    return event not in _CONVERTED
+
+
+def _runs_on_pushed_tags(events: dict[str, Node]) -> bool:
+    """Return whether pushing a tag starts the workflow. GitHub ignores tags if `push` filters only branches."""
+    if "push" not in events:
+        return False
+    push = events["push"]
+    filters = push.entries if isinstance(push, MapNode) else {}
+    filters_tags = "tags" in filters or "tags-ignore" in filters
+    filters_branches = any(name in filters for name in _BRANCH_FILTERS)
+    return filters_tags or not filters_branches
+
+
+def _is_named_in(text: str, event: str) -> bool:
+    """Return whether `text` names `event`, as in `event_name == 'release'` or `github.event.release`."""
+    return re.search(rf"(?:['\"]|event\.){re.escape(event)}\b", text) is not None
+
+
+def _is_closed_pull_request(event: str, settings: Node) -> bool:
+    """Return whether the event is `pull_request: {types: [closed]}`."""
+    return event == "pull_request" and as_texts(as_mapping(settings).get("types")) == ["closed"]
+
+
+def _schedules_of(settings: Node) -> list[Draft]:
+    times = [as_mapping(item, "cron", "timezone").entries for item in as_items(settings)]
+    return [{key: as_text(value) for key, value in entries.items()} for entries in times]
+
+
 def _set_changed(on: Draft, changed: dict[str, list[str]]) -> None:
     """Set `on.changed`: one list if both events have the same path filter, and otherwise a list for each event."""
     lists = [changed.get(event, []) for event in ("push", "pull_request") if event in on]
     if any(lists):
         by_event = {event: files for event, files in changed.items() if files}
-        on["changed"] = lists[0] if lists[0] == lists[-1] else by_event
+        are_all_equal = all(files == lists[0] for files in lists)
+        on["changed"] = lists[0] if are_all_equal else by_event
 
 
 def _set_event_name(node: Node, events: dict[str, Node], conversion: Conversion, contexts: WorkflowContexts) -> None:
@@ -175,41 +205,58 @@ def _set_release(at: Node, node: Node, scope: ExpressionScope, contexts: Workflo
     scope.conversion.change(at, "'release': every tag starts a run, which waits for an approval instead of a release")
 
 
-def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is_alone: bool) -> None:
+def _set_inputs(inputs: MapNode, draft: Draft, contexts: WorkflowContexts, *, is_only_manual: bool) -> None:
     """Convert the inputs of `workflow_dispatch`.
 
-    On GitHub, input defaults apply only to manual runs, and inputs are null in all other runs. The conversion preserves
-    this behavior. `is_alone` means that no event other than a manual start runs the workflow, so no guard is needed.
+    `is_only_manual` means that no event other than a manual start runs the workflow.
     """
     values: dict[str, Term] = {}
     for name, node in inputs.entries.items():
         settings = as_mapping(node, "description", "required", "default", "type", "options")
-        kind = as_text(settings.get("type"))
-        default = as_text(settings.get("default"))
-        options = as_texts(settings.get("options"))
-        made: dict[str, Any] = {}
-        if settings.get("description"):
-            made["description"] = as_text(settings.get("description"))
-        plain = re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)  # a valid identifier: `2-way` becomes `_2_way`
-        # `term` is the value of `inputs.NAME`, and `text` that of `github.event.inputs.NAME`, which is always a string.
-        term = text = planned_text(f".{plain}" if is_alone else f".{plain} if {_IS_MANUAL} else ''")
-        if kind == "boolean":
-            made |= {"type": kind, "default": default == "true"}
-            term = planned_condition(both([f".{plain}", "true" if is_alone else _IS_MANUAL]))
-            # For example, `.debug` becomes `(.debug | string)`.
-            text = planned_text(text.expression.replace(f".{plain}", f"(.{plain} | string)", 1))
-        elif kind == "choice" and options:
-            made |= {"type": "enum", "options": options, "default": default or options[0]}
-        elif kind in {"", "string", "environment", "number"}:
-            is_required = not default and as_boolean(settings.get("required"))
-            if is_required and is_alone:
-                made["required"] = True
-            elif is_required:  # runs for the other events still need a value
-                made |= {"required": "manual", "default": default}
-            else:
-                made["default"] = default
-        else:
-            raise NotConvertedError(f"the input '{shortened(name)}' has a type that is not converted")
-        draft.setdefault("inputs", {})[plain] = made
-        values |= {f"inputs.{name.lower()}": term, f"github.event.inputs.{name.lower()}": text}
+        declaration = _declaration_of(name, settings, is_only_manual=is_only_manual)
+        identifier = re.sub(r"\W|^(?=\d)", "_", name, flags=re.ASCII)  # `2-way` becomes `_2_way`
+        draft.setdefault("inputs", {})[identifier] = declaration
+        is_boolean = declaration.get("type") == "boolean"
+        typed, text = _terms_of_input(identifier, is_boolean=is_boolean, is_only_manual=is_only_manual)
+        values |= {f"inputs.{name.lower()}": typed, f"github.event.inputs.{name.lower()}": text}
     contexts.values = {**contexts.values, **values}
+
+
+def _declaration_of(name: str, settings: MapNode, *, is_only_manual: bool) -> Draft:
+    """Convert the settings of one input to an entry of the pipeline's `inputs`."""
+    kind = as_text(settings.get("type"))
+    default = as_text(settings.get("default"))
+    options = as_texts(settings.get("options"))
+    declaration: dict[str, Any] = {}
+    if settings.get("description"):
+        declaration["description"] = as_text(settings.get("description"))
+    if kind == "boolean":
+        declaration |= {"type": kind, "default": default == "true"}
+    elif kind == "choice" and options:
+        declaration |= {"type": "enum", "options": options, "default": default or options[0]}
+    elif kind in {"", "string", "environment", "number"}:
+        is_required = not default and as_boolean(settings.get("required"))
+        if is_required and is_only_manual:
+            declaration["required"] = True
+        elif is_required:  # runs for the other events still need a value
+            declaration |= {"required": "manual", "default": default}
+        else:
+            declaration["default"] = default
+    else:
+        raise NotConvertedError(f"the input '{shortened(name)}' has a type that is not converted")
+    return declaration
+
+
+def _terms_of_input(identifier: str, *, is_boolean: bool, is_only_manual: bool) -> tuple[Term, Term]:
+    """Translate `inputs.NAME`, which keeps a boolean's type, and `github.event.inputs.NAME`, which is always a string.
+
+    On GitHub, an input is null unless the run is manual, even if the input has a default. If other events can start the
+    workflow, the translations therefore test whether the run is manual.
+    """
+    reference = f".{identifier}"
+    as_string = f"({reference} | string)" if is_boolean else reference
+    text = planned_text(as_string if is_only_manual else f"{as_string} if {_IS_MANUAL} else ''")
+    if not is_boolean:
+        return text, text
+    is_manual = "true" if is_only_manual else _IS_MANUAL
+    return planned_condition(both([reference, is_manual])), text

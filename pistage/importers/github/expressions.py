@@ -67,8 +67,8 @@ class PlannedTerm(Frozen, kw_only=False):
 
     It is represented as a Pistage template expression.
 
-    If there are only a few possible values, `cases` maps each of them to the condition under which it occurs. The value
-    is a boolean exactly if `True in cases`.
+    If there are only a few possible values, `cases` maps each of them to the condition under which it occurs. For the
+    boolean `.debug`, the keys are True and False, and `cases[True]` is ".debug".
     """
 
     expression: str
@@ -225,9 +225,15 @@ class ExpressionScope(Frozen):
 
     def _template(self, term: Term) -> str:
         if isinstance(term, KnownTerm):
-            self.conversion.spend(len(self.jobs) * len(self.rows.names) * len(set(term.texts.values())) // 10)
+            self._spend_on_matrix_search(term)
             return self.rows.template(term.texts)
-        return self.planned(term).template or f"{{{{ {self.planned(term).expression} }}}}"
+        planned = self.planned(term)
+        return planned.template or f"{{{{ {planned.expression} }}}}"
+
+    def _spend_on_matrix_search(self, term: KnownTerm) -> None:
+        """Charge the budget for expressing the values of `term` in terms of the matrix variables."""
+        distinct_values = len(set(term.texts.values()))
+        self.conversion.spend(len(self.jobs) * len(self.rows.names) * distinct_values // 10)
 
     def is_constant(self, term: Term) -> bool:
         """Return whether `term` is known during the import and equal for all matrix jobs."""
@@ -254,13 +260,18 @@ class ExpressionScope(Frozen):
             return self.constant(value=True)
         if name in {"cancelled()", "success()", "failure()"} and not operands:
             return self.constant(name == f"{self.outcome}()") if self.outcome else self.look_up(self, tree)
-        if name == "format()" and operands and operands[0][0] == "value":  # the first operand is ("value", FORM)
-            return self._formatted(text_of(operands[0][1]), [self.evaluate(one) for one in operands[1:]])
+        match tree:
+            case ("format()", ("value", form), *arguments):
+                return self._formatted(text_of(form), [self.evaluate(argument) for argument in arguments])
         arity = 1 if name in {"!", "fromjson()"} else 2
         if name not in OPERATIONS or len(operands) != arity:
             return self.look_up(self, tree)
+        return self._evaluate_operator(name, operands)
+
+    def _evaluate_operator(self, name: str, operands: Sequence[Tree]) -> Term:
+        """Evaluate the operands of `name`, an operator or function of `OPERATIONS`, and apply it to them."""
         left = self.evaluate(operands[0])
-        if name in {"&&", "||"} and isinstance(left, KnownTerm) and len(set(map(is_true, left.values.values()))) == 1:
+        if name in {"&&", "||"} and isinstance(left, KnownTerm) and _has_same_truth_in_all_jobs(left):
             # The left side is true for all matrix jobs or for none, so the operator short-circuits as on GitHub.
             is_left_true = is_true(left.values[self.jobs[0]])
             is_decided = is_left_true if name == "||" else not is_left_true
@@ -318,32 +329,53 @@ class ExpressionScope(Frozen):
     def _tested(self, name: str, terms: Sequence[Term]) -> PlannedTerm:
         """Convert a comparison, such as `==` or `contains()`, of values that are known when the run is planned."""
         first, last = terms[0], terms[-1]
-        # `contains(LIST, x)` is true if an item equals `x`. The list is either planned or constant.
-        if name == "contains()" and isinstance(first, PlannedTerm) and first.items is not None:
-            return planned_condition(either_state(self._tested("==", [one, last]).truth for one in first.items))
-        if name == "contains()" and isinstance(first, KnownTerm):
-            items = first.values[self.jobs[0]]
-            if isinstance(items, list) and self.is_constant(first):
-                tests = (self._operation("==", [last, self.constant(item)]) for item in items)
-                return planned_condition(either(self.planned(one).truth for one in tests))
+        if name == "contains()" and (is_member := self._test_membership(first, last)) is not None:
+            return is_member
         # `==` is symmetric, so its constant may come first.
         subject, other = (last, first) if name == "==" and isinstance(first, KnownTerm) else (first, last)
-        # A value with few cases is compared with a constant now, case by case.
-        cases = subject.cases if name in _TESTS and isinstance(subject, PlannedTerm) else {}
-        if cases and isinstance(other, KnownTerm) and self.is_constant(other):
-            holds = [when for value, when in cases.items() if OPERATIONS[name](value, other.values[self.jobs[0]])]
-            return planned_condition("true" if len(holds) == len(cases) else either(holds))
-        self._check_strings(name, terms)
-        left, right = map(self._lower, terms)  # GitHub compares strings without regard to case
-        if getattr(first, "variable", "") == "GITHUB_REF" and right.startswith(("'refs/heads", "'refs/tags")):
-            left = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
-        template_form, _ = _TESTS[name]
-        test = template_form.format(left, right)
+        if (by_case := self._test_each_case(name, subject, other)) is not None:
+            return by_case
+        test = self._test_strings(name, terms)
         # Workflows compare the repository with a constant so that forks skip a job. A local run has no repository, but
         # is the user's own, so it passes the test.
-        if getattr(subject, "variable", "").startswith("GITHUB_REPOSITORY") and self.is_constant(other):
+        if _variable_of(subject).startswith("GITHUB_REPOSITORY") and self.is_constant(other):
             test = either([test, ".git.event == 'local'"])
         return planned_condition(test)
+
+    def _test_membership(self, container: Term, wanted: Term) -> PlannedTerm | None:
+        """Convert `contains(LIST, wanted)` to one `==` test for each item. Return None unless the items are known."""
+        if isinstance(container, PlannedTerm) and container.items is not None:
+            return planned_condition(either_state(self._tested("==", [item, wanted]).truth for item in container.items))
+        if isinstance(container, KnownTerm):
+            items = container.values[self.jobs[0]]
+            if isinstance(items, list) and self.is_constant(container):
+                tests = (self._operation("==", [wanted, self.constant(item)]) for item in items)
+                return planned_condition(either(self.planned(test).truth for test in tests))
+        return None
+
+    def _test_each_case(self, name: str, subject: Term, other: Term) -> PlannedTerm | None:
+        """Compare each possible value of `subject` with the constant `other` now, during the import.
+
+        For example, `github.event_name == 'push'` becomes the condition under which the event's name is "push". Return
+        None if `subject` has no list of possible values, or `other` is not a constant.
+        """
+        if name not in _TESTS or not isinstance(subject, PlannedTerm) or not subject.cases:
+            return None
+        if not isinstance(other, KnownTerm) or not self.is_constant(other):
+            return None
+        constant = other.values[self.jobs[0]]
+        conditions = [when for value, when in subject.cases.items() if OPERATIONS[name](value, constant)]
+        is_always_true = len(conditions) == len(subject.cases)
+        return planned_condition("true" if is_always_true else either(conditions))
+
+    def _test_strings(self, name: str, terms: Sequence[Term]) -> str:
+        """Return a template expression that applies the comparison `name` to two strings."""
+        self._check_strings(name, terms)
+        left, right = map(self._lower, terms)  # GitHub compares strings without regard to case
+        if _variable_of(terms[0]) == "GITHUB_REF" and right.startswith(("'refs/heads", "'refs/tags")):
+            left = ".git.ref | lower"  # shorter, and differs only in the suffix of a pull request's ref
+        template_form, _ = _TESTS[name]
+        return template_form.format(left, right)
 
     def _check_strings(self, name: str, terms: Sequence[Term]) -> None:
         """Raise `NotConvertedError` unless the GitHub operator or function `name` is a supported comparison and all its
@@ -366,7 +398,7 @@ class ExpressionScope(Frozen):
         if name in {"&&", "||"}:
             word = self._with_default(terms[0], terms[1]) if name == "||" else None
             is_boolean = all(
-                one.is_boolean if isinstance(one, RunningTerm) else True in self.planned(one).cases for one in terms
+                one.is_boolean if isinstance(one, RunningTerm) else _is_boolean(self.planned(one)) for one in terms
             )
             return RunningTerm(
                 word, f"{{ {self.test(terms[0])} {name} {self.test(terms[1])}; }}", is_boolean=is_boolean
@@ -398,7 +430,7 @@ class ExpressionScope(Frozen):
             raise NotConvertedError("secrets and values of earlier steps are known only in scripts: use it in 'run'")
         if isinstance(term, PlannedTerm):
             return term
-        self.conversion.spend(len(self.jobs) * len(self.rows.names) * len(set(term.texts.values())) // 10)
+        self._spend_on_matrix_search(term)
         truth = self.rows.condition(self.jobs_with(term), self.jobs)
         if all(isinstance(value, bool) for value in term.values.values()):
             return planned_condition(truth)
@@ -442,7 +474,10 @@ class ExpressionScope(Frozen):
             return f"${{{term.variable}}}"
         if isinstance(term, KnownTerm) and (name := self.rows.name_of(term.texts)):
             return f"${{{matrix_variable_of(name)}}}"
-        # No variable holds the value yet. Pass it in a new `VALUE_n`, unless an earlier one has the same template.
+        return self._pass_in_new_variable(term)
+
+    def _pass_in_new_variable(self, term: Term) -> str:
+        """Add `term` to the step's `env` as `VALUE_n`, and return `${VALUE_n}`. Equal values share one variable."""
         env = self.step.setdefault("env", {})
         template = self._template(term)
         equal = [name for name in env if name.startswith("VALUE_") and env[name] == template]
@@ -451,11 +486,10 @@ class ExpressionScope(Frozen):
         return f"${{{variable}}}"
 
     def set_variable(self, name: str, text: str) -> str:
-        """Convert one entry of a GitHub `env` block to an environment variable or secret of the step being generated,
-        and return "".
+        """Convert one entry of a GitHub `env` block, and return the shell code that the entry needs, if any.
 
-        If the value can be computed only in the shell, return a `NAME="…"` assignment instead, which the caller must
-        export in the script.
+        Most entries become an environment variable or a secret of the step, and need no code: the result is "". If only
+        the shell can compute the value, the result is an assignment `NAME="…"`, which the caller must export.
         """
         if re.search(r"[\s=]", name):
             raise NotConvertedError(f"'{shortened(name)}' is not a valid variable name: rename it")
@@ -487,11 +521,11 @@ def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> Pl
 
     On GitHub, `&&` and `||` return an operand, so `a && 'x' || 'y'` is a conditional value.
     """
-    if right is None:
+    if right is None:  # `!` has only one operand
         return planned_condition(negated(left.truth))
     operand_truths = [left.truth, right.truth]
     truth = both(operand_truths) if name == "&&" else either_state(operand_truths)
-    if True in left.cases and True in right.cases:  # both are booleans
+    if _is_boolean(left) and _is_boolean(right):
         return planned_condition(truth)
     if name == "&&":
         expression = f"{atom(right.expression)} if {left.truth} else {atom(left.expression)}"
@@ -501,9 +535,23 @@ def _logic(name: str, left: PlannedTerm, right: PlannedTerm | None = None) -> Pl
 
 
 def _stringified(term: PlannedTerm) -> PlannedTerm:
-    if True in term.cases:  # a boolean
+    if _is_boolean(term):
         return planned_choice({"true": term.truth}, "false")
     return term if term.is_text else planned_text(f"{atom(term.expression)} ~ ''")
+
+
+def _is_boolean(term: PlannedTerm) -> bool:
+    return True in term.cases  # the keys of `cases` are the possible values
+
+
+def _has_same_truth_in_all_jobs(term: KnownTerm) -> bool:
+    truths = {is_true(value) for value in term.values.values()}
+    return len(truths) == 1
+
+
+def _variable_of(term: Term) -> str:
+    """Return the name of the environment variable that also holds the value of `term`, or "" if there is none."""
+    return "" if isinstance(term, RunningTerm) else term.variable
 
 
 def _is_string(term: Term) -> bool:

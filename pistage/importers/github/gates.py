@@ -19,10 +19,10 @@ _DEFAULT_BRANCH: Final = r"|main|master|\$\{\{ *github\.event\.repository\.defau
 def gate_steps(
     conversion: Conversion, needs: Sequence[str], filters: dict[str, Draft], step: MapNode, name: str
 ) -> InlinedStep | None:
-    """Replace `step` if it uses one of these actions.
+    """Convert `step` if it uses an action that only decides which jobs run or pass. Otherwise return None.
 
-    The `changed` key of each path filter is added to `filters`. The caller must give the reference `filters.NAME` a
-    value.
+    The result is a pair: the steps that replace `step`, and the text of each of its outputs. `needs` lists the jobs
+    that the step's job depends on, and `name` identifies the step. `_path_filter_outputs` explains `filters`.
     """
     action = as_text(step.get("uses")).partition("@")[0].lower()
     if action == "re-actors/alls-green":
@@ -30,8 +30,20 @@ def gate_steps(
     if action == "fkirc/skip-duplicate-actions" and _PATH_INPUTS.isdisjoint(as_mapping(step.get("with")).entries):
         conversion.change(step, f"{action}: no run is skipped or cancelled; see 'paths' and 'concurrency'")
         return [], {"should_skip": "false"}
-    if action != "dorny/paths-filter":
-        return None
+    if action == "dorny/paths-filter":
+        return [], _path_filter_outputs(conversion, filters, step, name, action)
+    return None
+
+
+def _path_filter_outputs(
+    conversion: Conversion, filters: dict[str, Draft], step: MapNode, name: str, action: str
+) -> dict[str, str]:
+    """Convert a `dorny/paths-filter` step, and return the text of each of its outputs.
+
+    The filter `docs: ["docs/**"]` adds the entry `"docs": {"files": ["docs/**"]}` to `filters`, and its output is
+    `${{ filters.docs }}`. The caller of `gate_steps` must add a task with that entry as its `changed` key, and make
+    `filters.docs` true if that task succeeded.
+    """
     inputs = as_mapping(step.get("with"), "filters", "base", "token", "initial-fetch-depth", "list-files")
     source = as_text(inputs.get("filters"))
     base = as_text(inputs.get("base"))
@@ -46,11 +58,15 @@ def gate_steps(
         unique_key = f"{key}-{name}" if key.lower() in filters else key
         filter_name = re.sub(r"[^a-z0-9]+", "-", unique_key, flags=re.IGNORECASE).lower()
         files = list(dict.fromkeys(_files_in(patterns)))
-        filters[filter_name] = {"files": files} | ({} if is_since_previous_push else {"unless": _ON_OTHER_BRANCH})
+        changed: Draft = {"files": files}
+        if not is_since_previous_push:
+            # `changed` cannot compare a push with the default branch, so the filter is always true on other branches.
+            changed["unless"] = _ON_OTHER_BRANCH
+        filters[filter_name] = changed
         outputs[key] = output_of(step, f"${{{{ filters.{filter_name} }}}}")
     others = "" if is_since_previous_push else "on other branches than the default, and "
     conversion.change(step, f"{action}: each filter is a task, and is true {others}in tag, scheduled and manual runs")
-    return [], outputs
+    return outputs
 
 
 def _files_in(patterns: Any) -> list[str]:
@@ -75,12 +91,9 @@ def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
     """Convert `re-actors/alls-green` to a script that fails unless each needed job has an allowed result."""
     inputs = as_mapping(step.get("with"), "jobs", "allowed-failures", "allowed-skips")
     lists = {key: as_text(inputs.get(key)) for key in ("jobs", "allowed-failures", "allowed-skips")}
-    # `${{ toJSON(needs) }}` means all needed jobs. Any other expression leaves a "$" among the names, and is rejected.
-    names = {
-        key: needs if re.fullmatch(r"(?i)\$\{\{ *tojson\(needs\) *\}\}\s*", text) else re.findall(r"[\w-]+|\$", text)
-        for key, text in lists.items()
-    }
-    if names["jobs"] != needs or any("$" in one for one in names.values()):
+    names = {key: _job_names_in(text, needs) for key, text in lists.items()}
+    has_other_expression = any("$" in words for words in names.values())
+    if names["jobs"] != needs or has_other_expression:
         raise NotConvertedError("it is converted only with jobs: ${{ toJSON(needs) }} and literal lists of jobs")
     lines = []
     for need in (one for one in needs if one not in names["allowed-failures"]):
@@ -89,3 +102,13 @@ def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
         lines.append(f'case "{result}" in {good}) ;; *) echo "{need}: {result}"; exit 1 ;; esac\n')
     keys = {"name": "Check the results", **step.without("uses", "with").entries}
     return node_of(keys | {"run": "".join(lines) or "true", "working-directory": "."}, step)
+
+
+def _job_names_in(text: str, needs: Sequence[str]) -> Sequence[str]:
+    """Split a list of jobs, such as "lint, test", into names. `${{ toJSON(needs) }}` means all jobs in `needs`.
+
+    If `text` has any other expression, its "$" is an item of the result.
+    """
+    if re.fullmatch(r"(?i)\$\{\{ *tojson\(needs\) *\}\}\s*", text):
+        return needs
+    return re.findall(r"[\w-]+|\$", text)

@@ -4,6 +4,8 @@ A task is built as a `Draft`, a dict with the keys of the generated file. `scope
 which at this level is the task. What cannot be converted is recorded under the draft's key `todo`, usually by
 `conversion.attempt`. A "leg" holds the values of one matrix job, and `scope.jobs` holds the indexes of those jobs. A
 "gate" is a task that does no work, and exists only so that others can depend on its condition.
+
+`conversion.spend` charges work to a budget, which stops the conversion of a file that expands without limit.
 """
 
 from __future__ import annotations
@@ -108,7 +110,10 @@ class WorkflowJobs(Mutable):
         done: dict[str, ConvertedJob] = {}
         ancestors: dict[str, dict[str, None]] = {}  # each job's direct and indirect dependencies, as an ordered set
         for name in _in_order(needs):
-            ancestors[name] = {one: None for need in needs[name] for one in (*ancestors[need], need)}
+            ancestors[name] = {}
+            for need in needs[name]:
+                ancestors[name].update(ancestors[need])
+                ancestors[name][need] = None
             self.conversion.spend(sum(len(ancestors[need]) + 1 for need in needs[name]))
             node = as_mapping(jobs.entries[name])
             task = dict[str, Any]()
@@ -122,7 +127,7 @@ class WorkflowJobs(Mutable):
             condition = convert_if("")  # the fallback if the job's `if` cannot be converted
             with self.conversion.attempt(task, node.keys.get("if", node), "if"):
                 condition = convert_if(as_text(node.get("if")))
-            is_call_needed = self.call and self.call.is_needed
+            is_call_needed = self.call and self.call.is_needed  # a job of the calling workflow needs this whole one
             if is_call_needed or any(name in some for some in needs.values()):
                 self.needed.add(name)
             # A task that runs only after a failure would block its dependents when it is skipped.
@@ -171,13 +176,9 @@ class WorkflowJobs(Mutable):
                     self.tasks[name] = _with_condition(dict(_GATE), condition)
                 return dropped_job(condition, outputs)
         if "todo" in task:
-            # Keep the job's source for the user, and declare its outputs so that later tasks can still refer to them.
-            task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
-            task["outputs"] = {
-                _output_name(one): {"default": ""} for one in getattr(node.get("outputs"), "entries", ())
-            }
+            _keep_original(task, node)
         self.tasks[name] = _with_condition(task, condition)
-        # `_with_condition` has searched the text of the task once for each earlier task.
+        # `_with_condition` has searched the text of the task once for each earlier task. Charge for that work.
         self.conversion.spend(len(repr(task)) * len(condition.earlier) // 10_000)
         declared = () if task.get("matrix") else task.get("outputs", ())
         return converted_task(name, condition, may_fail=bool(task.get("may_fail")), outputs=declared)
@@ -192,8 +193,8 @@ class WorkflowJobs(Mutable):
         """Convert a job that calls a local workflow.
 
         The workflow is first converted once for all matrix jobs (`shared`), with its inputs as parameters. If that
-        fails or leaves todos, it is converted again for each matrix job, with its values inserted. Those separate calls
-        are used if `shared` failed, or if each of them has fewer todos.
+        fails or leaves todos, the workflow is converted again for each matrix job (`separate`), with the job's values
+        inserted. The separate calls are used if `shared` failed, or if each of them has fewer todos than `shared`.
         """
         if "todo" in scope.step:
             raise NotConvertedError("its workflow is converted only if its condition is: change that, and import again")
@@ -203,16 +204,7 @@ class WorkflowJobs(Mutable):
         contexts.positions = range(len(legs))
         matrix_scope = replace(scope, rows=MatrixRows([row_of(leg) for leg in legs]), jobs=range(len(legs)))
         drop_concurrency(self.conversion, node, has_environment=False)
-        # The called workflow sees the caller's `github` context, except for `github.event.inputs`.
-        of_event = {key: one for key, one in contexts.values.items() if re.match(r"github\.(?!event\.inputs)", key)}
-        given = WorkflowCall(
-            contexts=WorkflowContexts(at=node, workflow=contexts.workflow, values=of_event),
-            events=condition.events.union(EVENT_NAMES),  # the shared conversion allows every event
-            permissions=node.get("permissions") or self.workflow.get("permissions"),
-            uploads=[one for one in self.uploads if one.job in self._sources(condition)],
-            chain=self.call.chain if self.call else (),
-            is_needed=name in self.needed,
-        )
+        given = self._given_to_callee(name, node, contexts, condition)
         convert = partial(converted_callee, node, convert=self.convert_called)
         shared = None
         with suppress(VariesError):
@@ -221,18 +213,46 @@ class WorkflowJobs(Mutable):
             given.events = condition.events
             separate = [convert(replace(matrix_scope, jobs=[job]), given, is_fixed=True) for job in matrix_scope.jobs]
             if shared is None or max(map(_todo_count, separate)) < _todo_count(shared):
-                if len(separate) == 1:
-                    return self._add_call(name, separate[0], node, scope, condition)
-                self.conversion.change(node, f"'{shortened(name)}': each matrix job is a call, without 'strategy'")
-                task_names = [self._unique("-".join([name, *row.values()])) for row in matrix_scope.rows.rows]
-                added = [
-                    self._add_call(task_name, call, node, scope, condition)
-                    for task_name, call in zip(task_names, separate, strict=True)
-                ]
-                return converted_call(condition, added)
+                return self._add_separate_calls(name, separate, node, scope, condition, rows=matrix_scope.rows)
         shared.task["matrix"] = matrix_scope.rows.written()
         _set_limits(shared.task, matrix_scope, strategy)
         return self._add_call(name, shared, node, scope, condition)
+
+    def _given_to_callee(
+        self, name: str, node: MapNode, contexts: WorkflowContexts, condition: JobCondition
+    ) -> WorkflowCall:
+        """Collect what a called workflow gets from the job `name` that calls it."""
+        # The called workflow sees the caller's `github` context, except for `github.event.inputs`.
+        of_event = {key: one for key, one in contexts.values.items() if re.match(r"github\.(?!event\.inputs)", key)}
+        return WorkflowCall(
+            contexts=WorkflowContexts(at=node, workflow=contexts.workflow, values=of_event),
+            events=condition.events.union(EVENT_NAMES),  # the shared conversion allows every event
+            permissions=node.get("permissions") or self.workflow.get("permissions"),
+            uploads=[one for one in self.uploads if one.job in self._sources(condition)],
+            chain=self.call.chain if self.call else (),
+            is_needed=name in self.needed,
+        )
+
+    def _add_separate_calls(
+        self,
+        name: str,
+        calls: list[WorkflowCall],
+        node: MapNode,
+        scope: ExpressionScope,
+        condition: JobCondition,
+        *,
+        rows: MatrixRows,
+    ) -> ConvertedJob:
+        """Add one calling task for each matrix job. Several tasks are named after their values, as in `test-linux`."""
+        if len(calls) == 1:
+            return self._add_call(name, calls[0], node, scope, condition)
+        self.conversion.change(node, f"'{shortened(name)}': each matrix job is a call, without 'strategy'")
+        task_names = [self._unique("-".join([name, *row.values()])) for row in rows.rows]
+        added = [
+            self._add_call(task_name, call, node, scope, condition)
+            for task_name, call in zip(task_names, calls, strict=True)
+        ]
+        return converted_call(condition, added)
 
     def _add_call(
         self, name: str, call: WorkflowCall, at: Node, scope: ExpressionScope, condition: JobCondition
@@ -249,6 +269,7 @@ class WorkflowJobs(Mutable):
         self.conversion.called[name] = (call.draft, call.conversion)
         self.uploads += uploads_of(name, call, is_matrix=is_matrix)
         # If every called job has a condition, the whole call may be skipped, and later jobs must check for that.
+        # `if_green` lists what must hold for a job to run while no job has failed. "true" means no condition.
         if all(both(job.condition.if_green) != "true" for job in call.jobs.values()):
             condition = replace(condition, if_green=(*condition.if_green, f"{task_reference(name)}.state != 'skipped'"))
         made = converted_task(name, condition, may_fail=False, outputs=())
@@ -275,7 +296,10 @@ class WorkflowJobs(Mutable):
     def _convert(
         self, name: str, node: MapNode, scope: ExpressionScope, contexts: WorkflowContexts, condition: JobCondition
     ) -> dict[str, Term] | None:
-        """Convert one job into `scope.step`. If the job needs no task, return its outputs instead."""
+        """Convert one job into the task `scope.step`, and return None.
+
+        A job without any work on Linux needs no task. For such a job, return the values of its outputs by name.
+        """
         task = scope.step
         strategy = as_mapping(node.get("strategy"), "matrix", "fail-fast", "max-parallel")
         if env := self.workflow.get("env"):
@@ -313,15 +337,19 @@ class WorkflowJobs(Mutable):
         architectures = [runner.architecture for runner in runners.values()]
         if "arm64" in architectures:
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
+        self._set_tokens_and_secrets(task, node)
+        task["checkout"] = task["checkout"] if job.has_checkout else False
+        task["steps"] = task["steps"] or [{"run": "ls"}]  # a harmless placeholder if no step remains
+        return None
+
+    def _set_tokens_and_secrets(self, task: Draft, node: MapNode) -> None:
+        """Convert the `permissions` of the job `node`, and make its secrets optional if it can run without them."""
         permissions = node.get("permissions") or self.workflow.get("permissions")
         request_tokens(task, permissions, node, self.conversion)
         drop_permissions(permissions or as_mapping(None), self.conversion)
         if not needs_its_secrets(task):
             make_secrets_optional(task)
         note_shared_secrets(task, node, self.conversion)
-        task["checkout"] = task["checkout"] if job.has_checkout else False
-        task["steps"] = task["steps"] or [{"run": "ls"}]  # a harmless placeholder if no step remains
-        return None
 
     def _runners(self, name: str, node: MapNode, scope: ExpressionScope) -> dict[int, _Runner]:
         """Choose the container image and the architecture that match the `runs-on` runner of each GitHub matrix job.
@@ -333,6 +361,7 @@ class WorkflowJobs(Mutable):
         images = dict.fromkeys(scope.jobs, "buildpack-deps:noble")
         labels = dict.fromkeys(scope.jobs, "")
         with self.conversion.attempt(scope.step, at, "runs-on"):
+            # `runs-on` may list several labels. Each item of `written` has one label's text for every matrix job.
             written = [scope.texts(one) for one in as_texts(node.get("runs-on"))]
             labels = {job: ", ".join(one[job] for one in written) for job in scope.jobs}
             for job, label in labels.items():
@@ -383,6 +412,16 @@ def _in_order(needs: Mapping[str, list[str]]) -> Iterator[str]:
         sorter.done(name)
 
 
+def _keep_original(task: Draft, node: MapNode) -> None:
+    """Copy a job's source into a task that has todos, for the user to finish.
+
+    The job's outputs are declared too, so that later tasks can still refer to them.
+    """
+    task[ORIGINAL] = text_values(node.without("steps") if task.get("steps") else node)
+    output_names = getattr(node.get("outputs"), "entries", ())
+    task["outputs"] = {_output_name(one): {"default": ""} for one in output_names}
+
+
 def _todo_count(call: WorkflowCall) -> int:
     return len(todos_in(call.conversion))
 
@@ -407,7 +446,8 @@ def drop_concurrency(conversion: Conversion, node: MapNode, *, has_environment: 
     if (group := node.get("concurrency")) is None:
         return
     # A group that does not cancel runs is a lock. With an environment, `deploys` takes over that role.
-    if not has_environment and as_text(getattr(group, "entries", {}).get("cancel-in-progress")) in {"", "false"}:
+    settings = getattr(group, "entries", {})  # empty if `concurrency` is only the group's name
+    if not has_environment and as_text(settings.get("cancel-in-progress")) in {"", "false"}:
         raise NotConvertedError("write 'concurrency' with this group in the task or the pipeline, or 'deploys'")
     conversion.drop(group, "'concurrency' of a job: its tasks can overlap, unless they deploy to one environment")
 
@@ -434,7 +474,7 @@ def defaults_in(node: Node) -> dict[str, str]:
 
 
 def drop_permissions(node: Node, conversion: Conversion) -> None:
-    """Report the permission that a provider token cannot have: the request for an OIDC token."""
+    """Report `id-token: write` as dropped. In Pistage, a step asks for an OIDC token with its own key instead."""
     if isinstance(node, MapNode) and as_text(node.get("id-token")) == "write":
         conversion.drop(node, "'id-token': for an OIDC token write 'id_tokens', and let its audience trust Pistage")
 
@@ -481,6 +521,7 @@ def _describe(job: JobDraft, node: Node) -> None:
 
 
 def _set_limits(task: Draft, scope: ExpressionScope, strategy: MapNode) -> None:
+    """Convert `fail-fast` and `max-parallel`, if the task has a matrix."""
     if task["matrix"]:
         limit = scope.text(as_text(strategy.get("max-parallel")))
         fails_fast = scope.text(as_text(strategy.get("fail-fast"))) != "false"
@@ -584,15 +625,14 @@ def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> 
         return None
     texts = {_output_name(name).lower(): as_text(one) for name, one in as_mapping(node.get("outputs")).entries.items()}
     terms = {name: job.scope.joined(job.scope.terms(text)) for name, text in texts.items()}
-    needs_script = any(isinstance(one, RunningTerm) for one in terms.values())
+    needs_script = any(isinstance(one, RunningTerm) for one in terms.values())  # only a running step knows the value
     if needs_script or (terms and job.task["matrix"]):
         return None
     planned = {name: job.scope.planned(one) for name, one in terms.items()}
-    # If the job has a condition, its outputs are empty whenever it would have been skipped.
-    return {
-        name: one if condition.exact == "true" else planned_text(f"{atom(one.expression)} if {condition.exact} else ''")
-        for name, one in planned.items()
-    }
+    if condition.exact == "true":  # the job always runs
+        return dict(planned)
+    # The job has a condition, so its outputs are empty whenever it would have been skipped.
+    return {name: planned_text(f"{atom(one.expression)} if {condition.exact} else ''") for name, one in planned.items()}
 
 
 def _add_outputs(job: JobDraft, node: MapNode) -> None:

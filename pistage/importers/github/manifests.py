@@ -10,6 +10,7 @@ from pistage.core.values.nodes import SourcePosition
 from pistage.importers.github.drafts import JobDraft
 from pistage.importers.github.programs import MANIFESTS, engine_user, manifest_with, programs_in, with_called_files
 
+#: The shell commands that install Google Chrome.
 CHROME: Final = (
     "curl -fsSLo /tmp/chrome.deb https://dl.google.com/linux/direct/google-chrome-stable_current_amd64.deb\n"
     "sudo apt-get install -y /tmp/chrome.deb"
@@ -31,20 +32,24 @@ def rust_channel(job: JobDraft, default: str) -> str:
         return default
     # The channel is the start of a plain file, or the key `channel` in TOML. Only "stable" and 1.x releases match.
     found = re.search(r"""(?m)(?:\A|^\s*channel\s*=\s*["'])(?:stable|(1\.\d+)[\d.]*)["'\s]""", f"{text}\n")
-    if not found or re.search("targets|llvm-tools|miri", text):
+    if not found or re.search("targets|llvm-tools|miri", text):  # these additions need rustup
         return ""
-    return found[1] or "*"
+    version = found[1]  # such as "1.80"; None for "stable"
+    return version or "*"
 
 
 def engine_reason(job: JobDraft, scripts: str, directories: list[str]) -> str:
     """Return why a job needs a Docker engine, or "" if neither its scripts nor its dependencies name one.
 
-    Called scripts count too, because tests often skip themselves without an engine, which would be a false success.
+    The files of the repository that the scripts run are searched too. It matters to find every use, because tests often
+    skip themselves without an engine, and the task would then succeed without testing anything.
     """
     programs = programs_in(with_called_files(scripts, directories, job.conversion))
     if job.logins and programs & {"cosign", "crane", "oras", "skopeo"}:
         return "a program reads Docker's login"
-    return engine_user(programs, list(MANIFESTS) if job.contexts.has_own_script else [], directories, job.conversion)
+    # Only a job with a script of the user's own can run the project's libraries.
+    languages = list(MANIFESTS) if job.contexts.has_own_script else []
+    return engine_user(programs, languages, directories, job.conversion)
 
 
 def report_browsers(job: JobDraft, directories: list[str], at: SourcePosition) -> None:

@@ -13,6 +13,7 @@ from pistage.importers.conversion import NotConvertedError
 from pistage.importers.github.expressions import ExpressionScope, KnownTerm
 from pistage.importers.github.syntax import OPERATIONS, text_of, value_of
 
+#: The values of one matrix job, such as {"os": "ubuntu-latest", "node": 22}.
 Leg = dict[str, Any]
 _JOBS_MAX: Final = 256  # GitHub's limit
 _DYNAMIC: Final = "only a literal matrix is converted; a list in 'matrix' can be an output of another task"
@@ -29,7 +30,10 @@ def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
     exclude = lists.pop("exclude", [])
     if not all(isinstance(row, dict) for row in (*include, *exclude)):
         raise NotConvertedError("the items of 'include' and 'exclude' are mappings")
-    scope.conversion.spend(prod(map(len, lists.values())) * (1 + len(lists) + len(repr([include, exclude])) // 10))
+    # Charge the import's work budget first, so that a huge matrix is refused before it is expanded.
+    combination_count = prod(map(len, lists.values()))
+    work_per_combination = 1 + len(lists) + len(repr([include, exclude])) // 10
+    scope.conversion.spend(combination_count * work_per_combination)
     combinations = (dict(zip(lists, values, strict=True)) for values in product(*lists.values())) if lists else ()
     original = [leg for leg in combinations if not any(_matches(leg, row) for row in exclude)]
     added = []
@@ -49,7 +53,10 @@ def legs_in(node: Node | None, scope: ExpressionScope) -> list[Leg]:
 
 
 def row_of(leg: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
-    """Flatten the values of a matrix job to strings, with keys that are valid variable names."""
+    """Flatten the values of a matrix job to strings, with keys that are valid variable names.
+
+    For example, {"node-version": 22, "os": {"cc": "gcc"}} gives {"node_version": "22", "os_cc": "gcc"}.
+    """
     row: dict[str, str] = {}
     for key, value in leg.items():
         # `_` replaces each invalid character, precedes a leading digit, and follows the reserved name `may_fail`.
@@ -62,6 +69,7 @@ def row_of(leg: Mapping[str, Any], prefix: str = "") -> dict[str, str]:
 
 
 def _evaluated(value: Any, scope: ExpressionScope) -> Any:
+    """Replace each `${{ ... }}` in a matrix by its value. Raise NotConvertedError if only a run can know a value."""
     if isinstance(value, dict):
         return {name: _evaluated(item, scope) for name, item in value.items()}
     if isinstance(value, list):
@@ -71,12 +79,15 @@ def _evaluated(value: Any, scope: ExpressionScope) -> Any:
     term = scope.term(value)
     if not isinstance(term, KnownTerm):
         raise NotConvertedError(_DYNAMIC)
-    return term.values[0]
+    return term.values[0]  # a term has a value for each matrix job, and before the expansion there is only one job
 
 
 def _matches(value: Any, wanted: Any) -> bool:
+    """Return whether `value` matches a part of an `include` or `exclude` row. A mapping may have further keys."""
     if isinstance(wanted, dict):
         if not isinstance(value, dict):
             return False
         return all(name in value and _matches(value[name], one) for name, one in wanted.items())
-    return bool(value == wanted if isinstance(wanted, list) else OPERATIONS["=="](value, wanted))
+    if isinstance(wanted, list):
+        return bool(value == wanted)
+    return bool(OPERATIONS["=="](value, wanted))  # compares as GitHub's expressions do

@@ -24,36 +24,60 @@ _OPTIONAL: Final = re.compile(r"(\[[^]]*\]|[^*?+])\?")
 _WORKFLOWS: Final = re.compile(r"(?P<sign>!?)\.github/(?:\*\*|(?:workflows/|(?=\*\*/))(?P<name>.+))")
 _WILDCARDS_MAX: Final = 4  # each `?` or `**` within a name doubles the number of patterns
 _LARGEST_SIZE: Final = (999, 0)  # sorts after every result of `_size`
+#: A pattern, and the result of `_exceptions` for it.
+_WithExceptions = tuple[str, Sequence[str] | None]
 
 
 def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]:
-    """Convert the filters `key` and `key-ignore` of an event to one list of patterns."""
+    """Convert the filters `key` and `key-ignore` of an event to one list of patterns.
+
+    `key` is "branches", "tags" or "paths". In the result, a leading `!` excludes names, and the last match decides.
+    """
     written = [*as_texts(filters.get(key)), *(f"!{one}" for one in as_texts(filters.get(f"{key}-ignore")))]
     if key == "paths":
         written = [moved for one in written for moved in _with_new_paths(one, conversion)]
     patterns: list[str] = []
     for is_excluded, group in groupby(written, lambda one: one.startswith("!")):
         sign, opposite = ("!", "") if is_excluded else ("", "!")
-        # The last match decides, so an exception also overrides the patterns before it. That is harmless only in the
-        # first group, and if patterns for shorter names come first. Patterns without exceptions come last.
         found = [(one, _exceptions(one, key)) for text in group for one in _variants(text.removeprefix("!"))]
-        is_first = not patterns
-        for one, exceptions in sorted(found, key=lambda pair: _size(pair[0]) if pair[1] else _LARGEST_SIZE):
+        # An exception would also override the patterns of earlier groups, so only the first group gets exceptions.
+        is_first_group = not patterns
+        for one, exceptions in sorted(found, key=_order_in_group):
             glob = one.replace(_DIGITS, "[0-9]*").replace("]**", "]*").replace("\\+", "[+]")
             patterns.append(sign + glob)
-            if exceptions and is_first:
+            lacks_exceptions = exceptions is None  # they are unknown
+            if exceptions and is_first_group:
                 patterns += [opposite + other for other in exceptions]
-            # A lowercase last part without a dot, which names no file of the repository, is probably a directory.
-            is_directory = key == "paths" and re.search(r"(?:^|/)[a-z_-]+/?$", one) and conversion.read(one) is None
-            lacks_exceptions = exceptions is None or (exceptions and not is_first)
+            elif exceptions:
+                lacks_exceptions = True
+            is_directory = key == "paths" and _is_probably_directory(one, conversion)
             if lacks_exceptions or is_directory:
                 effect = "also matches the files below a directory" if key == "paths" else f"became '{shortened(glob)}'"
                 conversion.change(filters, f"the pattern '{shortened(one)}' {effect}, so it can match more names")
     return patterns
 
 
+def _order_in_group(found: _WithExceptions) -> tuple[int, int]:
+    """Return a sort key that keeps the exceptions of one pattern from overriding another pattern of the same sign.
+
+    The exception of `v[0-9]+` rejects `v1.2`, so `v[0-9]+.[0-9]+` must come after it. Patterns for shorter names
+    therefore come first, and patterns without exceptions come last.
+    """
+    pattern, exceptions = found
+    return _size(pattern) if exceptions else _LARGEST_SIZE
+
+
+def _is_probably_directory(pattern: str, conversion: Conversion) -> bool:
+    """Return whether a path pattern ends in a lowercase name without a dot, and names no file of the repository."""
+    return re.search(r"(?:^|/)[a-z_-]+/?$", pattern) is not None and conversion.read(pattern) is None
+
+
 def _with_new_paths(pattern: str, conversion: Conversion) -> list[str]:
-    """Return a path pattern, and those of the pipeline files that replace the workflows which it names."""
+    """Return a path pattern. If it names workflow files, add patterns for the pipeline files that replace them.
+
+    For example, `.github/workflows/ci.yml` adds `.pistage/ci.yaml`. Workflows that others call are converted into the
+    subdirectory `CALLED`, possibly as several numbered files, so patterns for that directory are added too.
+    """
     if not (found := _WORKFLOWS.fullmatch(pattern)):
         return [pattern]
     name = re.sub("[.]yml$", ".yaml", found["name"] or "**")
@@ -78,26 +102,42 @@ def _variants(pattern: str) -> list[str]:
     without_supported = _OPTIONAL.sub("", pattern.replace(_DIGITS, "*").replace("\\+", ""))
     if is_long or re.search(r"[?+]", without_supported):
         raise NotConvertedError(f"the pattern '{shortened(pattern)}' matches different names in Pistage: rewrite it")
-    # `split` puts the optional characters at the odd positions.
-    choices = [["", part] if at % 2 else [part] for at, part in enumerate(_OPTIONAL.split(pattern))]
     variants = []
-    for text in map("".join, product(*choices)):
-        first, *rest = re.split(r"(?<=[^/])\*\*", text)
-        # Each `**` either stays within the name, or reaches into directories below it.
-        tails = [(f"*{one}", f"*/**{one}" if one[:1] in {"", "/"} else f"*/**/*{one}") for one in rest]
-        variants += ["".join((first, *tail)) for tail in product(*tails)]
+    for text in _expand_optional_characters(pattern):
+        variants += _expand_double_stars(text)
     possible = [one for one in variants if ".." not in one]  # no Git ref has two dots in a row
     return possible or variants
+
+
+def _expand_optional_characters(pattern: str) -> list[str]:
+    """Return the pattern with and without each character that `?` makes optional."""
+    # `split` puts the optional characters at the odd positions.
+    choices = [["", part] if at % 2 else [part] for at, part in enumerate(_OPTIONAL.split(pattern))]
+    return ["".join(parts) for parts in product(*choices)]
+
+
+def _expand_double_stars(pattern: str) -> list[str]:
+    """Replace each `**` that follows a part of a name. For example, `v**.txt` gives `v*.txt` and `v*/**/*.txt`."""
+    first, *after_stars = re.split(r"(?<=[^/])\*\*", pattern)
+    choices = []
+    for text in after_stars:
+        within_name = f"*{text}"
+        ends_name = text == "" or text.startswith("/")
+        into_directories = f"*/**{text}" if ends_name else f"*/**/*{text}"
+        choices.append((within_name, into_directories))
+    return ["".join((first, *parts)) for parts in product(*choices)]
 
 
 def _exceptions(pattern: str, key: str) -> Sequence[str] | None:
     """Return globs for the names that the converted pattern matches and the original does not, or None if unknown."""
     if _DIGITS not in pattern:
+        # On GitHub, `docs/*` matches no files in subdirectories. The glob does, so it gets the exception `docs/*/*`.
         is_shallow = key == "paths" and pattern.endswith("*") and "**" not in pattern
         return [f"{pattern}/*"] if is_shallow else []
     if re.search(r"\*|\[[^]]*[a-zA-Z]", pattern):  # a `*` or a class of letters may match what an exception rejects
         return None
-    # There is one exception for each `[0-9]+`, with a non-digit in its place.
+    # There is one exception for each `[0-9]+`. It has `*[!0-9]*` in that place, and `*` in place of the others.
+    # For example, `v[0-9]+.[0-9]+` gives `v*[!0-9]*.*` and `v*.*[!0-9]*`.
     parts = pattern.replace("\\+", "[+]").split(_DIGITS)
     return [f"{'*'.join(parts[:at])}*[!0-9]*{'*'.join(parts[at:])}" for at in range(1, len(parts))]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import posixpath
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from pistage.importers.conversion import Conversion
@@ -14,11 +14,11 @@ _PLAIN: Final = re.compile(
     r"echo|printf|cd|pushd|mkdir|rmdir|ls|cp|mv|rm|ln|cat|chmod|chown|touch|grep|sed|tar|git|test|\[\[?|for|case|export"
     r"|apt|apt-get|apk|usermod|groupadd"
 )
-#: Commands whose arguments name their own targets, packages or containers.
+#: Commands whose arguments name targets, packages or containers instead of programs, as in `make test`.
 _TOOLS: Final = re.compile(r"docker|docker-compose|kubectl|helm|npm|pnpm|yarn|bun|make|just|task|pip3?|go|cargo|gh")
 #: A word that may precede the name of a command: a keyword, a wrapper, a wrapper's option or an assignment.
 _PREFIX: Final = re.compile(r"if|then|elif|else|do|while|until|!|\{|sudo|exec|time|env|-\w*|\w+=.*")
-_FILES_MAX: Final = 50
+_FILES_MAX: Final = 50  # the most scripts and recipes that are searched for one job
 _RECIPE_FILES: Final = {
     "make": ("Makefile", "GNUmakefile"),
     "just": ("justfile", "Justfile"),
@@ -78,7 +78,7 @@ def with_called_files(scripts: str, directories: list[str], conversion: Conversi
     """Append the shell scripts, Make recipes and npm scripts of the repository that `scripts` run."""
     texts = [scripts]
     for text in texts:  # the list grows during the loop, so the called files are searched too
-        conversion.spend(len(text) // 20)
+        conversion.spend(len(text) // 20)  # charges the import's work budget
         for words in _commands(text):
             for found in (one for directory in directories for one in _called(words, directory, conversion)):
                 if found not in texts and len(texts) < _FILES_MAX:
@@ -95,22 +95,34 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
         return text
 
     if words[0] in _RECIPE_FILES:
-        subdirectory = words[words.index("-C") + 1] if "-C" in words[:-1] else ""  # as in `make -C web`
-        text = "".join(read(posixpath.join(subdirectory, one)) for one in _RECIPE_FILES[words[0]])
-        program = f"{words[0]} -C {subdirectory}" if subdirectory else words[0]
-        yield from _recipes(program, [one for one in words[1:] if one != subdirectory], text)
+        yield from _called_recipes(words, read)
     elif words[0] in {"npm", "pnpm", "yarn", "bun"}:
         names = [one for one in words[1:] if one != "run" and not one.startswith("-")]
         if names and names[0]:
             yield from _package_scripts(names[0], read("package.json"))
     elif not _PLAIN.fullmatch(words[0]):
-        # A script of the repository is the command, or its first argument as in `bash ci/test.sh`. The pattern matches
-        # a relative path that ends in `.sh`, or in a slash and a name without an extension, such as `bin/test`.
-        for path in (one for one in words[:2] if re.fullmatch(r"[\w.][\w./-]*(?:/[\w-]+|\.sh)", one)):
-            text = read(path)
-            is_build_wrapper = path.endswith(("gradlew", "mvnw"))
-            if not is_build_wrapper and (path.endswith(".sh") or re.match(r"#!.*sh\b", text)):
-                yield text
+        yield from _called_shell_scripts(words, read)
+
+
+def _called_recipes(words: list[str], read: Callable[[str], str]) -> Iterator[str]:
+    """Yield the recipes that a command of Make, Just or Task runs, such as `make -C web test`."""
+    program, *arguments = words
+    subdirectory = words[words.index("-C") + 1] if "-C" in words[:-1] else ""  # the word after `-C`
+    text = "".join(read(posixpath.join(subdirectory, one)) for one in _RECIPE_FILES[program])
+    command = f"{program} -C {subdirectory}" if subdirectory else program
+    yield from _recipes(command, [one for one in arguments if one != subdirectory], text)
+
+
+def _called_shell_scripts(words: list[str], read: Callable[[str], str]) -> Iterator[str]:
+    """Yield the text of a shell script that is the command, or its first argument as in `bash ci/test.sh`."""
+    for path in words[:2]:
+        # A relative path that ends in `.sh`, or in a slash and a name without an extension, such as `bin/test`.
+        if not re.fullmatch(r"[\w.][\w./-]*(?:/[\w-]+|\.sh)", path):
+            continue
+        text = read(path)
+        is_build_wrapper = path.endswith(("gradlew", "mvnw"))
+        if not is_build_wrapper and (path.endswith(".sh") or re.match(r"#!.*sh\b", text)):
+            yield text
 
 
 def _package_scripts(name: str, package_json: str) -> list[str]:
@@ -121,7 +133,10 @@ def _package_scripts(name: str, package_json: str) -> list[str]:
 
 
 def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
-    """Yield the recipes that a command of Make, Just or Task runs, and commands for their prerequisites."""
+    """Yield the recipes of the targets in `arguments`, from `text`, the content of a Makefile, justfile or Taskfile.
+
+    The prerequisites of a target are yielded as a command, such as `make build lint`, which the caller follows in turn.
+    """
     # Variables are lines such as `NAME = value` or `NAME := value`.
     variables = dict(re.findall(r"(?m)^(\w+)[ \t]*[:?]?=[ \t]*(.*)", text)) | {"MAKE": "make"}
     # If the command names no target, Task runs `default`, while Make and Just run the file's first target.
@@ -156,7 +171,8 @@ def manifest_with(libraries: str, languages: list[str], directories: list[str], 
     for file in files:
         text = conversion.read(file) or ""
         conversion.spend(1 + len(text) // 500)
-        library = re.search(rf"(?i)({libraries})(?!.*// indirect)", text)  # go.mod marks indirect dependencies so
+        # In go.mod, the comment `// indirect` marks a library that the project does not use itself.
+        library = re.search(rf"(?i)({libraries})(?!.*// indirect)", text)
         if library:
             return f"{file} names {library[1]}"
         if file.endswith("pom.xml") or "settings.gradle" in file:

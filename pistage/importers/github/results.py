@@ -79,7 +79,7 @@ def condition_of(
     """Convert `source`, the `if` of a job.
 
     `needs` has the job's direct dependencies, and `earlier` has the indirect ones too. The job also inherits the
-    condition `caller`. In a reusable workflow, that is the condition of the job that calls the workflow.
+    condition `caller`, under which its whole workflow runs.
     """
     tree = _tree_of(source)
     has_status = has_status_function(source)

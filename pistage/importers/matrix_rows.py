@@ -39,8 +39,10 @@ class MatrixRows:
         lists = {name: list(dict.fromkeys(row[name] for row in self.rows)) for name in self.names}
         rows = [row | ({"may_fail": True} if job in may_fail else {}) for job, row in enumerate(self.rows)]
         has_all_combinations = prod(map(len, lists.values())) == len({tuple(row.values()) for row in self.rows})
-        if has_all_combinations:  # `include` then only marks the jobs that may fail
-            return lists | ({"include": [rows[job] for job in may_fail]} if may_fail else {})
+        if has_all_combinations:
+            if not may_fail:
+                return lists
+            return lists | {"include": [rows[job] for job in may_fail]}  # `include` only marks the jobs that may fail
         included = []
         for row in rows:
             filled = {name: value for name, value in row.items() if value}
@@ -66,7 +68,8 @@ class MatrixRows:
             return "false"
         if len(wanted) == len(jobs):
             return "true"
-        names = self._deciding({job: str(job in wanted) for job in jobs})
+        outcomes = {job: str(job in wanted) for job in jobs}  # "True" or "False", because `_deciding` compares strings
+        names = self._deciding(outcomes)
         if len(names) > 1:  # one alternative for each wanted job, such as `.matrix.os == 'a' and .matrix.v == '1'`
             return either(both(among(f".matrix.{name}", [self.rows[job][name]]) for name in names) for job in wanted)
         # One variable decides. List its wanted values or exclude the others, whichever is shorter.
@@ -118,12 +121,10 @@ class MatrixRows:
         return [*forms, escaped(text)]
 
     def _deciding(self, texts: ByJob) -> list[str]:
-        """Find the fewest matrix variables that a generated condition must test in order to produce the right string in
-        each matrix job.
+        """Return the matrix variables that determine which string of `texts` a job gets.
 
-        `texts` maps each job to its string.
-
-        The result is minimal in that none of its variables can be removed.
+        For example, in a matrix over `os` and `node`, the result is `["node"]` if the strings differ only by the
+        version of Node. No variable can be left out of the result.
         """
 
         def decide(names: Sequence[str]) -> bool:

@@ -42,19 +42,26 @@ def yaml_of(draft: Draft, comments: list[str]) -> str:
     """Render a draft as a pipeline file, with `comments` at the top."""
     tasks = dict(draft.get("tasks", {}))
     if "todo" in draft:
-        # A `todo` of the whole pipeline must keep it from running, but a `todo` has that effect only in place of a
-        # command. So it becomes a task of its own, which every task without other dependencies needs.
         if "run" in draft:  # a pipeline that is a single script first becomes a task
             tasks["main"] = {"steps": [{"run": draft["run"]}]}
-        candidates = ["todo", *(f"{one}-todo" for one in tasks)]
-        name = next(one for one in candidates if one not in tasks)
-        tasks = {one: task | {"needs": task.get("needs") or [name]} for one, task in tasks.items()}
-        tasks = {name: {"todo": draft["todo"]}} | tasks
+        tasks = _blocked_by_todo(tasks, draft["todo"])
         draft = draft | {"todo": None, "run": ""}  # `_ordered` drops keys with empty values
     anchors = [one for one in draft.values() if isinstance(one, Anchored)]
     tasks = {name: _ordered(_with_steps(task, anchors)) for name, task in tasks.items()}
     lines = (*map(_comment, comments), *_block(_ordered(draft | {"tasks": tasks})))
     return "".join(f"{line}\n" for line in lines)
+
+
+def _blocked_by_todo(tasks: dict[str, Any], todo: Any) -> dict[str, Any]:
+    """Add a first task with the pipeline's `todo`, and make the tasks without dependencies need that task.
+
+    A `todo` marks something that was not converted, and must keep the pipeline from running. It has that effect only
+    in place of a command, so it needs a task of its own.
+    """
+    candidates = ["todo", *(f"{name}-todo" for name in tasks)]
+    todo_name = next(name for name in candidates if name not in tasks)
+    blocked = {name: task | {"needs": task.get("needs") or [todo_name]} for name, task in tasks.items()}
+    return {todo_name: {"todo": todo}} | blocked
 
 
 def _with_steps(task: Draft, anchors: list[Anchored]) -> Draft:
@@ -115,17 +122,24 @@ def _block_list(items: list[Any]) -> Iterator[str]:
 def _block_mapping(mapping: Mapping[str, Any]) -> Iterator[str]:
     for key, item in mapping.items():
         name = "on" if key == "on" else _scalar(key, is_inside=True)  # `_scalar` would quote `on` as a boolean
-        name = f"{name}:"
-        if isinstance(item, Anchored) and key == f"x-{item.name}":
-            name, item = f"{name} &{item.name}", item.value  # noqa: PLW2901 - the definition is written like any value
         if key == ORIGINAL:
             yield from map(_comment, _block(item) if isinstance(item, dict) else [_flow(item)])
-        elif isinstance(item, str) and _fits_block(item):
-            yield from (f"{name} {_block_indicator(item)}", *_indented(item.splitlines()))
-        elif _is_long(item) or _is_always_block(key, item):
-            yield from (name, *_indented(_block(item)))
+        elif isinstance(item, Anchored) and key == f"x-{item.name}":  # the anchor's definition
+            yield from _block_entry(key, f"{name}: &{item.name}", item.value)
         else:
-            yield f"{name} {_flow(item, is_inside=False)}"
+            yield from _block_entry(key, f"{name}:", item)
+
+
+def _block_entry(key: str, prefix: str, value: Any) -> Iterator[str]:
+    """Yield the lines of one entry of a mapping. `prefix` is the text before the value, such as `image:`."""
+    if isinstance(value, str) and _fits_block(value):
+        yield f"{prefix} {_block_indicator(value)}"
+        yield from _indented(value.splitlines())
+    elif _is_long(value) or _is_always_block(key, value):
+        yield prefix
+        yield from _indented(_block(value))
+    else:
+        yield f"{prefix} {_flow(value, is_inside=False)}"
 
 
 def _block_indicator(text: str) -> str:

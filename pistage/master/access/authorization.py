@@ -37,6 +37,7 @@ from pistage.value import Mutable
 
 _RECHECK_INTERVAL_S: Final = 30.0  # how long a stream may stay open after its credential expires
 _SESSION_ID_CHARS: Final = 12
+_NEVER_CHECKED: Final = -1  # differs from every value of `Directory.changes`
 _LOG_IN: Final = "log in again: pistage login"
 
 
@@ -65,7 +66,7 @@ class _Admission(Mutable, kw_only=False, eq=False):
     request: web.Request
     credential: Credential
     needed: Permission
-    changes: int = -1
+    changes: int = _NEVER_CHECKED
 
 
 class ClientGate:
@@ -191,10 +192,11 @@ class ClientGate:
         """Raise PistageError `unavailable` if this master's view of permissions may be out of date.
 
         A master that has had no leader for a long time may have missed a revocation. Three kinds of request are still
-        allowed: those with the cluster token, those of cluster administrators on routes outside projects, and scrapes.
-        Administrators must be able to notice and diagnose the fault, and back up the state.
+        allowed: those with the cluster token, those of cluster administrators on routes outside projects, and requests
+        for metrics. Administrators must be able to notice and diagnose the fault, and back up the state.
         """
-        is_exempt = caller.name in {CLUSTER, LOCAL} or (caller.is_operator and needed not in LEAST_ROLE)
+        is_project_route = needed in LEAST_ROLE  # the permissions that a role in a project grants
+        is_exempt = caller.name in {CLUSTER, LOCAL} or (caller.is_operator and not is_project_route)
         if not is_exempt and needed is not Permission.METRICS and self._is_cut_off():
             raise PistageError(
                 Code.UNAVAILABLE,
@@ -228,7 +230,10 @@ class ClientGate:
         admission.changes = self._directory.changes
 
     async def _confirm(self, admission: _Admission) -> None:
-        """Authorize the request again if the directory has changed since the last check. Handlers get it as CONFIRM."""
+        """Authorize the request again if any user, token, session or project has changed since the last check.
+
+        A handler calls this method as `request[CONFIRM]`.
+        """
         await self._directory.until_current()
         if admission.changes != self._directory.changes:
             self._check(admission)

@@ -60,7 +60,8 @@ class DeviceCodes:
                 hint="try again later, or use `pistage login --user NAME`",
             )
         if len(self._codes) >= CODES_MAX:
-            evicted = max(self._codes.values(), key=lambda one: counts[one.origin])  # of a tie, the first is the oldest
+            # Evict a code of the origin with the most codes. `max` returns the first such code, which is the oldest.
+            evicted = max(self._codes.values(), key=lambda one: counts[one.origin])
             del self._codes[evicted.digest]
         secret = secrets.token_urlsafe(_SECRET_BYTES)
         made = DeviceCode(

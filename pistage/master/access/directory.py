@@ -35,8 +35,9 @@ class Directory:
         self.changes = 0  # number of changes applied so far
         self._replica = replica
         self._index = 0  # the last Raft log index that the cache includes
-        self._has_default_run = False
-        # Outcomes are buffered here until the state is loaded. After that it is None, and they are applied at once.
+        self._has_default_run = False  # True once the project `default` has had a run
+        # An `Outcome` describes what applying Raft commands changed. While the cache waits for `load`, outcomes are
+        # buffered in this list. `load` then sets the attribute to None, and further outcomes are applied at once.
         self._held: list[Outcome] | None = []
         self._is_replaced = asyncio.Event()  # a Raft snapshot has replaced the state, so the cache must be reloaded
         self._advanced: asyncio.Event | None = None  # created by a waiter, and set by the next `_advance`
@@ -113,12 +114,13 @@ class Directory:
             self._has_default_run = any(
                 isinstance(one, TaskQueued) and one.task.project == DEFAULT_PROJECT for one in outcome.changes
             )
-        if self._held is None:
+        if self._held is None:  # the cache is loaded
             self._advance(outcome.index, outcome.access)
         else:
             self._held.append(outcome)
 
     def _advance(self, index: int, changes: Iterable[AccessChange]) -> None:
+        """Apply the changes up to the Raft log index `index`, wake `until_current`, and notify the listeners."""
         before = self.changes
         for change in changes:
             self._apply(change)
@@ -132,6 +134,7 @@ class Directory:
                 listener()
 
     def _apply(self, change: AccessChange) -> None:
+        """Store the changed entry in the mapping for its kind. A change whose value is None deletes the entry."""
         if change.kind == "revoked_token":
             self.revoked_token = change.key
             return
@@ -151,6 +154,7 @@ class Directory:
 
 
 def _read(path: Path) -> tuple[list[AccessChange], bool]:
+    """Return all stored entries in the form of changes, and whether the project `default` has had a run."""
     with closing(connect_reader(path)) as db:
         db.execute("BEGIN")
         return list(rows.all_access_changes(db)), has_had_run(db, DEFAULT_PROJECT)

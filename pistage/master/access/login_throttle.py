@@ -16,7 +16,8 @@ WAIT_MAX_S: Final = 900.0
 KEPT_S: Final = 6 * 3600.0  # how long a counter is retained after the last wrong password
 # Maximum number of counters. Above it, the oldest are evicted, but never before their wait has expired.
 KEPT_MAX: Final = 10_000
-_ANY_USER: Final = None  # replaces the user name in the key of an origin's counter for all names together
+# Counters are keyed by (user name, origin). The key (_ANY_USER, origin) holds the origin's total for all user names.
+_ANY_USER: Final = None
 _IPV6_BITS: Final = 64  # one machine can use every address of a /64 network
 
 
@@ -96,11 +97,18 @@ class LoginThrottle:
         self._forget(user, origin)
         self._counts[user, origin] = _Count(wrong, now_s)
         if len(self._counts) > KEPT_MAX:
-            oldest = next(iter(self._counts))
-            count = self._counts.pop(oldest)
-            if count.left_s(now_s) > 0:
-                self._waiting[oldest] = count
-        # Drop evicted counters, oldest first, up to the first whose wait is still running.
+            self._evict_oldest(now_s)
+        self._drop_finished_waits(now_s)
+
+    def _evict_oldest(self, now_s: float) -> None:
+        """Remove the oldest counter. If its wait is still running, keep it in `_waiting`."""
+        oldest = next(iter(self._counts))
+        count = self._counts.pop(oldest)
+        if count.left_s(now_s) > 0:
+            self._waiting[oldest] = count
+
+    def _drop_finished_waits(self, now_s: float) -> None:
+        """Drop evicted counters, oldest first, and stop at the first one whose wait is still running."""
         while self._waiting:
             first = next(iter(self._waiting))
             if self._waiting[first].left_s(now_s) > 0:

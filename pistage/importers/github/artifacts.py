@@ -1,11 +1,17 @@
 """Converts the GitHub actions that upload and download artifacts, and those that publish a release.
 
-Pistage downloads before a task's first step, and uploads only files of the workspace, under fixed names. Where that
-would change the result, a step copies the files at the place of the action.
+A GitHub job uploads and downloads in steps. A Pistage task instead declares its uploads in `artifacts` and its
+downloads in `files`. Pistage downloads before the task's first step, and uploads only files of the workspace, under
+fixed names. If these limits would change the result, the action also becomes a script that copies the files.
 
-An upload is a "copy" if a step copies its files to `_uploads/NAME/`, which the task then uploads. An upload is
-"inexact" if its name or its existence is not certain: it is in a matrix, has a condition or a computed name, or may
-fail. A later job can download an inexact upload only if it is a copy.
+Two terms describe an upload:
+
+- It is a "copy" if a script copies its files to `_uploads/NAME/`, and the task uploads that directory.
+- It is "inexact" if its name or its existence is not certain: it is in a matrix, has a condition or a computed name, or
+  may fail. A later job can download an inexact upload only if it is a copy.
+
+A converter takes the `ActionStep` that uses the action. `step.source(key)`, `step.text(key)` and `step.lines(key)` read
+an input of the action and mark it as handled. `step.scope.step` is the Pistage step that is being built.
 """
 
 from __future__ import annotations
@@ -43,47 +49,78 @@ def _upload(step: ActionStep) -> str:
     """Add an artifact to the task, and return the script that replaces the action, or "" if it needs no step."""
     step.ignore("compression-level overwrite")
     job = step.job
-    source = step.source("name") or "artifact"
+    github_name = step.source("name") or "artifact"
     lines = step.lines("path")
-    written = _pattern_of(step, source)
+    name_pattern = _pattern_of(step, github_name)
     is_of_matrix = len(job.scope.jobs) > 1
     is_required = step.text("if-no-files-found") == "error"
     days = step.text("retention-days")
-    paths = _workspace_paths(step, lines)
-    may_fail = isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
-    has_computed_name = "*" in written
-    is_inexact = is_of_matrix or not step.is_unconditional or has_computed_name or may_fail
+    workspace_paths = _workspace_paths(step, lines)
+    is_inexact = is_of_matrix or _is_uncertain(step, name_pattern)
     is_inexact_for_later_jobs = is_inexact and job.is_needed
-    is_copy = paths is None or is_inexact_for_later_jobs or step.is_tested_by_script
-    script = _copy_script(step, lines) if is_copy else ""
+    is_copy = workspace_paths is None or is_inexact_for_later_jobs or step.is_tested_by_script
+    copy_script = _copy_script(step, lines) if is_copy else ""
     artifacts = job.task.setdefault("artifacts", {})
-    name = re.sub(r"[\W_]+", "-", written, flags=re.ASCII).strip("-")[:100] or "artifact"
-    name = f"{name}-{len(artifacts) + 1}" if name in artifacts else name
+    name = _unused_name(name_pattern, artifacts)
     hidden = _hidden_exclusions(step, name, lines)
     if is_copy:
-        script = script.replace(_DIRECTORY_PLACEHOLDER, f"{name}/{step.word(source)}")
-        if is_required:
-            script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n'
-    elif not step.is_unconditional or not all(map(_is_upload, job.later)):
-        script = "true"  # an empty step, which ties the upload to this place and condition
-        step.scope.step["name"] = f"Upload the artifact {name}"[:100]
-    paths = [f"{_UPLOADS}/{name}/"] if is_copy or paths is None else paths
-    when = "" if script else step.state.removesuffix("success")  # `success` is the default, so it is left out
-    options = {
+        script = _completed_copy_script(copy_script, f"{name}/{step.word(github_name)}", is_required=is_required)
+        paths = [f"{_UPLOADS}/{name}/"]
+        when = "always"
+        missing = "ignore"
+    else:
+        assert workspace_paths is not None
+        script = _mark_place_of_upload(step, name)
+        paths = workspace_paths
+        when = "" if script or step.state == "success" else step.state
+        missing = "" if is_required else "ignore"
+    options = {  # an empty option is left out below, so that it has its default
         "paths": [one for one in paths if not one.startswith("!")],
-        "exclude": [one[1:] for one in paths if one.startswith("!")] + hidden,
+        "exclude": [one.removeprefix("!") for one in paths if one.startswith("!")] + hidden,
         "step": step.scope.step.get("name"),
-        "when": "always" if is_copy else when,
+        "when": when,
         "keep": "" if days in {"", "0"} else f"{days}d",
-        "missing": "ignore" if is_copy or not is_required else "",
+        "missing": missing,
     }
     artifacts[name] = {key: value for key, value in options.items() if value}
-    upload = UploadedArtifact(job=job.name, name=name, written=written, at=step.at, options=artifacts[name])
+    upload = UploadedArtifact(job=job.name, name=name, written=name_pattern, at=step.at, options=artifacts[name])
     upload.is_copy = is_copy
     upload.is_of_matrix = is_of_matrix
     upload.problem = "it comes from a matrix or has a condition" if is_inexact and not is_copy else ""
     job.uploads.append(upload)
     return script
+
+
+def _is_uncertain(step: ActionStep, name_pattern: str) -> bool:
+    """Return whether an upload has a condition or a computed name, or may fail without failing its job."""
+    may_fail = isinstance(step.at, MapNode) and "continue-on-error" in step.at.entries
+    has_computed_name = "*" in name_pattern
+    return not step.is_unconditional or has_computed_name or may_fail
+
+
+def _unused_name(name_pattern: str, artifacts: Draft) -> str:
+    """Return a valid name that is not yet in `artifacts`: `test_logs-*` becomes `test-logs`, or else `test-logs-2`."""
+    name = re.sub(r"[\W_]+", "-", name_pattern, flags=re.ASCII).strip("-")[:100] or "artifact"
+    return f"{name}-{len(artifacts) + 1}" if name in artifacts else name
+
+
+def _completed_copy_script(copy_script: str, directory: str, *, is_required: bool) -> str:
+    """Insert the target directory into a result of `_copy_script`. With `is_required`, copying nothing fails."""
+    script = copy_script.replace(_DIRECTORY_PLACEHOLDER, directory)
+    if is_required:
+        script += '[ -e "$copy" ] || { echo "no files to upload" >&2; exit 1; }\n'
+    return script
+
+
+def _mark_place_of_upload(step: ActionStep, name: str) -> str:
+    """Keep an empty, named step where the action was, so that the artifact is uploaded there and under its condition.
+
+    Return that step's script. An unconditional upload at the end of the job needs no step, so the result is then "".
+    """
+    if step.is_unconditional and all(map(_is_upload, step.job.later)):
+        return ""
+    step.scope.step["name"] = f"Upload the artifact {name}"[:100]
+    return "true"
 
 
 def _hidden_exclusions(step: ActionStep, name: str, lines: list[str]) -> list[str]:
@@ -113,7 +150,7 @@ def _upload_pages(step: ActionStep) -> str:
 
 
 def _pattern_of(step: ActionStep, source: str) -> str:
-    """Return a name with `*` for each expression whose value is not a constant."""
+    """Return `source` with `*` for each expression that is not a constant: `logs-${{ matrix.os }}` gives `logs-*`."""
     pattern = ""
     for term in step.scope.terms(source):
         if isinstance(term, KnownTerm) and step.scope.is_constant(term):
@@ -152,20 +189,14 @@ def _copy_script(step: ActionStep, lines: list[str]) -> str:
     For example, the paths `dist/a/*` and `dist/b` are copied to `a/*` and `b`. The caller must replace
     `_DIRECTORY_PLACEHOLDER` in the script.
     """
-    # Make the paths in the workspace relative to it.
-    words = [re.sub(r"^(\\!|)(?:/workspace/|\./)", r"\1", _glob(step, one)).rstrip("/") or "." for one in lines]
+    words = [_relative_to_workspace(_glob(step, one)) for one in lines]
     globs = [one for one in words if not one.startswith("\\!")]  # `_glob` has escaped the `!` of an exclusion
     anchors = {one[0] if one[0] in "/~" else "" for one in globs}  # the root, the home directory or the workspace
     if len(anchors) != 1:
         raise NotConvertedError("its paths must all be in the workspace, or all outside: write a step that copies them")
     fixed = [_before_wildcards(one) for one in globs]
     root = posixpath.commonpath(fixed).rstrip("/")
-    if globs == fixed and len(globs) == 1:  # a single path: copy a directory's contents, or a file under its base name
-        target = '[ -d "$file" ] && to=$copy || to="$copy/${file##*/}"'
-    elif root or globs[0].startswith("/"):  # strip the common directory; `root` is "" if that is `/`
-        target = f'to="$copy/${{file#{root}/}}"'
-    else:
-        target = 'to="$copy/$file"'
+    target = _target_command(globs, root, has_wildcards=globs != fixed)
     if "." in globs or (len(globs) > 1 and root in globs):
         raise NotConvertedError("one of its paths contains the others or the copy: write 'artifacts'")
     script = _COPY.format(uploads=_UPLOADS, directory=_DIRECTORY_PLACEHOLDER, globs=" ".join(globs), target=target)
@@ -175,6 +206,21 @@ def _copy_script(step: ActionStep, lines: list[str]) -> str:
             raise NotConvertedError("an excluded path is not below the other paths: write 'artifacts'")
         script += f'rm -rf "$copy"/{word.removeprefix(f"{root}/")}\n'
     return f"shopt -s globstar\n{script}" if "**" in script else script
+
+
+def _relative_to_workspace(word: str) -> str:
+    """Remove a leading `/workspace/` or `./` and a trailing `/`. An exclusion keeps its escaped `!`."""
+    return re.sub(r"^(\\!|)(?:/workspace/|\./)", r"\1", word).rstrip("/") or "."
+
+
+def _target_command(globs: list[str], root: str, *, has_wildcards: bool) -> str:
+    """Return the `{target}` of `_COPY`. `root` is the directory that the globs have in common, without a final `/`."""
+    if len(globs) == 1 and not has_wildcards:  # copy a directory's contents, or a file under its base name
+        return '[ -d "$file" ] && to=$copy || to="$copy/${file##*/}"'
+    has_common_directory = bool(root) or globs[0].startswith("/")  # absolute paths have at least `/` in common
+    if has_common_directory:
+        return f'to="$copy/${{file#{root}/}}"'
+    return 'to="$copy/$file"'
 
 
 def _before_wildcards(glob: str) -> str:
@@ -189,45 +235,66 @@ def _download(step: ActionStep) -> str:
     name = step.source("name")
     path = step.source("path")
     wanted = name or step.source("pattern") or "*"
-    pattern = _pattern_of(step, wanted)
-    earlier = [one for one in job.uploads if one.job in job.earlier]
-    found = [one for one in earlier if _may_match(one.written, pattern)]
-    for upload in found:
-        if upload.problem:
-            raise NotConvertedError(f"{upload.problem}: write 'files'")
-    if not found or re.search("[{!]", pattern):  # `_may_match` does not understand `{a,b}` or `!`
-        raise NotConvertedError("it must name artifacts of jobs in this job's 'needs': write 'files'")
+    found = _matching_uploads(step, _pattern_of(step, wanted))
     # Since version 5 of the action, a single matching artifact does not get its own directory.
     is_single = len(found) == 1 and not found[0].is_of_matrix and not re.match(r"v[1-4]\b", step.version)
     is_merged = step.text("merge-multiple") == "true" or bool(name) or is_single
     job.task["needs"] = list(dict.fromkeys([*job.task["needs"], *(one.job for one in found)]))
     files = job.task.setdefault("files", {})
     base = _pattern_of(step, path).removeprefix("/workspace/")
-    # The directory that each artifact would have in `files`.
-    direct = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
-    # `files` always downloads, and does so before the first step, so no script of the user may precede the action.
-    is_plain = "${{" not in wanted and step.is_unconditional and not job.contexts.has_own_script
-    is_taken = len(direct) < len(found) or any(directory in files for directory in direct)
-    # `files` needs a fixed directory inside the workspace.
-    has_bad_path = any(re.search(r"^[/~]|\.\.|\*", directory) for directory in direct)
-    # A job name with a dot marks an upload of the calling workflow, whose files all tasks of the call receive.
-    is_of_caller = any("." in one.job for one in found)
-    has_copy = any(one.is_copy for one in found)
-    fits_files = is_plain and not is_taken and not has_bad_path
-    if not fits_files or is_of_caller or has_copy:
+    by_directory = {posixpath.normpath(posixpath.join(base, "" if is_merged else one.written)): one for one in found}
+    has_shared_directory = len(by_directory) < len(found)
+    needs_script = (
+        has_shared_directory
+        or not _can_download_first(step, wanted)
+        or not all(_is_usable_directory(directory, files) for directory in by_directory)
+        or any(one.is_copy or _is_of_caller(one) for one in found)
+    )
+    if needs_script:
         return _move_script(step, found, wanted, path or ".", is_merged=is_merged, is_required=bool(name))
-    for directory, one in direct.items():
+    for directory, one in by_directory.items():
         files[directory] = f"{one.job}.{one.name}"
         if name:  # GitHub fails the download if nothing was uploaded
             one.options.pop("missing", None)
     return ""
 
 
+def _matching_uploads(step: ActionStep, pattern: str) -> list[UploadedArtifact]:
+    """Return the uploads of earlier jobs whose names may match `pattern`. Raise if none does, or any is unusable."""
+    earlier = [one for one in step.job.uploads if one.job in step.job.earlier]
+    found = [one for one in earlier if _may_match(one.written, pattern)]
+    for upload in found:
+        if upload.problem:
+            raise NotConvertedError(f"{upload.problem}: write 'files'")
+    if not found or re.search("[{!]", pattern):  # `_may_match` does not understand `{a,b}` or `!`
+        raise NotConvertedError("it must name artifacts of jobs in this job's 'needs': write 'files'")
+    return found
+
+
+def _can_download_first(step: ActionStep, wanted: str) -> bool:
+    """Return whether a download can move before the first step: it has a fixed name, always runs, follows no script."""
+    return "${{" not in wanted and step.is_unconditional and not step.job.contexts.has_own_script
+
+
+def _is_usable_directory(directory: str, files: Draft) -> bool:
+    """Return whether `directory` can be a new key of `files`, which needs a fixed directory inside the workspace."""
+    return directory not in files and not re.search(r"^[/~]|\.\.|\*", directory)
+
+
+def _is_of_caller(upload: UploadedArtifact) -> bool:
+    """Return whether the workflow that calls this one made the upload. Only its jobs have names like `caller.build`.
+
+    Every task of the called workflow receives such an artifact, and not only the task that asked for it.
+    """
+    return "." in upload.job
+
+
 def _may_match(name: str, pattern: str) -> bool:
     """Return whether some artifact name fits both strings, in which `*` stands for any text."""
     if "*" not in name or not _WILDCARD.search(pattern):
         return fnmatchcase(name, pattern) or fnmatchcase(pattern, name)
-    # Both have wildcards. They may match if one's fixed start begins the other's, and likewise for their fixed ends.
+    # Both have wildcards, so compare only the text before the first wildcard, and the text after the last wildcard.
+    # For example, `logs-*.txt` and `logs-linux*` may match, but `logs-*` and `dist-*` cannot.
     name_parts = name.split("*")
     pattern_parts = re.split(r"[*?\[\]]", pattern)
     shorter_start, longer_start = sorted((name_parts[0], pattern_parts[0]), key=len)
@@ -255,7 +322,7 @@ def _move_script(
     )
 
 
-#: The inputs of Publish Release, with the names that the release actions have for each.
+#: The inputs of Pistage's action Publish Release. Each has the space-separated names that GitHub's actions use for it.
 _OF_RELEASE: Final = {
     "tag": "tag tag_name",
     "name": "name release_name",
@@ -284,21 +351,40 @@ def _release(step: ActionStep) -> None:
     given: Draft = {}
     step.job.releases[step.id.lower()] = {key: one for key, one in step.given.items() if key in _OF_IDENTITY}
     for name, keys in _OF_RELEASE.items():
-        key = next((one for one in keys.split() if one in step.given), "")
-        source = "\n".join(step.lines(key, ",\n")) if name == "files" else step.source(key)
-        if name == "tag":  # omit a tag that is just `${{ github.ref }}`
-            source = re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source)
-        term = step.scope.term(source)
-        # `with` accepts no free text from the user who starts the run.
-        needs_script = isinstance(term, RunningTerm) or ("inputs." in source and not isinstance(term, KnownTerm))
-        if name in {"tag", "name", "notes", "files"} and needs_script:
+        source = _release_source(step, name, keys.split())
+        if _needs_script(step, source) and name in {"tag", "name", "notes", "files"}:
             step.export(source, f"PUBLISH_RELEASE_{name.upper()}")
-        elif name == "files":
-            given[name] = [step.scope.template(one) for one in source.splitlines()]
         else:
-            value = step.scope.template(source)
-            given[name] = value if name == "latest" else {"true": True, "false": False}.get(value, value)
+            given[name] = _release_value(step, name, source)
     step.scope.step.update({"dep": "Publish Release", "with": {key: value for key, value in given.items() if value}})
+
+
+def _release_source(step: ActionStep, name: str, github_names: list[str]) -> str:
+    """Return what the step gives for the input `name` of Publish Release, as written, or "" if it gives nothing."""
+    key = next((one for one in github_names if one in step.given), "")
+    if name == "files":
+        return "\n".join(step.lines(key, ",\n"))
+    source = step.source(key)
+    if name == "tag":  # omit a tag that is just `${{ github.ref }}`
+        return re.sub(r"^\$\{\{\s*github\.ref\s*\}\}$", "", source)
+    return source
+
+
+def _needs_script(step: ActionStep, source: str) -> bool:
+    """Return whether a script must pass `source` in an environment variable, because `with` cannot.
+
+    `with` accepts neither a value that is known only while a step runs, nor free text from the user who starts the run.
+    """
+    term = step.scope.term(source)
+    return isinstance(term, RunningTerm) or ("inputs." in source and not isinstance(term, KnownTerm))
+
+
+def _release_value(step: ActionStep, name: str, source: str) -> object:
+    """Convert `source` to the value of the input `name` in the `with` of Publish Release."""
+    if name == "files":
+        return [step.scope.template(one) for one in source.splitlines()]
+    value = step.scope.template(source)
+    return value if name == "latest" else {"true": True, "false": False}.get(value, value)
 
 
 def _create_release(step: ActionStep) -> None:
@@ -311,7 +397,8 @@ def _release_asset(step: ActionStep) -> None:
     """Convert an upload to the release that started the run, or to one that an earlier step of the job created."""
     url = r"\$\{\{\s*(?:github\.event\.release|steps\.([\w-]+)\.outputs)\.upload_url\s*\}\}"
     found = re.fullmatch(url, step.source("upload_url").lower())  # the group is the id of the step, if it names one
-    if not found or (found[1] and found[1] not in step.job.releases):
+    creating_step_id = found[1] if found else None  # None for the release that started the run
+    if not found or (creating_step_id and creating_step_id not in step.job.releases):
         raise NotConvertedError("its release is not from this job: write dep: Publish Release, with the release's tag")
     step.ignore("github_token asset_content_type")
     path = step.source("asset_path")
@@ -322,7 +409,6 @@ def _release_asset(step: ActionStep) -> None:
         step.prepare(f"mkdir -p {_UPLOADS}; echo '*' >{_UPLOADS}/.gitignore")
         step.prepare(f'cp "{preparing.word(path)}" "{_UPLOADS}/{preparing.word(name)}"')
         path = f"{_UPLOADS}/{name}"
-    creating_step_id = found[1]  # None for the release that started the run
     release_inputs = step.job.releases[creating_step_id] if creating_step_id else {}
     step.given.update({"files": path, **release_inputs})
     _release(step)

@@ -1,5 +1,8 @@
-"""Converts the caches of GitHub actions. Each is restored at the place of its action, and saved after the task
-or at the place of `actions/cache/save`.
+"""Converts the caches of GitHub actions.
+
+In Pistage, a cache is the key `cache` of a script step. A converted cache waits in `job.caches` until `with_caches`
+gives it to the next script, so it is restored at the place of its action. It is saved after the task, or at the place
+of `actions/cache/save`.
 
 A converter returns the script that replaces its action, or "" if the action needs none.
 """
@@ -71,8 +74,10 @@ def cache_downloads(step: ActionStep, tool: str, files_input: str = "") -> None:
 def with_caches(job: JobDraft, step: Draft) -> list[Draft]:
     """Give the pending caches to the script `step`, or to new steps before it. A step has only one cache."""
     caches, job.caches = job.caches, []
-    for cache in (one for one in caches if "step" not in one):  # no `actions/cache/save` has claimed it yet
-        cache["save"] = "task"  # in place, so that a later `actions/cache/save` can change it
+    for cache in caches:
+        # `_save` sets "step" to the step at which the cache is saved. It may do so later, so the cache is not copied.
+        if "step" not in cache:
+            cache["save"] = "task"
     # The paths of a cache are relative to `workdir`, and a login step may be removed later.
     can_have_cache = step.get("when") is None and not step.get("workdir")
     if caches and can_have_cache and LOGIN not in step["run"]:
@@ -92,8 +97,7 @@ def _cache(step: ActionStep) -> str:
 
     Pistage may restore older contents than the key asks for, so a cache is converted only in two cases:
 
-    - Older contents are harmless (`is_safe`). The cache holds only downloads, or the step accepts older contents
-      anyway, for example through `restore-keys`.
+    - Older contents are harmless (`is_safe`).
     - Later steps read the output `cache-hit`, and a hit means the same as on GitHub (`has_same_hits`). The returned
       script then sets that output.
     """
@@ -101,11 +105,9 @@ def _cache(step: ActionStep) -> str:
     key = step.source("key")
     paths = step.source("path")
     has_restore_keys = bool(step.source("restore-keys"))
-    is_key_per_run = re.search(_OF_RUN, key) is not None
-    if is_key_per_run and not has_restore_keys:
+    if _is_per_run(key) and not has_restore_keys:
         raise NotConvertedError("this cache passes files between jobs: write 'artifacts' and 'files'")
-    hash_arguments = re.findall(r"hashFiles\(([^()]*)\)", key)  # the text between the parentheses of each call
-    files = [one for arguments in hash_arguments for one in re.findall(r"'([^']+)'", arguments)]
+    files = [one for arguments in _hash_arguments(key) for one in re.findall(r"'([^']+)'", arguments)]
     try:
         cached_paths = [step.scope.template(line.strip()) for line in paths.splitlines() if line.strip()]
         name = step.scope.template(re.sub(_VARYING, "", key)) or "cache"
@@ -113,21 +115,10 @@ def _cache(step: ActionStep) -> str:
         cached_paths = []  # the cache is then dropped below
     is_downloads = all(map(_DOWNLOADS.match, cached_paths))
     readers = _readers_of_hit(step)
-    # A key without hashed files does not identify the contents, so on GitHub they can be old too.
-    accepts_older = has_restore_keys or not (files or readers)
-    # After another job, GitHub would find this run's own files, whereas the newest cache may be of any commit.
-    may_be_from_this_run = is_key_per_run and bool(step.job.earlier)
-    is_safe = is_downloads or (accepts_older and not may_be_from_this_run)
-    # A hit must mean what it does on GitHub: the same key, saved after the job, and filled by the job's own scripts.
-    is_read_by_bash = bool(readers) and all(_is_bash(step.job, one) for one in readers)
-    has_same_key = not is_key_per_run and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in hash_arguments)
-    has_toolchain_paths = any(map(_OF_TOOLCHAINS.match, cached_paths))
-    has_same_hits = is_read_by_bash and _is_saved(step, paths) and has_same_key and not has_toolchain_paths
-    if _compares_with_false(readers):
-        is_safe = False  # GitHub says `false` for an older cache, which a script here cannot tell from none
-        has_same_hits = False
+    is_safe = is_downloads or _accepts_older(step, key, files, readers, has_restore_keys=has_restore_keys)
+    has_same_hits = _has_same_hits(step, key, paths, cached_paths, readers)
+    is_equivalent = not _compares_with_false(readers) and (is_safe or has_same_hits)
     has_supported_paths = bool(cached_paths) and not re.search(_UNSUPPORTED_PATHS, paths)
-    is_equivalent = is_safe or has_same_hits
     if not (has_supported_paths and is_equivalent and step.is_unconditional):
         message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
         step.job.conversion.drop(step.at, message)
@@ -142,10 +133,44 @@ def _cache(step: ActionStep) -> str:
     # A hit is never reported for downloads: the image may keep them elsewhere, so later steps must still fetch them.
     if not has_same_hits or is_downloads:
         return ""
-    # Unlike GitHub, Pistage also saves changes after a hit, which another job must not get.
+    # Unlike GitHub, Pistage also saves changes after a hit. A key with the job's name keeps them from other jobs.
     cache |= {"key": f"{step.job.name}-{name}", "fallback": has_restore_keys}
     step.scope.step["env"] = {"GITHUB_ACTION": step.id}  # lets later steps read this step's outputs
     return '[ "$PISTAGE_CACHE_HIT" != true ] || echo cache-hit=true >>"$GITHUB_OUTPUT"'
+
+
+def _is_per_run(key: str) -> bool:
+    """Return whether a cache key differs for each commit or run, as `build-${{ github.sha }}` does."""
+    return re.search(_OF_RUN, key) is not None
+
+
+def _hash_arguments(key: str) -> list[str]:
+    """Return the text between the parentheses of each `hashFiles(…)` in a cache key."""
+    return re.findall(r"hashFiles\(([^()]*)\)", key)
+
+
+def _accepts_older(
+    step: ActionStep, key: str, hashed_files: list[str], readers: list[MapNode], *, has_restore_keys: bool
+) -> bool:
+    """Return whether the job must already cope with older contents of the cache on GitHub."""
+    if _is_per_run(key) and step.job.earlier:
+        # The job may rely on what an earlier job of this run saved. Pistage could restore another commit's cache.
+        return False
+    if has_restore_keys:
+        return True
+    # A key without hashed files stays the same while the project changes, so GitHub restores old contents too.
+    return not hashed_files and not readers
+
+
+def _has_same_hits(step: ActionStep, key: str, paths: str, cached_paths: list[str], readers: list[MapNode]) -> bool:
+    """Return whether the steps `readers` can be told of a cache hit, and the hit would mean the same as on GitHub.
+
+    `paths` is the action's input `path` as written, and `cached_paths` has its converted lines.
+    """
+    is_read_by_bash = bool(readers) and all(_is_bash(step.job, one) for one in readers)
+    has_same_key = not _is_per_run(key) and all(re.fullmatch(_PLAIN_PATTERNS, one) for one in _hash_arguments(key))
+    has_toolchain_paths = any(map(_OF_TOOLCHAINS.match, cached_paths))
+    return is_read_by_bash and _is_saved(step, paths) and has_same_key and not has_toolchain_paths
 
 
 def _save(step: ActionStep) -> str:
@@ -198,11 +223,16 @@ def _readers_of_hit(step: ActionStep) -> list[MapNode]:
     steps = [one for one in step.job.later if isinstance(one, MapNode)]
     later = [one for one in steps if not _is_save(one)] if step.id else []
     texts = [repr(text_values(one)).lower() for one in later]
-    step.job.conversion.spend(sum(map(len, texts)) // 100)
+    step.job.conversion.spend(sum(map(len, texts)) // 100)  # the import's limit on work counts 100 characters as 1 unit
     return [one for one, text in zip(later, texts, strict=True) if f"steps.{step.id.lower()}.outputs" in text]
 
 
 def _compares_with_false(steps: list[MapNode]) -> bool:
+    """Return whether a step may test `cache-hit == 'false'`, which cannot be converted.
+
+    GitHub sets the output to `false` if it restored an older cache. In Pistage, a script cannot tell an older cache
+    from no cache.
+    """
     text = ""
     for step in steps:
         text += "".join(one.text for one in walk_nodes(step) if isinstance(one, ScalarNode))

@@ -32,26 +32,29 @@ from pistage.importers.github.inlining import expression_for, node_of, read_call
 from pistage.importers.github.results import ConvertedJob, task_reference
 from pistage.value import Mutable, field, replace
 
-#: The prefix with which a called workflow names the jobs of its caller. No job's name has a dot.
+#: In a called workflow, the caller's job `build` is named `caller.build`. No real job has a dot in its name.
 OUTER: Final = "caller."
 #: Matches at the start of an input name that needs a leading `_`: it starts with a digit, or is a built-in name.
 _RESERVED: Final = r"^(?=\d|(?:git|matrix|needs|schedule|vars)$)"
-#: `.needs.TASK.outputs.NAME`. The task and the name may each be written as `['…']` instead.
+#: The types of a GitHub input other than a string.
+_TYPED_KINDS: Final = frozenset({"boolean", "number"})
+#: `.needs.TASK.outputs.NAME`. The task and the name may each be written as `['…']` instead, so groups 1 and 2 are
+#: the two forms of TASK, and groups 3 and 4 are the two forms of NAME.
 _OUTPUT: Final = re.compile(r"\.needs(?:\.(\w+)|\['([\w-]+)'\])\.outputs(?:\.(\w+)|\['([\w/-]+)'\])")
 
 
 class WorkflowCall(Mutable):
     """One conversion of a called workflow: what it gets from its caller, and then the results."""
 
-    contexts: WorkflowContexts  # those of the called workflow
+    contexts: WorkflowContexts  # the values that the called workflow's `${{ }}` expressions can read
     events: frozenset[str]
     permissions: Node | None
     uploads: list[UploadedArtifact]
-    chain: tuple[str, ...]  # the files that are being called
+    chain: tuple[str, ...]  # the files of the nested calls that are being converted, outermost first
     is_needed: bool  # another job of the caller needs this call
     conversion: Conversion = field(default_factory=Conversion)
     task: Draft = field(default_factory=dict)  # the `with` and `files` of the calling task
-    draft: Draft = field(default_factory=dict)
+    draft: Draft = field(default_factory=dict)  # the pipeline file that the called workflow becomes
     jobs: dict[str, ConvertedJob] = field(default_factory=dict)
     outputs: MapNode = field(default_factory=lambda: as_mapping(None))
 
@@ -62,7 +65,11 @@ WorkflowConverter = Callable[[MapNode, Conversion, WorkflowCall], Draft]
 def converted_callee(
     job: MapNode, scope: ExpressionScope, call: WorkflowCall, convert: WorkflowConverter, *, is_fixed: bool
 ) -> WorkflowCall:
-    """Convert the workflow that `job` calls. With `is_fixed`, known inputs are inserted instead of being parameters."""
+    """Convert the workflow that `job` calls, and return a copy of `call` with the results.
+
+    An input of the workflow normally becomes a parameter of the converted file. With `is_fixed`, an input whose value
+    is known during the import is written into the file instead.
+    """
     if not (uses := as_text(job.get("uses"))).startswith("./"):
         raise NotConvertedError("a workflow of another repository is not converted: copy it here, and import again")
     outer = scope.conversion
@@ -79,7 +86,7 @@ def converted_callee(
         outputs=as_mapping(interface.get("outputs")),
     )
     # `fixed` maps references such as `inputs.os` to the text that replaces them in the called workflow.
-    fixed = dict(_pass_inputs(job, as_mapping(interface.get("inputs")), scope, call, is_fixed=is_fixed))
+    fixed = _pass_inputs(job, as_mapping(interface.get("inputs")), scope, call, is_fixed=is_fixed)
     call.outputs = as_mapping(substituted(call.outputs, fixed.get, at=None))
     with_inputs = as_mapping(substituted(root.without("on"), fixed.get, at=None))
     call.draft |= convert(_with_secrets(with_inputs, job), call.conversion, call)
@@ -157,8 +164,8 @@ def uploads_of(name: str, call: WorkflowCall, *, is_matrix: bool) -> Iterator[Up
     for one in call.uploads:
         if (one.job, one.name) not in exports:
             continue
-        # If a matrix makes the call, other jobs can use only an artifact that a step copies into a directory with its
-        # GitHub name, and that does not come from a second matrix inside the called workflow.
+        # If the calling job has a matrix, other jobs can use the artifact only under two conditions. The uploading job
+        # must have no matrix of its own, and it must copy the files into a directory with the artifact's GitHub name.
         is_unusable = is_matrix and (one.is_of_matrix or not one.is_copy)
         problem = "it comes from a workflow that a matrix calls" if is_unusable else one.problem
         export = exports[one.job, one.name]
@@ -176,38 +183,69 @@ def _exports(draft: Draft, conversion: Conversion, key: str) -> Exports:
 
 def _pass_inputs(
     job: MapNode, declared: MapNode, scope: ExpressionScope, call: WorkflowCall, *, is_fixed: bool
-) -> Iterator[tuple[str, str]]:
-    """Declare and pass the inputs that become parameters. Yield the reference and the text of each other input."""
+) -> dict[str, str]:
+    """Pass each declared input to the called workflow, either as a parameter or as text to insert into its file.
+
+    The parameters are recorded in `call`. Return the texts to insert, such as `{"inputs.os": "linux"}`.
+    """
     given = {name.lower(): as_text(one) for name, one in as_mapping(job.get("with")).entries.items()}
     if unknown := sorted(given.keys() - {name.lower() for name in declared.entries}):
         raise NotConvertedError(f"the called workflow has no input '{unknown[0][:60]}'")
+    fixed: dict[str, str] = {}
     for name, node in declared.entries.items():
-        kind, default, about = (as_text(as_mapping(node).get(key)) for key in ("type", "default", "description"))
-        default = default or {"boolean": "false", "number": "0"}.get(kind, "")
-        is_typed = kind in {"boolean", "number"}
+        github_input = as_mapping(node)
+        kind = as_text(github_input.get("type"))
+        default = _default_of(github_input)
         text = given.get(name.lower(), default)
-        # A literal such as `true` is wrapped in `${{ }}`, so that it is read with its type and not as a string.
-        term = scope.term(f"${{{{ {text} }}}}" if is_typed and "${{" not in text else text)
-        # GitHub pastes an input into a script, whereas a parameter becomes a shell variable. The two behave alike only
-        # for a plain word, so any other known value is inserted into the called file.
-        if isinstance(term, KnownTerm) and (is_fixed or not all(map(WORD.fullmatch, term.texts.values()))):
-            value = scope.text(text)
-            value = f"${{{{ fromJSON({expression_for(value)}) }}}}" if is_typed else value
-            yield f"inputs.{name.lower()}", value
+        reference = f"inputs.{name.lower()}"
+        if _must_be_inserted(text, kind, scope, is_fixed=is_fixed):
+            fixed[reference] = _inserted_text(scope.text(text), kind)
             continue
         parameter = _parameter_name(name, call.draft["inputs"])
-        declaration: Draft = {"description": about} if about else {}
-        if is_typed:
-            declaration["type"] = kind
         is_given = name.lower() in given
-        has_computed_default = "${{" in default  # the caller evaluates it, and passes the result
-        is_required = has_computed_default or (is_given and as_text(as_mapping(node).get("required")) == "true")
-        if not is_required:
-            declaration["default"] = _typed(default, kind)
-        call.draft["inputs"][parameter] = declaration
-        if is_given or has_computed_default:
+        call.draft["inputs"][parameter] = _declaration_of(github_input, is_given=is_given)
+        if is_given or "${{" in default:  # the caller also evaluates a default with expressions, and passes the result
             call.task["with"][parameter] = _typed(scope.template(text), kind)
-        call.contexts.values = {**call.contexts.values, f"inputs.{name.lower()}": _term_of(parameter, kind)}
+        call.contexts.values = {**call.contexts.values, reference: _term_of(parameter, kind)}
+    return fixed
+
+
+def _default_of(github_input: MapNode) -> str:
+    """Return the default that an input declares, or else the default of its type."""
+    kind = as_text(github_input.get("type"))
+    return as_text(github_input.get("default")) or {"boolean": "false", "number": "0"}.get(kind, "")
+
+
+def _must_be_inserted(text: str, kind: str, scope: ExpressionScope, *, is_fixed: bool) -> bool:
+    """Return whether the input value `text` is written into the called file, instead of becoming a parameter."""
+    # A literal such as `true` is wrapped in `${{ }}`, so that it is read with its type and not as a string.
+    is_typed_literal = kind in _TYPED_KINDS and "${{" not in text
+    term = scope.term(f"${{{{ {text} }}}}" if is_typed_literal else text)
+    if not isinstance(term, KnownTerm):  # the value is not known during the import
+        return False
+    # GitHub pastes an input into a script, whereas a parameter becomes a shell variable. The two behave alike only
+    # for a plain word, so any other value is inserted.
+    return is_fixed or not all(map(WORD.fullmatch, term.texts.values()))
+
+
+def _inserted_text(value: str, kind: str) -> str:
+    """Return the text that replaces an input. `${{ fromJSON('3') }}` keeps the type of a number or boolean."""
+    return f"${{{{ fromJSON({expression_for(value)}) }}}}" if kind in _TYPED_KINDS else value
+
+
+def _declaration_of(github_input: MapNode, *, is_given: bool) -> Draft:
+    """Return the declaration of the parameter that an input becomes. `is_given` says whether the caller sets it."""
+    kind = as_text(github_input.get("type"))
+    about = as_text(github_input.get("description"))
+    default = _default_of(github_input)
+    declaration: Draft = {"description": about} if about else {}
+    if kind in _TYPED_KINDS:
+        declaration["type"] = kind
+    has_computed_default = "${{" in default
+    is_required = has_computed_default or (is_given and as_text(github_input.get("required")) == "true")
+    if not is_required:
+        declaration["default"] = _typed(default, kind)
+    return declaration
 
 
 def _parameter_name(name: str, taken: Draft) -> str:
@@ -223,13 +261,13 @@ def _term_of(parameter: str, kind: str) -> Term:
     if kind == "boolean":
         return planned_condition(f".{parameter}")
     if kind == "number":
-        return PlannedTerm(f".{parameter}", f".{parameter} != 0")
+        return PlannedTerm(f".{parameter}", f".{parameter} != 0")  # the value, and the test of whether it is true
     return planned_text(f".{parameter}")
 
 
 def _typed(text: str, kind: str) -> object:
     """Convert a literal of a boolean or number input to that type. Any other text, such as a template, stays text."""
-    is_literal = kind in {"boolean", "number"} and re.fullmatch(r"true|false|0|[1-9][0-9]{0,14}", text)
+    is_literal = kind in _TYPED_KINDS and re.fullmatch(r"true|false|0|[1-9][0-9]{0,14}", text)
     return json.loads(text) if is_literal else text
 
 

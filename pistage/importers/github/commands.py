@@ -11,11 +11,16 @@ from pistage.importers.conversion import NotConvertedError
 from pistage.importers.github.drafts import ActionConverter, ActionStep
 from pistage.importers.github.manifests import CHROME
 
-#: A placeholder for an input: `<name>`, `<name:default>`, `<name?text>` for text that precedes a given value, or
-#: `<name!text>` for text that is written if the input is true.
+#: A placeholder for an input of the action. It has four forms:
+#:
+#: - `<packages>` is the value of an input that must be given.
+#: - `<args:check>` is the value of `args`, or `check` if it is not given.
+#: - `<version?==>` is `==` followed by the value of `version`, or nothing if it is not given.
+#: - `<strict! --strict>` is ` --strict` if the input `strict` is true, and nothing otherwise.
 _INPUT: Final = re.compile(r"<([a-z_-]+)(?:([:?!])([^>]*))?>")
-#: For each action: its script, and the inputs that do not change the result. A key may name several actions. Names
-#: are separated by spaces, and the input `key=value` is ignored only if it has that value.
+#: Maps the name of an action to a pair: the script that replaces it, and the inputs to ignore because they do not
+#: change the result. Spaces separate several actions in a key, and several ignored inputs. An input that is listed
+#: with a value, such as `type=zip`, is ignored only if it has that value.
 _COMMANDS: Final = {
     "pre-commit/action": ("pip install pre-commit\npre-commit run --show-diff-on-failure <extra_args:--all-files>", ""),
     "j178/prek-action": ("pip install prek<prek-version?==>\nprek run <extra-args:--all-files>", "token cache"),
@@ -109,7 +114,7 @@ _COMMANDS: Final = {
         "github-token",
     ),
 }
-#: The tools that provide the programs which these commands start with.
+#: Maps the start of a script to the tools that the task must install for it.
 _TOOLS: Final = {"cargo": ["rust"], "GOTOOLCHAIN=auto go": ["go"], "kind": ["kubernetes-kind", "kubectl"]}
 
 
@@ -121,17 +126,24 @@ def filled(step: ActionStep, script: str) -> str:
         if sign == "!":
             return text if step.text(name) == "true" else ""
         given = " ".join(step.lines(name))
-        if name.endswith("version") and sign == "?":  # `latest`, `stable` and `3.x` pin nothing, and `v1.2` is `1.2`
-            given = re.sub(r"^(?:latest|stable|\d+\.x)$|^v", "", step.scope.text(given))
-            if not re.fullmatch(r"[\d.]*", given):
-                raise NotConvertedError(f"write the command that installs version {shortened(given)}")
-        if not given and not sign:
+        if sign == "?":
+            argument = _pinned_version(step, given) if name.endswith("version") else given
+            return text + argument if argument else ""
+        if sign == ":":
+            return given or text
+        if not given:
             raise NotConvertedError(f"it is converted only with '{name}'")
-        if sign == "?":  # `text` is a prefix, such as an option
-            return text + given if given else ""
-        return given or text
+        return given
 
     return "".join(f"{line.rstrip()}\n" for line in _INPUT.sub(value, script).splitlines() if line)
+
+
+def _pinned_version(step: ActionStep, source: str) -> str:
+    """Return the number in a version input: `1.2` for `v1.2`, and nothing for `latest`, `stable` or `3.x`."""
+    given = re.sub(r"^(?:latest|stable|\d+\.x)$|^v", "", step.scope.text(source))
+    if not re.fullmatch(r"[\d.]*", given):
+        raise NotConvertedError(f"write the command that installs version {shortened(given)}")
+    return given
 
 
 def _tools_for(script: str) -> list[str]:

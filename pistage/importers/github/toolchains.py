@@ -7,6 +7,9 @@ just two cases: a job that calls `rustup` gets the Rust image, and a job that ca
 map each name to an image or a version for each matrix job, by its index: `{"node": {0: "20", 1: "22"}}`. `job.language`
 is the language whose official image the job gets, or "container" if the job names an image of its own.
 `job.conversion.image` is an image that the user chose for the whole import, if any.
+
+`conversion.todo` marks work that is left to the user, `conversion.change` reports a difference from GitHub, and
+`conversion.spend` charges work to a budget that keeps a huge file from stalling the import.
 """
 
 from __future__ import annotations
@@ -25,7 +28,8 @@ from pistage.importers.github.images import RUST_IMAGE
 from pistage.importers.github.manifests import engine_reason, has_file, report_browsers, rust_channel
 from pistage.importers.github.runner import RUNNER_USER, runner_steps
 
-#: With upper bounds, the resolver can pair these with an old toolchain that a set-up action asks for.
+#: The tools that every job gets. Node and Python have only an upper bound, so that the package resolver can pick older
+#: releases if a set-up action asks for an old toolchain.
 _DEFAULT_TOOLS: Final = {"node": "<23", "python": "<3.13", "gh": "*", "go-yq": "*"}
 _GO_FILES: Final = ("go.mod", "go.work")
 _JAVA_FILES: Final = ("pom.xml", "build.gradle", "build.gradle.kts")
@@ -83,13 +87,12 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     task = job.task
     at = node.keys.get("runs-on", node)
     scripts = "\n".join(job.scripts).replace(LOGIN, "echo")  # a converted registry login does not count as a command
-    # Manifests are searched for in the root (""), and in the first few directories that the steps work in or `cd` to.
-    workdirs = [one.get("workdir") or "" for one in task["steps"]] + re.findall(r"""\bcd "?([\w./-]+)""", scripts)
-    directories = list(dict.fromkeys(["", *workdirs]))[:10]
+    directories = _manifest_directories(task, scripts)
     add_engine(job, engine_reason(job, scripts, directories), at)
     imitates_runner = job.runs_programs and job.language != "container" and not job.conversion.image
-    setup_steps = runner_steps() if imitates_runner else []
+    setup_steps: list[Draft] = []
     if imitates_runner:
+        setup_steps = runner_steps()
         task["user"] = RUNNER_USER
         _add_defaults(job, scripts, directories)
         _report_missing(job, scripts, at)
@@ -101,6 +104,7 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
         setup_steps.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
     image = job.scope.rows.template(job.images)
     task["steps"][:0] = setup_steps
+    # A step with `build` builds an image, and a step with `dep` runs a predefined action.
     has_only_builds_and_actions = bool(task["steps"]) and all(one.keys() & {"build", "dep"} for one in task["steps"])
     if not has_only_builds_and_actions:
         task["image"] = image
@@ -110,53 +114,85 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
     _new_container_after_actions(job, image, at, imitates_runner=imitates_runner)
 
 
+def _manifest_directories(task: Draft, scripts: str) -> list[str]:
+    """Return where to look for manifests: the root (""), and the first few directories that the steps work in."""
+    workdirs = [step.get("workdir") or "" for step in task["steps"]]
+    cd_targets = re.findall(r"""\bcd "?([\w./-]+)""", scripts)
+    return list(dict.fromkeys(["", *workdirs, *cd_targets]))[:10]
+
+
 def _add_defaults(job: JobDraft, scripts: str, directories: list[str]) -> None:
     """Add the tools that every job gets, and a runner's toolchain for each manifest of the repository.
 
     A version that a set-up action asked for takes precedence over these defaults.
     """
-
-    def has(*names: str) -> bool:
-        paths = [posixpath.join(directory, name) for directory in directories for name in names]
-        return job.has_checkout and has_file(job, paths)
-
-    def declared(language: str, manifests: tuple[str, ...], default: str = "") -> str:
-        """Return the version that the first directory with one of the manifests declares."""
-
-        def has_manifest(directory: str) -> bool:
-            return has_file(job, [posixpath.join(directory, name) for name in manifests])
-
-        directory = next(one for one in directories if has_manifest(one))
-        return version_of(
-            language, lambda name: job.conversion.read(posixpath.normpath(posixpath.join(directory, name))), default
-        )
-
-    if has("composer.json") and not (job.toolchains or job.tools):
+    has_no_language = not (job.toolchains or job.tools)
+    if _has_manifest(job, directories, "composer.json") and has_no_language:
         job.toolchains["php"] = dict.fromkeys(job.scope.jobs, f"php:{DEFAULT_VERSIONS['php']}")
     defaults = dict(_DEFAULT_TOOLS)
     if "python" not in job.tools:
         defaults["pyyaml"] = "*"
-    if has(*_GO_FILES) and "go" not in job.tools:
-        go = declared("go", _GO_FILES)
-        # From 1.21 on, Go downloads a newer toolchain if a module needs one, as it would on a runner.
-        can_switch = [*map(int, go.split("."))] >= [1, 21]
-        defaults["go"] = go if can_switch else DEFAULT_VERSIONS["go"]
-        job.task.setdefault("env", {}).setdefault("GOTOOLCHAIN", "auto")
-    if has(*_JAVA_FILES):
-        java = max(_JAVA_OF_RUNNER, declared("java", _JAVA_FILES, _JAVA_OF_RUNNER), key=int)
-        defaults |= {"java": java, "maven": "3"}
-        if not has("gradlew", "pom.xml"):  # a Gradle project without its wrapper
-            defaults["gradle"] = "*"
+    _add_go(job, directories, defaults)
+    _add_java(job, directories, defaults)
+    _add_rust(job, scripts, directories, defaults)
+    for name, version in defaults.items():
+        job.tools[name] = dict.fromkeys(job.scope.jobs, version) | job.tools.get(name, {})
+
+
+def _add_go(job: JobDraft, directories: list[str], defaults: dict[str, str]) -> None:
+    """Add Go to `defaults`, which maps tools to versions, if the job works on a Go module."""
+    if not _has_manifest(job, directories, *_GO_FILES) or "go" in job.tools:
+        return
+    version = _declared_version(job, directories, "go", _GO_FILES)
+    # From 1.21 on, Go downloads a newer toolchain if a module needs one, as it would on a runner.
+    can_switch = [int(number) for number in version.split(".")] >= [1, 21]
+    defaults["go"] = version if can_switch else DEFAULT_VERSIONS["go"]
+    job.task.setdefault("env", {}).setdefault("GOTOOLCHAIN", "auto")
+
+
+def _add_java(job: JobDraft, directories: list[str], defaults: dict[str, str]) -> None:
+    """Add Java and its build tools to `defaults` if the job works on a Maven or Gradle project."""
+    if not _has_manifest(job, directories, *_JAVA_FILES):
+        return
+    declared = _declared_version(job, directories, "java", _JAVA_FILES, _JAVA_OF_RUNNER)
+    defaults["java"] = max(_JAVA_OF_RUNNER, declared, key=int)
+    defaults["maven"] = "3"
+    if not _has_manifest(job, directories, "gradlew", "pom.xml"):  # a Gradle project without its wrapper
+        defaults["gradle"] = "*"
+
+
+def _add_rust(job: JobDraft, scripts: str, directories: list[str], defaults: dict[str, str]) -> None:
+    """Give the job the Rust image if it needs rustup. Otherwise add Rust to `defaults` if it has a Rust project."""
     # The channel is a version, "*" for any, "" if only rustup can install it, or None without a Rust project.
-    channel = rust_channel(job, "*") if has("Cargo.toml") else None
+    channel = rust_channel(job, "*") if _has_manifest(job, directories, "Cargo.toml") else None
     channel_needs_rustup = channel == ""
+    allows_any_version = channel == "*"
     if USES_RUSTUP.search(scripts) or (channel_needs_rustup and not job.toolchains):
         job.tools.pop("rust", None)
         job.toolchains.setdefault("rust", dict.fromkeys(job.scope.jobs, RUST_IMAGE))
     elif channel and "rust" not in job.toolchains:
-        defaults["rust"] = declared("rust", ("Cargo.toml",)) if channel == "*" else channel
-    for name, version in defaults.items():
-        job.tools[name] = dict.fromkeys(job.scope.jobs, version) | job.tools.get(name, {})
+        if allows_any_version:
+            defaults["rust"] = _declared_version(job, directories, "rust", ("Cargo.toml",))
+        else:
+            defaults["rust"] = channel
+
+
+def _has_manifest(job: JobDraft, directories: list[str], *names: str) -> bool:
+    """Return whether the job checks out a file with one of the `names` in one of the `directories`."""
+    paths = [posixpath.join(directory, name) for directory in directories for name in names]
+    return job.has_checkout and has_file(job, paths)
+
+
+def _declared_version(
+    job: JobDraft, directories: list[str], language: str, manifests: tuple[str, ...], default: str = ""
+) -> str:
+    """Return the version of `language` that the first directory with one of the `manifests` declares."""
+    directory = next(one for one in directories if has_file(job, [posixpath.join(one, name) for name in manifests]))
+
+    def read(name: str) -> str | None:
+        return job.conversion.read(posixpath.normpath(posixpath.join(directory, name)))
+
+    return version_of(language, read, default)
 
 
 def _version(job: JobDraft, versions: dict[int, str]) -> str:
@@ -169,11 +205,7 @@ def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None
     """Set `job.images`. The first language that needs its official image gets it, and each other leaves a `todo`."""
     languages = list(job.toolchains)
     if job.language != "container":
-        # A task that only builds images needs no more than a shell, for the generated scripts that prepare its builds.
-        steps = job.task["steps"]
-        only_builds = not job.runs_programs and any("build" in one for one in steps)
-        scripts_only_prepare = all(one.get("name") == "Prepare the next step" for one in steps if "run" in one)
-        common_image = job.conversion.image or ("alpine:3" if only_builds and scripts_only_prepare else "")
+        common_image = job.conversion.image or ("alpine:3" if _needs_only_a_shell(job) else "")
         job.images = {index: common_image or runner_image for index, runner_image in enumerate(runners)}
         if job.conversion.image and job.runs_programs:  # another shell would silently skip conditional steps
             job.task["shell"] = "bash -e"
@@ -188,6 +220,14 @@ def _choose_image(job: JobDraft, runners: list[str], at: SourcePosition) -> None
         job.conversion.change(at, f"'runs-on': steps run{user} in an image, which has fewer programs than a runner")
 
 
+def _needs_only_a_shell(job: JobDraft) -> bool:
+    """Return whether the task only builds images, apart from the generated scripts that prepare those builds."""
+    steps = job.task["steps"]
+    only_builds = not job.runs_programs and any("build" in one for one in steps)
+    scripts_only_prepare = all(one.get("name") == "Prepare the next step" for one in steps if "run" in one)
+    return only_builds and scripts_only_prepare
+
+
 def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
     """Return the commands that complete a language's official image, and that move downloads out of the workspace."""
     lines = []
@@ -196,17 +236,25 @@ def _preparation(job: JobDraft, at: SourcePosition) -> list[str]:
     if job.language == "rust":
         lines.append("rustup set profile default; rustup component add clippy rustfmt")
     if job.language == "php":
-        # Composer's files require an extension with an entry such as `"ext-intl": "*"`.
-        locked = re.findall(r'"require": \{[^}]*', job.conversion.read("composer.lock") or "")
-        needs = "".join([job.conversion.read("composer.json") or "", *locked])
-        required = re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', needs)
-        services = repr(job.task.get("services"))  # as text, in which to search for the names of database images
-        servers = {"mysql": "mysql|mariadb", "pgsql": "postgres"}
-        databases = [extension for extension, images in servers.items() if re.search(images, services)]
-        lines.append(_PHP_EXTENSIONS.format(php_extensions(["zip", *required, *databases])))
+        extensions = ["zip", *_composer_extensions(job), *_database_extensions(job)]
+        lines.append(_PHP_EXTENSIONS.format(php_extensions(extensions)))
         message = "PHP has only the extensions of its image, and those that Composer's files or the workflow name"
         job.conversion.change(at, f"'runs-on': {message}")
     return lines
+
+
+def _composer_extensions(job: JobDraft) -> list[str]:
+    """Return the PHP extensions that Composer's files require, with entries such as `"ext-intl": "*"`."""
+    locked_requirements = re.findall(r'"require": \{[^}]*', job.conversion.read("composer.lock") or "")
+    requirements = "".join([job.conversion.read("composer.json") or "", *locked_requirements])
+    return re.findall(r'"ext-([\w-]+)"\s*:\s*"[*^~>\d]', requirements)
+
+
+def _database_extensions(job: JobDraft) -> list[str]:
+    """Return the PHP extensions for the databases among the task's services."""
+    services = repr(job.task.get("services"))  # as text, in which to search for the names of database images
+    image_patterns = {"mysql": "mysql|mariadb", "pgsql": "postgres"}
+    return [extension for extension, pattern in image_patterns.items() if re.search(pattern, services)]
 
 
 def _report_missing(job: JobDraft, scripts: str, at: SourcePosition) -> None:

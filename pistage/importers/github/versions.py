@@ -18,11 +18,17 @@ _NODE_OF_RUNNER: Final = 24  # setup-node satisfies an open range with the newes
 
 
 def series_of(name: str, version: str, depth: int) -> str:
-    """Return the newest release series that `version` allows, with at most `depth` numbers, or `*` for the newest."""
-    if version in _NEWEST or version == name:
+    """Return the newest release series of the language `name` that `version` allows, or `*` for its newest release.
+
+    The result has at most `depth` numbers. For example, with the depth 2, `3.12.1` gives `3.12`, and `^20.1` gives
+    `20`. Raise `NotConvertedError` if `version` is not understood.
+    """
+    if version in _NEWEST or version == name:  # for example, the version `node` means the newest Node.js
         return "*"
-    if name == "node" and version.startswith("lts/") and version[4:].lower() in _NODE_LTS:
-        return _NODE_LTS[version[4:].lower()]
+    if name == "node" and version.startswith("lts/"):
+        code_name = version.removeprefix("lts/").lower()
+        if code_name in _NODE_LTS:
+            return _NODE_LTS[code_name]
     canonical = _ALIASES.get(version, version) if name == "java" else version
     found = VERSION.fullmatch(newest_in(canonical))
     if not found:
@@ -44,18 +50,20 @@ def newest_in(version: str) -> str:
         return found[1]
     # An exclusive upper bound gives the release before it: `<3.13` gives 3.12.
     if found := re.fullmatch(r">=? *[\d.]+[ ,]+< *((?:\d+\.)?)([1-9]\d{0,3})(?:\.0)*", version):
-        return f"{found[1]}{int(found[2]) - 1}"
+        leading, last_number = found.groups()  # "3." and "13" for `<3.13`; "" and "22" for `<22.0`
+        return f"{leading}{int(last_number) - 1}"
     return version
 
 
 def version_in(file: str, text: str | None, language: str = "") -> str:
-    """Extract the language version from a file such as `.nvmrc`."""
-    for one in (language,) if language else DEFAULT_VERSIONS:
+    """Extract the language version from a file such as `.nvmrc`. Without `language`, try every known language."""
+    languages = [language] if language else list(DEFAULT_VERSIONS)
+    for one in languages:
         if declared := next(declarations_in(file, text, one), ""):
             return declared
-    # Other languages have a line in `.tool-versions`, and any other file contains only the version.
-    is_list = file.rpartition("/")[2] == ".tool-versions"
-    pattern = rf"(?ms).*?^{re.escape(language)} +(\S+)" if is_list else r"\s*(\S+)\s*\Z"
+    # `.tool-versions` has a line per language, such as `elixir 1.16`. Any other file must contain only the version.
+    is_tool_versions = file.rpartition("/")[2] == ".tool-versions"
+    pattern = rf"(?ms).*?^{re.escape(language)} +(\S+)" if is_tool_versions else r"\s*(\S+)\s*\Z"
     if found := re.match(pattern, text or ""):
         return found[1]
     raise NotConvertedError(f"no version could be read from {shortened(file)}: write 'tools' or 'image'")

@@ -1,4 +1,9 @@
-"""Converts a GitHub Actions workflow to a pipeline. This module handles its top-level keys."""
+"""Converts a GitHub Actions workflow to a pipeline. This module handles its top-level keys.
+
+The result is a "draft": the pipeline as plain dicts and lists. `conversion.todo` marks work that is left to the user,
+and `conversion.change` reports a difference from GitHub. "Housekeeping" jobs only maintain the project at GitHub, and
+are dropped.
+"""
 
 from __future__ import annotations
 
@@ -34,38 +39,43 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
     jobs = as_mapping(root.get("jobs"))
     has_work = without_housekeeping(jobs, conversion).entries or not jobs.entries
     draft = _converted(root, conversion, None) if has_work else {"tasks": {}}
-    if jobs.entries and draft.get("tasks") == {} and not conversion.has_idle_jobs:
+    are_all_jobs_dropped = bool(jobs.entries) and draft.get("tasks") == {}
+    # An idle job has real work but no agent or event for it. The user should see that workflow, so it is kept.
+    if are_all_jobs_dropped and not conversion.has_idle_jobs:
         conversion.is_dropped = True
         return {}
     if not draft.get("on"):
         draft["retry"] = 0  # no automatic retry, as in a file that has `on`
-    if not draft.get("on") and "schedule" not in draft and "todo" not in draft:
-        conversion.todo(draft, root, "no event starts this workflow: write 'on'")
+        if "schedule" not in draft and "todo" not in draft:
+            conversion.todo(draft, root, "no event starts this workflow: write 'on'")
     return draft
 
 
 def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None) -> Draft:
-    """Convert a workflow for its own events, or for `call`."""
-    jobs = as_mapping(root.get("jobs"))
-    jobs = jobs if call and call.is_needed else without_housekeeping(jobs, conversion)
+    """Convert a workflow. `call` is None if its own events start it, and is set if another workflow calls it."""
+    jobs = _jobs_to_convert(root, conversion, call)
     draft: Draft = {"compat": "github", "timeout": "6h"}
-    contexts = WorkflowContexts(at=root, workflow=f".github/workflows/{conversion.origin.rpartition('/')[2]}")
-    contexts = call.contexts if call else contexts
+    file_name = conversion.origin.rpartition("/")[2]
+    contexts = call.contexts if call else WorkflowContexts(at=root, workflow=f".github/workflows/{file_name}")
     scope = ExpressionScope(conversion=conversion, look_up=contexts.look_up, step=draft)
     is_env_by_task = _is_env_by_task(root)
-    shared = root if is_env_by_task else root.without("env")
-    if call and call.permissions and not root.get("permissions"):
-        shared = replace(shared, entries=shared.entries | {"permissions": call.permissions})
     converter = WorkflowJobs(
         conversion=conversion, contexts=contexts, defaults={}, convert_called=_converted, call=call
     )
-    converter.workflow = shared
+    converter.workflow = _inherited_by_jobs(root, call, is_env_by_task=is_env_by_task)
     converter.taken = set(jobs.entries)
     converter.uploads = call.uploads if call else []
 
     def set_name(node: Node) -> None:
         draft["name"] = shortened(as_text(node), 100)
-        contexts.workflow = contexts.workflow if call else draft["name"]
+        if not call:
+            contexts.workflow = draft["name"]
+
+    def set_concurrency(node: Node) -> None:
+        if call:
+            drop_concurrency(conversion, root, has_environment=False)
+        else:
+            _set_concurrency(node, scope)
 
     def set_tasks(_: Node) -> None:
         if call:
@@ -75,6 +85,7 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
             converter.convert(jobs, _start_of(events, contexts, converter))
         draft["tasks"] = converter.tasks
 
+    # A function converts its key, a string is the reason to drop the key, and None leaves the key to `converter`.
     rules: dict[str, KeyRule] = {
         "permissions": None,
         "defaults": lambda node: converter.defaults.update(defaults_in(node)),
@@ -82,23 +93,42 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
         "run-name": "it only names runs; see 'title'",
         "on": lambda node: set_events(node, scope, contexts),
         "env": None if is_env_by_task else lambda node: set_variables(node, scope, contexts),
-        "concurrency": lambda node: (
-            drop_concurrency(conversion, root, has_environment=False) if call else _set_concurrency(node, scope)
-        ),
+        "concurrency": set_concurrency,
         "jobs": set_tasks,
     }
     conversion.apply(root, rules, draft, {})
     if call:
-        draft["retry"] = 0  # also if only a schedule starts the caller
+        draft["retry"] = 0  # a called workflow gets no automatic retry, whatever starts its caller
     _declare_variables(draft, contexts, conversion)
     share_set_up(draft)
+    _finish_secrets(draft, root, conversion)
+    _note_trailing_zeros(root, conversion)
+    return draft
+
+
+def _jobs_to_convert(root: MapNode, conversion: Conversion, call: WorkflowCall | None) -> MapNode:
+    """Return the workflow's jobs. Housekeeping jobs are kept only if another job of the caller needs this call."""
+    jobs = as_mapping(root.get("jobs"))
+    if call and call.is_needed:
+        return jobs
+    return without_housekeeping(jobs, conversion)
+
+
+def _inherited_by_jobs(root: MapNode, call: WorkflowCall | None, *, is_env_by_task: bool) -> MapNode:
+    """Return the top level of the workflow with the `env` and `permissions` that each job must apply itself."""
+    inherited = root if is_env_by_task else root.without("env")
+    if call and call.permissions and not root.get("permissions"):
+        return replace(inherited, entries=inherited.entries | {"permissions": call.permissions})
+    return inherited
+
+
+def _finish_secrets(draft: Draft, root: MapNode, conversion: Conversion) -> None:
     if not any(map(needs_its_secrets, draft.get("tasks", {}).values())):
         make_secrets_optional(draft)
     note_shared_secrets(draft, root.get("env") or root, conversion)
-    if f": '{TOKEN}'" not in repr(draft):  # no value anywhere in the draft names this secret
+    is_token_used = f": '{TOKEN}'" in repr(draft)  # searches the values of the draft at every depth
+    if not is_token_used:
         conversion.secrets.pop(TOKEN, None)
-    _note_trailing_zeros(root, conversion)
-    return draft
 
 
 def _is_env_by_task(root: MapNode) -> bool:
@@ -125,16 +155,18 @@ def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: Workflow
     `merge_group` alone must not run for ordinary pull requests. `release` must not run for every tag, so it gets an
     approval task that the jobs wait for.
     """
-    only: tuple[str, ...] = ()
+    conditions: tuple[str, ...] = ()
     if "merge_group" in events and "pull_request" not in events:
-        only = (f".git.event != 'pull_request' or {IS_QUEUED}",)
-    start = JobCondition(events=events or frozenset({"push"}), if_green=only, exact=both(only))
-    if "github.event.release" not in contexts.values:
+        conditions = (f".git.event != 'pull_request' or {IS_QUEUED}",)
+    # `if_green` is the condition while no earlier job has failed, and `exact` the condition for any earlier results.
+    start = JobCondition(events=events or frozenset({"push"}), if_green=conditions, exact=both(conditions))
+    has_release_event = "github.event.release" in contexts.values
+    if not has_release_event:
         return start
     approve = {"self": True, "message": "Release {{ .git.tag }}?"}
     name = jobs.add_gate("approve-release", {"when": IS_TAG, "approve": approve})
     is_approved = f"{task_reference(name)}.state in ['succeeded', 'skipped']"
-    return replace(start, exact=both([*only, is_approved]), waits=(name,), earlier=(name,))
+    return replace(start, exact=both([*conditions, is_approved]), waits=(name,), earlier=(name,))
 
 
 def _declare_variables(draft: Draft, contexts: WorkflowContexts, conversion: Conversion) -> None:
@@ -142,7 +174,7 @@ def _declare_variables(draft: Draft, contexts: WorkflowContexts, conversion: Con
     for name, at in sorted(contexts.variables.items()):
         draft.setdefault("with", {"vars": {}})["vars"][name] = ""
         conversion.variables[name] = None
-        conversion.spend(len(repr(draft)) // 100)
+        conversion.spend(len(repr(draft)) // 100)  # charges the search below to the import's work budget
         message = f"'vars.{name}': copy its value from GitHub's settings to 'with' at the top, and delete this todo"
         for one in (*draft.get("tasks", {}).values(), draft):
             own_keys = one | {"tasks": None}  # the pipeline's top level must not match because of its tasks
@@ -160,8 +192,10 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
     if plain != source:
         scope.conversion.change(node, "'concurrency': the group uses the commit or the pull request's number instead")
     group = scope.template(plain).replace(REF, ".git.ref")
-    overflow = "cancel-old" if isinstance(cancels, KnownTerm) and cancels.texts[0] == "true" else "queue"
-    if overflow == "queue" or ".git." not in group:
+    # A `KnownTerm` is a value that the importer could compute. Any other value becomes a template below.
+    always_cancels = isinstance(cancels, KnownTerm) and cancels.texts[0] == "true"
+    overflow = "cancel-old" if always_cancels else "queue"
+    if not always_cancels or ".git." not in group:
         scope.conversion.change(
             node, "'concurrency': runs are queued, never dropped, unless a newer run of their ref cancels them"
         )

@@ -1,4 +1,8 @@
-"""Expands a GitLab CI file in the same order as GitLab: `include`, then `extends`, then `!reference`."""
+"""Expands a GitLab CI file in the same order as GitLab: `include`, then `extends`, then `!reference`.
+
+`conversion.spend` charges a rough estimate of the work to a budget, which stops a file from expanding without limit.
+`conversion.attempt` catches a `NotConvertedError` and leaves a `todo` note for the user in the generated pipeline.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ def read_gitlab(text: str, conversion: Conversion, at: Node | None = None) -> Ma
 def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNode:
     """Return the file with its includes, `extends` and references resolved. Unresolved parts become a `todo`."""
     root = _with_includes(root, conversion, draft, ())
-    for resolve in (_extended, _referred):
+    for resolve in (_extended, _referred):  # each pass starts at the nesting level 0
         entries = {}
         for name, node in root.entries.items():
             with conversion.attempt(draft, root.keys[name], name):
@@ -47,18 +51,18 @@ def whole_document(root: MapNode, conversion: Conversion, draft: Draft) -> MapNo
     return root
 
 
-def _merged(far: MapNode, near: MapNode, conversion: Conversion) -> MapNode:
-    """Merge two YAML mappings as GitLab does, with the entries of `near` overriding those of `far`.
+def _merged(base: MapNode, overrides: MapNode, conversion: Conversion) -> MapNode:
+    """Merge two YAML mappings as GitLab does, with the entries of `overrides` taking precedence.
 
     Nested mappings are merged recursively. Lists are replaced, not concatenated.
     """
-    conversion.spend(len(far.entries) + len(near.entries))
-    entries = dict(far.entries)
-    for name, node in near.entries.items():
+    conversion.spend(len(base.entries) + len(overrides.entries))
+    entries = dict(base.entries)
+    for name, node in overrides.entries.items():
         other = entries.get(name)
         are_maps = isinstance(node, MapNode) and isinstance(other, MapNode)
         entries[name] = _merged(as_mapping(other), as_mapping(node), conversion) if are_maps else node
-    return replace(near, entries=entries, keys=far.keys | near.keys)
+    return replace(overrides, entries=entries, keys=base.keys | overrides.keys)
 
 
 def _with_includes(root: MapNode, conversion: Conversion, draft: Draft, chain: tuple[str, ...]) -> MapNode:

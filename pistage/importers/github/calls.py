@@ -196,6 +196,7 @@ def _pass_inputs(
         github_input = as_mapping(node)
         kind = as_text(github_input.get("type"))
         default = _default_of(github_input)
+        about = as_text(github_input.get("description"))
         text = given.get(name.lower(), default)
         reference = f"inputs.{name.lower()}"
         if _must_be_inserted(text, kind, scope, is_fixed=is_fixed):
@@ -203,7 +204,7 @@ def _pass_inputs(
             continue
         parameter = _parameter_name(name, call.draft["inputs"])
         is_given = name.lower() in given
-        call.draft["inputs"][parameter] = _declaration_of(github_input, is_given=is_given)
+        call.draft["inputs"][parameter] = _declaration_of(github_input, about, is_given=is_given)
         if is_given or "${{" in default:  # the caller also evaluates a default with expressions, and passes the result
             call.task["with"][parameter] = _typed(scope.template(text), kind)
         call.contexts.values = {**call.contexts.values, reference: _term_of(parameter, kind)}
@@ -233,10 +234,9 @@ def _inserted_text(value: str, kind: str) -> str:
     return f"${{{{ fromJSON({expression_for(value)}) }}}}" if kind in _TYPED_KINDS else value
 
 
-def _declaration_of(github_input: MapNode, *, is_given: bool) -> Draft:
+def _declaration_of(github_input: MapNode, about: str, *, is_given: bool) -> Draft:
     """Return the declaration of the parameter that an input becomes. `is_given` says whether the caller sets it."""
     kind = as_text(github_input.get("type"))
-    about = as_text(github_input.get("description"))
     default = _default_of(github_input)
     declaration: Draft = {"description": about} if about else {}
     if kind in _TYPED_KINDS:

@@ -5,6 +5,8 @@ The conversion has two passes. `jobs_of` reads what other jobs depend on, such a
 
 A `NotConvertedError` within `conversion.attempt` becomes a `todo` in the task. `conversion.change` and
 `conversion.drop` tell the user of a difference, and `conversion.spend` charges estimated work to the import's budget.
+
+A rule's conditions are the source text of Pistage expressions, so "true" means always and "false" means never.
 """
 
 from __future__ import annotations
@@ -102,11 +104,7 @@ def jobs_of(name: str, root: MapNode, variables: JobVariables, *, has_merges: bo
         with conversion.attempt(job.task, node, "parallel"):
             _set_matrix(job)
         with conversion.attempt(job.task, node.keys.get("rules", node), "rules" if node.get("rules") else "only"):
-            rules_node = node.get("rules")
-            if rules_node and as_items(rules_node):
-                rules = rules_of(rules_node, job.variables, usual=as_text(node.get("when")) or "on_success")
-            else:
-                rules = [refs_rule_of(node, job.variables, has_workflow=not has_merges)]
+            rules = _read_rules(job, has_merges=has_merges)
         with conversion.attempt(job.task, node, "dotenv"):
             _set_outputs(job)
     jobs = [replace(job, task=deepcopy(job.task), exports={}, rule=rule) for rule in rules]
@@ -152,22 +150,38 @@ def convert_job(job: GitLabJob) -> None:
     if node.get("environment"):
         key_rules["resource_group"] = "'deploys' lets one task run at a time"
     conversion.apply(node, key_rules, task, _HINTS)
-    steps = task.get("steps", ())
     if task.get("when") in {"always", "failure"} and job.rule.condition != "true":
-        # A task's `when` is either a status or a condition, so the condition moves to its step.
-        if len(steps) != 1 or "deploys" in task:
-            raise NotConvertedError(f"a task has either when: {task['when']} or a condition: test it in the scripts")
-        steps[0]["when"] = job.rule.condition
-    if "todo" in task:
-        return
-    if not steps:
-        raise NotConvertedError("it has no script")
-    if not task.get("image") and "build" not in steps[0]:
-        raise NotConvertedError("its runner chose the image: set 'image'")
+        _move_condition_to_step(task, job.rule.condition)
+    if "todo" not in task:
+        _check_is_runnable(task)
 
 
 def texts_in(node: Node) -> str:
     return " ".join(one.text for one in walk_nodes(node) if isinstance(one, ScalarNode))
+
+
+def _read_rules(job: GitLabJob, *, has_merges: bool) -> list[JobRule]:
+    """Convert a job's `rules`, or its `only` and `except` if it has no rules."""
+    rules_node = job.node.get("rules")
+    if rules_node and as_items(rules_node):
+        return rules_of(rules_node, job.variables, usual=as_text(job.node.get("when")) or "on_success")
+    return [refs_rule_of(job.node, job.variables, has_workflow=not has_merges)]
+
+
+def _move_condition_to_step(task: Draft, condition: str) -> None:
+    """Put a job's condition on its only step, because the task's `when` already holds a status such as `always`."""
+    steps = task.get("steps", ())
+    if len(steps) != 1 or "deploys" in task:
+        raise NotConvertedError(f"a task has either when: {task['when']} or a condition: test it in the scripts")
+    steps[0]["when"] = condition
+
+
+def _check_is_runnable(task: Draft) -> None:
+    steps = task.get("steps", ())
+    if not steps:
+        raise NotConvertedError("it has no script")
+    if not task.get("image") and "build" not in steps[0]:
+        raise NotConvertedError("its runner chose the image: set 'image'")
 
 
 def _with_defaults(job: MapNode, root: MapNode) -> MapNode:
@@ -200,16 +214,24 @@ def _set_stage_and_variables(job: GitLabJob, root: MapNode) -> None:
     given = {
         name: one for name, one in variables.given.items() if name in OF_REGISTRY or _inherits(node, "variables", name)
     }
-    environment = node.get("environment")
-    place: Mapping[str, Node | None] = (
-        environment.entries if isinstance(environment, MapNode) else {"name": environment}
-    )
-    predefined = {f"CI_ENVIRONMENT_{key.upper()}": as_text(place[key]) for key in ("name", "url") if place.get(key)}
-    predefined |= {"CI_JOB_STAGE": stage, "CI_BUILD_REF": "$CI_COMMIT_SHA", "CI_BUILD_REF_NAME": "$CI_COMMIT_REF_NAME"}
+    predefined = _predefined_variables(node, stage)
     texts = " ".join((texts_in(node), *inherited.values()))
     used = {name: text for name, text in predefined.items() if re.search(rf"{name}\b", texts)}
     job.variables = replace(variables, written=used | inherited, given=given)
     job.variables = job.variables.overridden(variables_in(node.get("variables")))
+
+
+def _predefined_variables(job: MapNode, stage: str) -> dict[str, str]:
+    """Return GitLab's predefined variables that follow from a job's environment and stage, and two old aliases."""
+    environment = job.get("environment")  # a mapping, or just the name
+    settings: Mapping[str, Node | None] = (
+        environment.entries if isinstance(environment, MapNode) else {"name": environment}
+    )
+    predefined = {
+        f"CI_ENVIRONMENT_{key.upper()}": as_text(settings[key]) for key in ("name", "url") if settings.get(key)
+    }
+    predefined |= {"CI_JOB_STAGE": stage, "CI_BUILD_REF": "$CI_COMMIT_SHA", "CI_BUILD_REF_NAME": "$CI_COMMIT_REF_NAME"}
+    return predefined
 
 
 def _set_rule(job: GitLabJob, rule: JobRule) -> None:
@@ -220,31 +242,41 @@ def _set_rule(job: GitLabJob, rule: JobRule) -> None:
     when = rule.when or job_when
     if when not in _STATES:
         raise NotConvertedError(f"'when: {shortened(when)}' is not converted")
-    allowed = job.node.get("allow_failure")
-    if isinstance(allowed, MapNode):
-        raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
-    is_manual_job = job_when == "manual"
-    # The rule's `allow_failure` overrides the job's. It is the text from the file, or "" if the rule has none.
-    may_fail = (rule.allow_failure == "true") if rule.allow_failure else as_boolean(allowed, default=is_manual_job)
+    may_fail = _may_fail(job.node, rule, is_manual_job=job_when == "manual")
     job.is_optional = when == "manual" and may_fail
     if job.is_optional:
         message = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
         conversion.change(job.node, message)
-    if rule.condition == "false":
-        hint = "if a variable or an API call switched it on at GitLab, declare an input and test it in 'when'"
-        conversion.change(
-            job.node, f"'{shortened(job.name)}' can never run, because none of its rules can match: {hint}"
-        )
-        job.task["when"] = False
-    elif _STATES[when]:
-        job.task["when"] = _STATES[when]  # `convert_job` moves any condition to the step
-    else:
-        job.task["when"] = None if rule.condition == "true" else rule.condition
+    _set_when(job, rule.condition, status=_STATES[when])
     job.task["approve"] = {"self": True} if when == "manual" else None
     job.task["may_fail"] = may_fail or None
     files = changed_files(rule, conversion)
     has_exemption = rule.unless != "false"  # under some condition, the job runs even if none of the files changed
     job.task["changed"] = {"files": files, "unless": rule.unless} if files and has_exemption else files
+
+
+def _may_fail(job: MapNode, rule: JobRule, *, is_manual_job: bool) -> bool:
+    """Return the rule's `allow_failure` if it has one, or else the job's. By default, only a manual job may fail."""
+    allowed = job.get("allow_failure")
+    if isinstance(allowed, MapNode):
+        raise NotConvertedError("'may_fail' does not support exit codes: test them in the script")
+    if rule.allow_failure:
+        return rule.allow_failure == "true"
+    return as_boolean(allowed, default=is_manual_job)
+
+
+def _set_when(job: GitLabJob, condition: str, *, status: str) -> None:
+    """Set the task's `when` to a status, such as `always`, if there is one, and otherwise to the rule's condition."""
+    if condition == "false":
+        hint = "if a variable or an API call switched it on at GitLab, declare an input and test it in 'when'"
+        job.variables.conversion.change(
+            job.node, f"'{shortened(job.name)}' can never run, because none of its rules can match: {hint}"
+        )
+        job.task["when"] = False
+    elif status:
+        job.task["when"] = status  # `convert_job` moves any condition to the step
+    else:
+        job.task["when"] = None if condition == "true" else condition
 
 
 def _set_outputs(job: GitLabJob) -> None:
@@ -262,14 +294,7 @@ def _set_matrix(job: GitLabJob) -> None:
     node = job.node.get("parallel")
     if node is None:
         return
-    rows: list[dict[str, str]] = []  # the variables of each matrix job
-    items = as_items(as_mapping(node, "matrix").get("matrix")) if isinstance(node, MapNode) else ()
-    for item in items:
-        lists = {name: as_texts(values) for name, values in as_mapping(item).entries.items()}
-        job.variables.conversion.spend(prod(map(len, lists.values())) * 20)
-        rows += (dict(zip(lists, values, strict=True)) for values in product(*lists.values()))
-    if isinstance(node, ScalarNode) and re.fullmatch("[0-9]{1,3}", node.text):
-        rows = [{"CI_NODE_INDEX": str(number + 1), "CI_NODE_TOTAL": node.text} for number in range(int(node.text))]
+    rows = _matrix_rows(job, node)
     has_variables = any("$" in "".join(row.values()) for row in rows)
     if not 0 < len(rows) <= limits.LEGS_MAX or has_variables:
         raise NotConvertedError("it must be a number, or a matrix of plain values")
@@ -282,6 +307,23 @@ def _set_matrix(job: GitLabJob) -> None:
     job.variables = replace(job.variables.overridden(rows[0]), matrix=frozenset(matrix.names))
     job.task["matrix"] = matrix.written()
     job.task["env"] = {name: f"{{{{ .matrix.{name} }}}}" for name in matrix.names}  # OS: "{{ .matrix.OS }}"
+
+
+def _matrix_rows(job: GitLabJob, parallel: Node) -> list[dict[str, str]]:
+    """Return the variables of each matrix job. The result is empty if `parallel` is neither a number nor a matrix."""
+    if isinstance(parallel, ScalarNode) and re.fullmatch("[0-9]{1,3}", parallel.text):
+        total = parallel.text
+        return [{"CI_NODE_INDEX": str(index), "CI_NODE_TOTAL": total} for index in range(1, int(total) + 1)]
+    if not isinstance(parallel, MapNode):
+        return []
+    rows: list[dict[str, str]] = []
+    for item in as_items(as_mapping(parallel, "matrix").get("matrix")):
+        # An item such as {OS: [linux, bsd], ARCH: [x86, arm]} gives one row for each combination.
+        lists = {name: as_texts(values) for name, values in as_mapping(item).entries.items()}
+        row_count = prod(map(len, lists.values()))
+        job.variables.conversion.spend(row_count * 20)
+        rows += (dict(zip(lists, values, strict=True)) for values in product(*lists.values()))
+    return rows
 
 
 def _set_variables(job: GitLabJob) -> None:
@@ -339,19 +381,36 @@ def _add_script(job: GitLabJob, node: Node) -> None:
 
 
 def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **keys: object) -> None:
-    """Add a step that runs `before` and `lines` in one shell, and check the variables that they read.
-
-    A variable that the file does not set comes from the GitLab project's settings, or from the image.
-    """
+    """Add a step that runs `before` and `lines` in one shell, and check the variables and programs that they use."""
     if not lines:
         return
     conversion = job.variables.conversion
-    variables = job.variables
     exports = list(job.exports.values())
     commands = [line.rstrip("\n") for line in (*exports, *before, *lines)]
     conversion.spend(sum(len(line) // 10 + 20 * line.count("=") for line in commands))
     step: Draft = {"name": name, **keys}
     job.task.setdefault("steps", []).append(step)
+    _handle_unset_variables(job, step, commands)
+    # Keep the three parts of the script apart, so that `share_repeated` can find those that several tasks repeat.
+    exports_end = len(exports)
+    before_end = exports_end + len(before)
+    parts = {
+        "variables": commands[:exports_end],
+        "before_script": commands[exports_end:before_end],
+        name: commands[before_end:],
+    }
+    step["run"] = {key: "\n".join(part).strip("\n") for key, part in parts.items() if part}
+    _check_programs(job, "\n".join(commands))
+
+
+def _handle_unset_variables(job: GitLabJob, step: Draft, commands: list[str]) -> None:
+    """Add a secret, a `todo` or a remark for each variable that `commands` read and the file does not set.
+
+    Such a variable comes from the GitLab project's settings, or from the image. If it is doubtful whether the variable
+    will be set, a check is put before the first command that reads it. This changes `commands` in place.
+    """
+    variables = job.variables
+    conversion = variables.conversion
     known = {*(variables.written.keys() - job.exports.keys()), *variables.matrix, *variables.given}
     if job.task.get("docker"):
         known.add("DOCKER_HOST")
@@ -369,17 +428,7 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
             conversion.change(
                 job.node, f"{problem}, and {effect}: if the project set it, write it in 'env' or 'secrets'"
             )
-            conversion.variables[variable] = None
-    # Keep the three parts of the script apart, so that `share_repeated` can find those that several tasks repeat.
-    exports_end = len(exports)
-    before_end = exports_end + len(before)
-    parts = {
-        "variables": commands[:exports_end],
-        "before_script": commands[exports_end:before_end],
-        name: commands[before_end:],
-    }
-    step["run"] = {key: "\n".join(part).strip("\n") for key, part in parts.items() if part}
-    _check_programs(job, "\n".join(commands))
+            conversion.variables[variable] = None  # adds it to the set of variables that the user may have to set
 
 
 def _check_programs(job: GitLabJob, script: str) -> None:
@@ -445,43 +494,67 @@ def _pull_of(image: Node | None) -> str:
 
 def _add_services(job: GitLabJob, node: Node) -> None:
     for item in as_items(node):
-        known = ("name", "alias", "command", "variables", "pull_policy")
         written_image = as_text(item.get("name") if isinstance(item, MapNode) else item)
-        if re.search(r"\bdind\b", written_image):  # it becomes `docker: true` instead of a service
-            job.task["docker"] = None if _has_remote_engine(job) else True
-            if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
-                job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
-            continue
-        mapping = as_mapping(item, *known) if isinstance(item, MapNode) else None
-        image = job.variables.template(as_text(mapping.get("name") if mapping else item))
-        hosts = as_text(mapping and mapping.get("alias")).replace(",", " ").split()
-        if not hosts:  # the image without its tag or digest: tutum/wordpress:4 becomes tutum-wordpress
-            hosts = [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
-        if len(hosts) > 1 or not hosts[0]:
-            raise NotConvertedError("a service needs an image and a single name: choose one of its aliases")
-        own = {
-            name: job.variables.template(text)
-            for name, text in variables_in(mapping and mapping.get("variables")).items()
-        }
-        variables = job.task.get("env", {})
-        # A service gets the job's variables, except outputs of other tasks and inputs that are free text.
-        withheld = [name for name, text in variables.items() if ".needs" in text or name in job.variables.free]
-        shared = {name: text for name, text in variables.items() if name not in withheld}
-        service: Draft = {"image": image, "env": shared | own, "health": health_of(image)}
-        # In GitLab, a service does not inherit the pull policy of its job's image, and defaults to `always`.
-        service["pull"] = _pull_of(item)
-        if not service["pull"] and _pull_of(job.node.get("image")):
-            service["pull"] = "always"
-        service["command"] = [escaped(word) for word in as_texts(mapping and mapping.get("command"))]
-        job.task.setdefault("services", {})[hosts[0]] = {key: value for key, value in service.items() if value}
-        missing = ", ".join(name for name in (*job.exports, *withheld) if name not in own)
-        if missing:
-            hint = "if it needs them, set them in its 'env' or 'secrets'"
-            job.variables.conversion.change(item, f"the service '{hosts[0]}' does not get {missing}: {hint}")
-        if not service["health"]:
-            job.variables.conversion.change(
-                item, f"steps do not wait for the port of '{hosts[0]}': add a 'health' check"
-            )
+        if re.search(r"\bdind\b", written_image):
+            _add_dind(job, item)
+        else:
+            _add_service(job, item)
+
+
+def _add_dind(job: GitLabJob, item: Node) -> None:
+    """Convert a Docker-in-Docker service to `docker: true`, unless the job uses a remote engine."""
+    job.task["docker"] = None if _has_remote_engine(job) else True
+    if isinstance(item, MapNode) and (item.get("command") or as_text(item.get("alias")) not in {"", "docker"}):
+        job.variables.conversion.drop(item, "the options of 'dind': the engine's only host name is 'docker'")
+
+
+def _add_service(job: GitLabJob, item: Node) -> None:
+    """Convert an item of `services`, which is the name of an image or a mapping."""
+    conversion = job.variables.conversion
+    known = ("name", "alias", "command", "variables", "pull_policy")
+    mapping = as_mapping(item, *known) if isinstance(item, MapNode) else None
+    image = job.variables.template(as_text(mapping.get("name") if mapping else item))
+    host = _service_host(image, aliases=as_text(mapping and mapping.get("alias")))
+    written_variables = variables_in(mapping and mapping.get("variables"))
+    own = {name: job.variables.template(text) for name, text in written_variables.items()}
+    job_env = job.task.get("env", {})
+    # A service gets the job's variables, except outputs of other tasks and inputs that are free text.
+    withheld = [name for name, text in job_env.items() if ".needs" in text or name in job.variables.free]
+    shared = {name: text for name, text in job_env.items() if name not in withheld}
+    service: Draft = {
+        "image": image,
+        "env": shared | own,
+        "health": health_of(image),
+        "pull": _service_pull(job, item),
+        "command": [escaped(word) for word in as_texts(mapping and mapping.get("command"))],
+    }
+    job.task.setdefault("services", {})[host] = {key: value for key, value in service.items() if value}
+    missing = ", ".join(name for name in (*job.exports, *withheld) if name not in own)
+    if missing:
+        hint = "if it needs them, set them in its 'env' or 'secrets'"
+        conversion.change(item, f"the service '{host}' does not get {missing}: {hint}")
+    if not service["health"]:
+        conversion.change(item, f"steps do not wait for the port of '{host}': add a 'health' check")
+
+
+def _service_host(image: str, *, aliases: str) -> str:
+    """Return a service's host name: its only alias, or else a name that is derived from its image."""
+    hosts = aliases.replace(",", " ").split()
+    if not hosts:  # the image without its tag or digest: tutum/wordpress:4 becomes tutum-wordpress
+        hosts = [re.sub(r"(?::[^/]*|@.*)$", "", image).replace("/", "-")]
+    if len(hosts) > 1 or not hosts[0]:
+        raise NotConvertedError("a service needs an image and a single name: choose one of its aliases")
+    return hosts[0]
+
+
+def _service_pull(job: GitLabJob, item: Node) -> str:
+    """Return a service's `pull`, or "" if it needs none.
+
+    In GitLab, a service does not inherit the pull policy of its job's image, and defaults to `always`.
+    """
+    if own_policy := _pull_of(item):
+        return own_policy
+    return "always" if _pull_of(job.node.get("image")) else ""
 
 
 def _set_cache(job: GitLabJob, node: Node) -> None:
@@ -495,15 +568,20 @@ def _set_cache(job: GitLabJob, node: Node) -> None:
     for key in keys:
         if isinstance(key, MapNode):
             files += as_texts(as_mapping(key, "files", "prefix").get("files"))
+    cache = {"paths": paths, "key": _joined_cache_key(job, keys)}
+    job.task["steps"][0]["cache"] = cache | ({"files": files} if files else {})
+    message = "it is saved after each success, and an older one is restored if no exact one exists"
+    job.variables.conversion.change(node, f"'cache': {message}")
+
+
+def _joined_cache_key(job: GitLabJob, keys: list[Node | None]) -> str:
+    """Join the keys of a job's caches into one template. A key is a string, or a mapping with a `prefix`."""
     name = "-".join(as_text(key.get("prefix") if isinstance(key, MapNode) else key) for key in keys)
     name = re.sub(r"\$\{?CI_JOB_NAME(?:_SLUG)?\}?", lambda _: job.name, name)
     # Remove the ref from the key, since Pistage already scopes caches by ref.
     name = re.sub(r"\$\{?CI_COMMIT_REF_(?:SLUG|NAME)\}?", "", name)
     name = name.replace("CI_COMMIT_SHORT_SHA", "CI_COMMIT_SHA")
-    cache = {"paths": paths, "key": job.variables.template(name.strip("-")) or "default"}
-    job.task["steps"][0]["cache"] = cache | ({"files": files} if files else {})
-    message = "it is saved after each success, and an older one is restored if no exact one exists"
-    job.variables.conversion.change(node, f"'cache': {message}")
+    return job.variables.template(name.strip("-")) or "default"
 
 
 def _set_artifacts(job: GitLabJob, node: Node) -> None:

@@ -1,4 +1,10 @@
-"""Converts a GitLab CI pipeline: its variables and `workflow`, and the order of its jobs. Stages become `needs`."""
+"""Converts a GitLab CI pipeline: its variables and `workflow`, and the order of its jobs. Stages become `needs`.
+
+A `NotConvertedError` within `conversion.attempt` becomes a `todo` note in the draft, and `conversion.change` tells the
+user of a difference. Conditions are the source text of Pistage expressions, so "true" means always and "false" never.
+Of the variables, `written` holds the text from the file, and `given` holds an expression for each variable whose value
+the run decides.
+"""
 
 from __future__ import annotations
 
@@ -45,11 +51,7 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     draft["checkout"] = {"depth": 20} | ({"lfs": True} if has_lfs else {})  # the defaults of GitLab's runner
     root = whole_document(root, conversion, draft)
     texts = texts_in(root)
-    if "merge_request" in texts.lower():
-        draft["on"]["pull_request"] = True
-    # A rule that tells pushes from manual pipelines: `web` (but not a path such as web/), `pushes`, or `!= "push"`.
-    if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts):
-        draft["on"]["manual"] = True
+    _add_mentioned_events(draft, texts)
     variables = JobVariables(conversion=conversion, written={})  # used if the file's variables cannot be converted
     with conversion.attempt(draft, root.keys.get("variables", root), "variables"):
         variables = _global_variables(root, draft, conversion)
@@ -66,15 +68,7 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
     visible = (name for name in root.entries if not name.startswith("."))  # a hidden job is only a template
     names = (name for name in visible if name not in GITLAB_SETTINGS)
     jobs = [job for name in names for job in jobs_of(name, root, variables, has_merges=has_merges)]
-    sources: dict[str, list[GitLabJob]] = {}  # for each task name, the jobs whose artifacts the task gets
-    for job in jobs:
-        with conversion.attempt(job.task, job.node, "needs"):
-            sources[job.name] = _connect(job, jobs)
-        with conversion.attempt(job.task, root.keys[job.origin], job.origin):
-            convert_job(job)
-        job.task[ORIGINAL] = text_values(job.node)
-    for job in jobs:
-        _take_artifacts(job, sources.get(job.name, ()))
+    _convert_jobs(jobs, root, conversion)
     draft["tasks"] = {job.name: job.task for job in jobs}
     _note_settings(root, draft, conversion)
     share_repeated(draft)
@@ -84,6 +78,28 @@ def converted_pipeline(root: MapNode, conversion: Conversion) -> Draft:
 def ported_pipeline(root: MapNode, report: DocumentReport) -> Node:
     """Report the remarks of `pistage import` about a GitLab CI file as `lint` diagnostics."""
     return report_conversion(root, report, converted_pipeline, "a GitLab CI pipeline")
+
+
+def _add_mentioned_events(draft: Draft, texts: str) -> None:
+    """Add pull requests and manual runs to `on` if `texts`, the strings of the GitLab file, refer to them."""
+    if "merge_request" in texts.lower():
+        draft["on"]["pull_request"] = True
+    # A rule that tells pushes from manual pipelines: `web` (but not a path such as web/), `pushes`, or `!= "push"`.
+    if re.search(r"\bweb\b(?![/.-])|\bpushes\b|!= *.push\b", texts):
+        draft["on"]["manual"] = True
+
+
+def _convert_jobs(jobs: Sequence[GitLabJob], root: MapNode, conversion: Conversion) -> None:
+    """Connect and convert each job. Then pass on the artifacts, which are known only once all jobs are converted."""
+    sources: dict[str, list[GitLabJob]] = {}  # for each task name, the jobs whose artifacts the task gets
+    for job in jobs:
+        with conversion.attempt(job.task, job.node, "needs"):
+            sources[job.name] = _connect(job, jobs)
+        with conversion.attempt(job.task, root.keys[job.origin], job.origin):
+            convert_job(job)
+        job.task[ORIGINAL] = text_values(job.node)
+    for job in jobs:
+        _take_artifacts(job, sources.get(job.name, ()))
 
 
 def _note_settings(root: MapNode, draft: Draft, conversion: Conversion) -> None:
@@ -127,31 +143,50 @@ def _global_variables(root: MapNode, draft: Draft, conversion: Conversion) -> Jo
         given[name] = f".{name}"
         if not options:
             free.add(name)
-    # GitLab's predefined registry variables that the file reads but does not set are derived from a parameter.
+    given |= _registry_variables(root, draft, conversion, written)
+    return JobVariables(conversion=conversion, written=written, given=given, free=frozenset(free))
+
+
+def _registry_variables(root: MapNode, draft: Draft, conversion: Conversion, written: dict[str, str]) -> dict[str, str]:
+    """Return an expression for each of GitLab's registry variables, such as CI_REGISTRY, that the file only reads.
+
+    The expressions use the parameter `registry`, which is added to the draft.
+    """
     names = [name for name in OF_REGISTRY if name not in written and re.search(rf"{name}\b", texts_in(root))]
     if names:
         draft["with"] = {"registry": _REGISTRY}
-        given |= {name: OF_REGISTRY[name] for name in names}
         conversion.change(root, "$CI_REGISTRY is known only for gitlab.com: elsewhere, set 'registry' in 'with'")
         conversion.variables["CI_REGISTRY"] = None  # adds it to the set of variables that the user may have to set
-    return JobVariables(conversion=conversion, written=written, given=given, free=frozenset(free))
+    return {name: OF_REGISTRY[name] for name in names}
 
 
 def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> JobVariables:
     """Convert the `rules` of `workflow`, and return the global variables with those that the rules set."""
     rules = rules_of(node, variables, usual="always") if node else [JobRule()]
-    # `on.changed` filters every run, so it can replace `changes` only if that applies in every case: there must be a
-    # single rule, without a condition (`unless`) under which its paths are ignored.
-    with_changes = [rule for rule in rules if rule.paths]
-    if with_changes and (len(rules) > 1 or with_changes[0].unless != "false"):
-        raise NotConvertedError("only some of them have 'changes': write 'changed' in 'on' or in the tasks")
-    if files := changed_files(rules[0], variables.conversion):
-        draft["on"]["changed"] = files
+    _set_changed_files(draft, rules, variables.conversion)
     condition = either(rule.condition for rule in rules)
     draft["when"] = None if condition == "true" else condition
     if condition == "false":
         draft["when"] = False
         variables.conversion.change(node or as_mapping(None), "the pipeline can never run: none of its rules can match")
+    return _with_rule_variables(variables, rules)
+
+
+def _set_changed_files(draft: Draft, rules: Sequence[JobRule], conversion: Conversion) -> None:
+    """Convert the `changes` of the workflow's rules to `on.changed`.
+
+    `on.changed` filters every run, so the `changes` must apply to every run too. That requires a single rule, which has
+    no condition (`unless`) under which its paths are ignored.
+    """
+    with_changes = [rule for rule in rules if rule.paths]
+    if with_changes and (len(rules) > 1 or with_changes[0].unless != "false"):
+        raise NotConvertedError("only some of them have 'changes': write 'changed' in 'on' or in the tasks")
+    if files := changed_files(rules[0], conversion):
+        draft["on"]["changed"] = files
+
+
+def _with_rule_variables(variables: JobVariables, rules: Sequence[JobRule]) -> JobVariables:
+    """Give each variable that a rule sets an expression of the form `VALUE if CONDITION else EARLIER_VALUE`."""
     given = dict(variables.given)
     for rule in rules:
         for name, text in rule.variables:
@@ -212,10 +247,10 @@ def _by_stage(job: GitLabJob, jobs: Sequence[GitLabJob]) -> tuple[list[GitLabJob
     earlier = [one for one in jobs if one.stage < job.stage]
     earlier.sort(key=lambda one: one.stage)
     required = [one for one in earlier if not one.is_optional]
-    # With the stages build, test and deploy, a deploy job need not list the build jobs if a test job waits for them.
-    # So only the jobs from the last stage that has such a job are listed.
-    last = max((one.stage for one in required if _waits_for_stages(one)), default=0)
-    needed = [one for one in required if one.stage >= last]
+    # Leave out the stages that a needed job already waits for. With the stages build, test and deploy, a deploy job
+    # need not list the build jobs if a test job waits for them. If no job waits like that, list all stages from 0.
+    first_listed_stage = max((one.stage for one in required if _waits_for_stages(one)), default=0)
+    needed = [one for one in required if one.stage >= first_listed_stage]
     # People start manual jobs in order, so a manual job gets the artifacts of an optional one.
     sources = earlier if job.task.get("approve") else required
     return needed, sources
@@ -240,7 +275,10 @@ def _take_outputs(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
 
 
 def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None:
-    """Report where `job` would run although `needed` did not. A skipped task blocks nothing, unlike a GitLab job."""
+    """Tell the user if the task of `job` could run although the task of `needed` was skipped.
+
+    In GitLab, a job does not run without a job that it needs. In Pistage, a skipped task blocks nothing.
+    """
     conversion = job.variables.conversion
     name = shortened(needed.origin)
     own = job.rule
@@ -248,8 +286,9 @@ def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None
     if needed.task.get("when") == "failure" and job.task.get("when") != "always":
         conversion.todo(job.task, job.node, f"'needs': '{name}' runs only after a failure: make both jobs one task")
     elif own and other and not is_optional:
-        # Stay silent if `needed` runs whenever `job` does. The last condition is that of a job without any rules.
-        is_implied = other.condition in {"true", own.condition, ".git.event != 'pull_request'"}
+        # Stay silent if `needed` runs whenever `job` does.
+        condition_without_rules = ".git.event != 'pull_request'"
+        is_implied = other.condition in {"true", own.condition, condition_without_rules}
         has_other_paths = bool(other.paths) and other.paths != own.paths
         if not is_implied or has_other_paths:
             conversion.change(job.node, f"tasks that need '{name}' run even if it is skipped, which GitLab refuses")

@@ -212,7 +212,9 @@ class AgentFileAccess:
         # blocks anyway, so it gets receipts for them without uploading them.
         for attempt in await self._running(agent):
             readable = {digest for digest in digests if digest not in sent and self._is_readable(attempt["id"], digest)}
-            task = await self._task_of(attempt["id"]) if readable else None
+            if not readable:
+                continue
+            task = await self._task_of(attempt["id"])
             if task is not None and task.has_build:
                 for digest in readable:
                     await self.note_sent(agent, digest)
@@ -258,13 +260,7 @@ class AgentFileAccess:
         task = await self._task_of(event.attempt_id)
         if task is None or not await self._is_declared(attempt, task, event):
             return False
-        async with self._replica.reader.single() as snapshot:
-            credential = await invitation_queries.credential(snapshot, agent.credential)
-        granted_from = None if credential is None else credential["granted_from"]
-        # This is for attempts that span an upgrade. Receipts are required for this credential from the Raft log index
-        # `granted_from` on, and not at all while it is None. An attempt that was assigned earlier (at index `fence`)
-        # may have uploaded its files to masters of an older version, which stored no receipts.
-        if granted_from is None or attempt["fence"] < granted_from:
+        if await self._predates_receipts(agent, attempt):
             return True
         digests = await self._digests_in(event.bundle)
         if digests and await self._receipts.has_all(agent.credential, digests):
@@ -272,6 +268,18 @@ class AgentFileAccess:
         # A bundle that the attempt may download, such as an unchanged cache, needs no receipts.
         readable = self._readable.get(event.attempt_id, _Readable()).bundles
         return event.bundle in readable or event.bundle in await self._bundles_of(attempt)
+
+    async def _predates_receipts(self, agent: InvitedAgent, attempt: Row) -> bool:
+        """Return whether an attempt may have uploaded its files to older masters, which stored no receipts.
+
+        A credential's `granted_from` is the Raft log index from which its agent needs receipts, or None if it needs
+        none yet. An attempt's `fence` is the log index of its assignment.
+        """
+        async with self._replica.reader.single() as snapshot:
+            credential = await invitation_queries.credential(snapshot, agent.credential)
+        granted_from: int | None = None if credential is None else credential["granted_from"]
+        assigned_at: int = attempt["fence"]
+        return granted_from is None or assigned_at < granted_from
 
     async def _is_declared(self, attempt: Row, task: Task, event: ArtifactStored | CacheStored) -> bool:
         """Return whether the task is meant to store a cache with the event's key, or an artifact with its name."""

@@ -17,8 +17,8 @@ from pistage.value import replace
 #: Labels that need no grant because, like capacity, they only describe what a machine can run. `host` is not included,
 #: because it identifies the machine.
 FOUND_LABELS: Final = frozenset({"os", "arch", "runtime", "gpu", "gpu_vendor"})
-_ID_END_CHARS: Final = 6
-_NOTED_CHARS: Final = 500
+_ID_END_CHARS: Final = 6  # how much of an agent's id is appended to a name that is taken
+_NOTED_CHARS: Final = 500  # the longest list of labels in a note
 
 
 class Grants:
@@ -34,6 +34,8 @@ class Grants:
     async def described(self, claimed: AgentInfo, credential: str) -> AgentInfo:
         """Return the description to register for an agent, with its claimed name and labels limited to what its join
         token grants.
+
+        `credential` is the digest of the agent's credential. Its column `once` is set if the agent takes only one task.
 
         Raises PistageError `forbidden` if the agent's credential was revoked.
         """
@@ -60,7 +62,7 @@ class Grants:
             now = self._replica.now_ms()
             async with self._replica.reader.single() as snapshot:
                 for name in (wanted, f"{wanted}-{claimed.id[-_ID_END_CHARS:]}", claimed.id):
-                    # The granted name is reserved too, but for this very agent.
+                    # A join token with a name reserves that name. This agent may take the name of its own token.
                     is_reserved = name != granted and await invitation_queries.is_name_reserved(snapshot, name, now)
                     if not name or is_reserved:
                         continue

@@ -1,8 +1,8 @@
 """Acknowledges agent heartbeats, which renews their leases. Only a leader that has a quorum may do so.
 
-A partitioned leader does not know that a new leader has been elected and has declared its agents lost. A heartbeat is
-therefore acknowledged only after a quorum has confirmed, later than the heartbeat's arrival, that this master is still
-the leader. One round of messages, at most ten times a second, confirms this for all waiting heartbeats. Without
+A partitioned leader does not know that a new leader has been elected and has declared its agents lost. After a
+heartbeat arrives, the leader therefore asks a quorum to confirm that it is still the leader, and only then acknowledges
+the heartbeat. One confirmation serves all waiting heartbeats, and the leader asks at most ten times a second. Without a
 confirmation there is no response, and the agent retries.
 """
 

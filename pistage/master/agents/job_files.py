@@ -33,6 +33,7 @@ class JobFileCheck:
         counts: dict[str, int] = {}  # the number of entries read so far, by bundle
 
         async def read_index(bundle: str) -> tuple[BundleRoot, list[BundleEntry]]:
+            """Read the list of files of a bundle, which is one stored artifact. The list spans several blocks."""
             root = await self._reader.root(bundle)
             entries = list[BundleEntry]()
             for number in range(len(root.entries)):

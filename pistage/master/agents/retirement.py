@@ -28,15 +28,17 @@ class Retirement(Mutable, kw_only=False):
 
     replica: Replica
     sessions: Sessions
-    # Raft index and idle agents of the last check that found no agent to retire.
+    # The Raft log index and the idle agents at the last check, if that check found no agent to retire. While both stay
+    # the same, another check would find none either.
     _checked: tuple[int, set[str]] | None = None
 
     async def check(self) -> None:
         """Retire the agents that are no longer needed."""
         index = self.replica.applied_index
         idle = self.sessions.idle()
-        is_unchanged = (index, idle) == self._checked
-        if is_unchanged or self.replica.command_version < versions.RETURNS_SINCE:  # older masters lack `keeps_gangs`
+        if (index, idle) == self._checked:
+            return
+        if self.replica.command_version < versions.RETURNS_SINCE:  # older masters lack `keeps_gangs`; see `_retire`
             return
         async with self.replica.reader.snapshot() as snapshot:
             due = await placement_queries.agents_to_retire(snapshot, idle)
@@ -54,13 +56,15 @@ class Retirement(Mutable, kw_only=False):
     async def _retire(self, agent_id: str, epoch: int, reason: str, *, is_up: bool) -> None:
         """Remove an agent from the cluster, and then ask it to exit.
 
+        `epoch` identifies the agent's current registration.
         If the agent is up, `keeps_gangs` makes the removal fail while unfinished tasks need its networks or volumes.
         """
         try:
             await self.replica.propose(RemoveAgent(agent_id=agent_id, epoch=epoch, keeps_gangs=is_up))
         except PistageError as refusal:
             log.info("agent=%s not retired: %s", agent_id, refusal)
-            # The command may still commit; the agent finds out when it reconnects.
+            # `conflict` is a definite refusal. After any other error, the removal may still commit. Close the session
+            # then, so that the agent reconnects and learns whether it was removed.
             if refusal.code is not Code.CONFLICT:
                 self.sessions.drop(agent_id)
             return

@@ -261,8 +261,11 @@ class Sessions:
     async def _accept(self, socket: web.WebSocketResponse, request: web.Request) -> AgentSession:
         """Read an agent's hello, register the agent, and welcome it. The new session replaces its previous one.
 
-        While some masters are too old, the agent is registered without what they do not support: see `is_understated`
-        and `is_early` of `AgentSession`. It registers again once they are upgraded.
+        While some masters are too old, the agent is registered without the properties that they do not support. It
+        registers again once they are upgraded. There are two such cases:
+
+        - `is_understated`: the masters would not store the agent's features, so they are left out.
+        - `is_early`: the masters do not support what the agent's runtime needs, so the agent gets no work.
         """
         message = wire.unpack_message(await socket.receive_bytes(timeout=_HELLO_TIMEOUT_S))
         heard_at = wire.now_ms()
@@ -270,25 +273,19 @@ class Sessions:
             raise PistageError(Code.INVALID, f"expected a hello of protocol {wire.PROTOCOL}", hint="upgrade the agent")
         # `message.info` is what the agent claims. `info` is what its credential allows, and what gets registered.
         info = await self._credentials.described(request, message.info)
-        # Older masters in the cluster would not store `is_ephemeral` and `features`.
         is_understated = self._replica.command_version == versions.FIRST
         if is_understated:
             info = replace(info, is_ephemeral=False, features=())
         is_early = self._replica.command_version < versions.OFFERS_SINCE and bool(info.lease_s or info.refuses)
-        # An older leader would ignore the agent's lease and assign it tasks that it cannot accept. Registering the
-        # agent without runtimes and slots keeps all work away from it.
         if is_early:
-            info = replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
+            info = _without_capacity(info)
         await self._refuse_twin(info)
         self._last_heard[info.id] = time.monotonic()  # even if a full disk prevents registration
-        is_audited = self._replica.command_version >= versions.DECISIONS_SINCE
-        auditing = self._replica.witnessed_by(row_of_agent(request, info)) if is_audited else contextlib.nullcontext()
-        with auditing:
-            outcome = await self._replica.propose(RegisterAgent(info=info))
-        epoch = int(str(outcome.value["epoch"]))
+        epoch = await self._register(request, info)
         session = AgentSession(info.id, info.name, epoch, info.incarnation, socket, asyncio.Queue(_OUTGOING_MAX))
         session.is_leaving = message.is_leaving
         session.refusal = shortened(message.refusal, _AGENT_TEXT_CHARS_MAX)
+        # The leader checks the artifacts of matrix jobs for an older agent that cannot do so itself.
         session.file_check = None if Feature.JOB_FILES in message.info.features else self._file_check
         session.config_file = shortened(message.config_file, _AGENT_TEXT_CHARS_MAX)
         session.is_ephemeral = info.is_ephemeral
@@ -313,6 +310,14 @@ class Sessions:
             raise
         return session
 
+    async def _register(self, request: web.Request, info: AgentInfo) -> int:
+        """Register an agent, with an entry in the audit log if all masters support that. Return its new epoch."""
+        is_audited = self._replica.command_version >= versions.DECISIONS_SINCE
+        auditing = self._replica.witnessed_by(row_of_agent(request, info)) if is_audited else contextlib.nullcontext()
+        with auditing:
+            outcome = await self._replica.propose(RegisterAgent(info=info))
+        return int(str(outcome.value["epoch"]))
+
     async def _refuse_twin(self, info: AgentInfo) -> None:
         """Reject a second agent with the same id, which must be running on a copy of the first agent's data directory.
 
@@ -320,7 +325,7 @@ class Sessions:
         if its process responds to a ping.
         """
         older = self._sessions.get(info.id)
-        if older is None or older.incarnation == info.incarnation:
+        if older is None or older.incarnation == info.incarnation:  # the same process may simply be reconnecting
             return
         pongs_before = older.pongs
         older.pong_or_end.clear()
@@ -410,7 +415,17 @@ class Sessions:
             await self._replica.propose(RecordEvents(events=tuple(ends)))
 
 
+def _without_capacity(info: AgentInfo) -> AgentInfo:
+    """Return an agent's description without runtimes and slots, so that the agent gets no work.
+
+    A leader of an older release would ignore the agent's own lease (`lease_s`) and the work that it declines
+    (`refuses`), and so would assign it tasks that it cannot accept.
+    """
+    return replace(info, lease_s=0, refuses=(), runtimes=(), capacity=replace(info.capacity, slots=0))
+
+
 def _lost(forgotten: Sequence[attempt_queries.LiveAttempt]) -> Iterator[Finished]:
+    """Yield an event that ends each of these attempts as lost."""
     result = Result(state=State.LOST, failure=FailureClass.LOST, reason="its agent reconnected and had no record of it")
     for one in forgotten:
         yield Finished(at=wire.now_ms(), attempt_id=one.attempt_id, fence=one.fence, result=result)

@@ -29,7 +29,7 @@ _DIAL_S: Final = 20.0  # time for the agent to connect
 class RequestedShell(Mutable, eq=False):
     """A requested debug shell. `user` may open it once, with the `credential` that was used to request it."""
 
-    order: wire.OpenShell
+    order: wire.OpenShell  # the message that tells the agent to start the shell
     run_id: str
     agent_id: str
     agent_name: str
@@ -44,6 +44,7 @@ class RequestedShell(Mutable, eq=False):
 
     @property
     def is_waiting(self) -> bool:
+        """Return whether the user has not connected yet, and may still do so."""
         return self.is_allowed and self.agent_line is None and time.monotonic() - self.asked_at < _USER_CONNECT_S
 
 
@@ -65,9 +66,17 @@ class ShellRelay:
 
         Raises PistageError `conflict` if there are too many shells.
         """
+        self._discard_expired()
+        self._refuse_if_at_limit(shell)
+        self._shells[shell.order.shell_id] = shell
+
+    def _discard_expired(self) -> None:
+        """Discard the requests that expired before their user connected."""
         oldest = time.monotonic() - _USER_CONNECT_S
-        # Discard the requests that expired before their user connected.
         self._shells = {key: one for key, one in self._shells.items() if one.agent_line or one.asked_at > oldest}
+
+    def _refuse_if_at_limit(self, shell: RequestedShell) -> None:
+        """Raise PistageError `conflict` if the attempt, the user, the cluster or the project is at its limit."""
         shells = self._shells.values()
         attempt_id = shell.order.attempt_id
         of_attempt = sum(one.order.attempt_id == attempt_id for one in shells)
@@ -84,7 +93,6 @@ class ShellRelay:
                 raise PistageError(
                     Code.CONFLICT, f"{whose} already has the maximum of {count} shells", hint="close one"
                 )
-        self._shells[shell.order.shell_id] = shell
 
     def drop(self, shell: RequestedShell) -> None:
         """Stop tracking a debug shell, and wake everything that is waiting for the shell to finish."""
@@ -121,6 +129,7 @@ class ShellRelay:
             self.drop(shell)
 
     async def _raise_at_end_of_session(self, shell: RequestedShell) -> None:
+        """Wait until the agent has no session, and raise the error that tells the user why the shell has ended."""
         if (ended := self._sessions.end_of(shell.agent_id)) is not None:
             await ended.wait()
         raise agent_gone(shell) if self._replica.is_leading else leader_gone()

@@ -49,8 +49,9 @@ class AgentSession(Mutable, kw_only=False):
     refusal: str = ""  # the agent's reason for not accepting work, if it gave one
     is_ephemeral: bool = False  # the agent will not return once it has left
     is_idle: bool = False  # the agent is idle and wants to exit
-    is_understated: bool = False  # registered without the fields that first-release masters do not support
-    is_early: bool = False  # registered without its runtime, which some masters do not support yet
+    # The next two flags are set only while some master of the cluster runs an older release.
+    is_understated: bool = False  # registered without its features and `is_ephemeral`, unknown to the first release
+    is_early: bool = False  # registered without runtimes and slots, because its runtime needs newer masters
     lease_s: float = 0.0
     clock_offset_ms: int | None = None  # offset of the machine's clock, as reported by the agent
     invited: InvitedAgent | None = None  # None if the agent uses the cluster token
@@ -157,7 +158,8 @@ class SessionTraffic:
                     if self._must_register_again():
                         # The agent reconnects and is registered with all its capabilities.
                         self._session.is_closing.set()
-                    answer = partial(self._answer, wire.now_ms())  # binds `heard_at`; the caller adds the number
+                    heard_at = wire.now_ms()
+                    answer = partial(self._answer, heard_at)  # `Heartbeats` calls it with the heartbeat's number
                     self._heartbeats.heard(self._session.agent_id, number, answer)
                 case wire.ImageIds() as ids:
                     self._session.take_answer(ids)
@@ -184,12 +186,13 @@ class SessionTraffic:
         """
         while True:
             message = await self._session.outgoing.get()
+            needs_check = False
+            if self._session.file_check and isinstance(message, wire.Assign):
+                needs_check = any(one.job for one in message.files)  # some files come from matrix jobs
+                if not _has_files(message):
+                    self._session.without_files.add(message.attempt_id)
             is_answer = isinstance(message, wire.HeartbeatAck | wire.Reported | wire.OutputAck | wire.OutputRefused)
-            if self._session.file_check and isinstance(message, wire.Assign) and not _has_files(message):
-                self._session.without_files.add(message.attempt_id)
-            has_files_of_jobs = isinstance(message, wire.Assign) and any(one.job for one in message.files)
-            needs_check = has_files_of_jobs and self._session.file_check
-            must_keep_order = self._unsent and not is_answer
+            must_keep_order = self._unsent > 0 and not is_answer
             if needs_check or must_keep_order:
                 self._unsent += 1
                 await self._deferred.put(message)
@@ -246,7 +249,7 @@ class SessionTraffic:
 
     async def _prepared(self, reported: list[AttemptEvent]) -> tuple[AttemptEvent, ...]:
         """Adjust reported events before they are proposed: for returned tasks, older agents and older masters."""
-        events = [await self._checked_return(one) for one in reported]
+        events = [await self._checked_return(self._without_unsupported_results(one)) for one in reported]
         events = [await self._with_omissions(one) for one in events]
         if self._replica.command_version < versions.PHASES_SINCE:  # some master does not know these fields yet
             events = [replace(one, phases=()) if isinstance(one, StepStarted | Finished) else one for one in events]
@@ -254,10 +257,10 @@ class SessionTraffic:
         return tuple(events)
 
     async def _with_omissions(self, event: AttemptEvent) -> AttemptEvent:
-        """Account for an older agent that may omit a part of the task's files.
+        """Adjust an event from an agent older than 0.6.0, which may omit some of a task's files, such as links.
 
-        The attempt's `Accepted` event gets a note about it. Its `Finished` event loses `observed`, without which the
-        result cannot be reused.
+        If the agent may omit files, the attempt's `Accepted` event gets a note that tells the user. The attempt's
+        `Finished` event loses its field `observed`, so that no later run reuses the result.
         """
         check = self._session.file_check
         access = self._own_files
@@ -281,6 +284,14 @@ class SessionTraffic:
         note = f"the agent {self._session.name} is older than 0.6.0, so it {' and '.join(omissions)}"
         return replace(event, notes=(*event.notes, note[: limits.REASON_CHARS_MAX]))
 
+    def _without_unsupported_results(self, event: AttemptEvent) -> AttemptEvent:
+        """Clear `provider_wait_ms` and `problem` of a `Finished` event while some master does not know them."""
+        if isinstance(event, Finished) and self._replica.command_version < versions.PROVIDER_WAITS_SINCE:
+            event = replace(event, provider_wait_ms=0)
+        if isinstance(event, Finished) and self._replica.command_version < versions.STORED_REMEDIES_SINCE:
+            event = replace(event, problem="")
+        return event
+
     async def _checked_return(self, event: AttemptEvent) -> AttemptEvent:
         """Decide whether to requeue a task that an agent has handed back instead of running it.
 
@@ -290,11 +301,6 @@ class SessionTraffic:
         A task that the agent rejected is requeued only if another agent can run it. No task is requeued while some
         master is too old to support requeuing.
         """
-        # In any `Finished` event, first clear the fields that some master does not know yet.
-        if isinstance(event, Finished) and self._replica.command_version < versions.PROVIDER_WAITS_SINCE:
-            event = replace(event, provider_wait_ms=0)
-        if isinstance(event, Finished) and self._replica.command_version < versions.STORED_REMEDIES_SINCE:
-            event = replace(event, problem="")
         if not (isinstance(event, Finished) and event.is_returned):
             return event
         is_returned = self._replica.command_version >= versions.RETURNS_SINCE

@@ -33,6 +33,8 @@ from pistage.value import replace
 
 # The time and the id of the entry before which a page starts.
 _CURSOR: Final = re.compile(r"([0-9]{1,15})-([0-9]{1,18})")
+_LATEST_TIME_MS: Final = FOREVER - 1  # the largest integer that SQLite can store
+_LOWEST_ID: Final = 0
 #: The audit action for removing a project. After it, the project's name may belong to a different project.
 PROJECT_REMOVED: Final = "projects.remove"
 
@@ -61,14 +63,19 @@ class AuditHandlers(ClientHandlers, kw_only=False):
                 removed_at = await audit_queries.last_done(snapshot, PROJECT_REMOVED, project)
                 visible_since = 0 if removed_at is None else removed_at + 1
                 wanted = replace(wanted, since=max(wanted.since, visible_since))
+            # Read one extra row to learn whether there is a next page.
             rows = await audit_queries.newest_rows(snapshot, wanted, limit + 1)
-            cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['id']}" if len(rows) > limit else None
+            cursor = None
+            if len(rows) > limit:
+                last_shown = rows[limit - 1]
+                cursor = f"{last_shown['at']}-{last_shown['id']}"
             return await page(snapshot, [_view(row) for row in rows[:limit]], cursor)
 
     @Route("POST", AUDIT_PATH, Permission.PEER, By.LEADER)
     @summary("Add entries from another master to the audit log.")
     async def take(self, request: web.Request) -> web.Response:
         entries = codec.from_json(tuple[AuditEntry, ...], await http.read_body(request))
+        # `replaces` is the Raft log index of an earlier entry to overwrite. Clear it, so that entries are only added.
         await self.replica.propose(RecordAudit(entries=tuple(replace(one, replaces=0) for one in entries)))
         return web.Response(status=204)
 
@@ -92,8 +99,9 @@ def audited_routes(routes: Sequence[Route]) -> Mapping[Handler, AuditedRoute]:
 
 def _filter_in(request: web.Request, project: str | None) -> AuditFilter:
     query = request.query
-    # The page ends before this pair of time and entry id, or before the cursor's pair if that is earlier.
-    before = (time_in(request, "until", FOREVER - 1), 0)
+    # Entries are ordered by (time, id), and only those that sort before the pair `before` are listed. Both `until` and
+    # the cursor give such a limit, and the earlier limit applies.
+    before = (time_in(request, "until", _LATEST_TIME_MS), _LOWEST_ID)
     if (cursor := query.get("cursor")) is not None:
         found = _CURSOR.fullmatch(cursor)
         if found is None:
@@ -118,7 +126,9 @@ def _details(row: Row) -> dict[str, str | int | bool]:
     Messages that Pistage generated are translated from their stored wording to the wording shown to users. Text that
     users wrote is left unchanged.
     """
-    is_own_reason = row["action"] in {"tokens.remove", "secrets.suspend"}  # other reasons are written by users
+    # For these two actions, Pistage generates the field `reason`. For all others, a user writes `reason`, and only
+    # `unknown_starter` is generated: it says why Pistage cannot tell who started a run.
+    is_own_reason = row["action"] in {"tokens.remove", "secrets.suspend"}
     generated_field = "reason" if is_own_reason else "unknown_starter"
     return displayed_fields(json.loads(row["details"]), generated_field)
 

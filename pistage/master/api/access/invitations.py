@@ -39,6 +39,8 @@ from pistage.value import Mutable
 from pistage.wire.invitations import JOIN_PATH, PROOF, Invitation, digest_of
 
 _SECRET_BYTES: Final = 32
+#: The value of `AdmitAgent.former` for an agent that has not proved that it owns its id.
+_NO_PROOF: Final = ""
 
 
 class JoinTokenHandlers(Mutable, kw_only=False):
@@ -72,7 +74,8 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         refuse_outside_pool(sent, self.callers.caller_of(request).scope)
         refuse_unknown_projects(self.directory, sent.projects)
         secret = secrets.token_urlsafe(_SECRET_BYTES)
-        # If the masters are too old to record the cluster token with the join token, the two are linked later.
+        # A join token is stored with the digest of the current cluster token. Older masters cannot store that digest,
+        # so it is then left empty, and is filled in later.
         knows_token = self.replica.command_version >= versions.SINCE[RevokeInvitation]
         age_ms = round(1000 * sent.age_s)
         if (token := self.callers.caller_of(request).token) is not None:
@@ -162,14 +165,14 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         if not is_known:  # a guessed secret must not cause a Raft log entry
             await asyncio.sleep(limits.LOGIN_REFUSAL_S)  # delay failed attempts only
             raise displayed_error(used_invitation())
-        # `former` is the digest of the previous credential with which the agent proves that it owns its id. It is "" if
-        # the agent has no valid proof, and None if it may use any id.
+        # An agent that joins again proves with its previous credential that it owns its id. `former` is the digest of
+        # that credential, or `_NO_PROOF`. None allows any id. It is used if the agent proves that it has the cluster
+        # token, and while some master is too old to check `former`.
         former = None
-        # Older masters ignore the `former` field of `AdmitAgent`.
         if self.replica.command_version >= versions.SINCE[RefreshCredentials]:
             proof = request.headers.get(PROOF, "")
             former = await self.agent_credentials.former(sent.agent_id, sent.invitation, proof)
-        if former == "":
+        if former == _NO_PROOF:
             await self._refuse_used_id(sent.agent_id)
         await self.replica.propose(
             AdmitAgent(invitation=invitation, digest=sent.digest, agent_id=sent.agent_id, former=former)

@@ -1,6 +1,7 @@
 """Previews `project set --strict`, which replaces a project's permissive security defaults with safer ones.
 
-It lists each risk that the defaults leave open, and what will change once the project is strict.
+Each `OpenDefault` of the preview has a `risk`, which exists under the permissive defaults, and an `effect`, which says
+what will change once the project is strict. A forge is a Git provider, such as GitHub.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ async def load_open_defaults(snapshot: Snapshot, project: str) -> list[OpenDefau
     rules = {name: codec.from_json(SecretRule, rule) for name, rule in await queries.secret_rules(snapshot, project)}
     found: list[OpenDefault] = []
     if await queries.has_repositories(snapshot, project):
-        found += _of_secrets(rules, await queries.repositories_by_secret(snapshot, project))
-        found += _of_files(await queries.recent_warnings(snapshot, project))
-    found += _of_approvals(await queries.approval_rules(snapshot, project), await queries.waivers(snapshot, project))
-    found += _of_forges(await queries.forges_in_use(snapshot, project))
-    found += _of_agents(await queries.agents_of(snapshot, project), rules)
+        found += _secret_risks(rules, await queries.repositories_by_secret(snapshot, project))
+        found += _file_risks(await queries.recent_warnings(snapshot, project))
+    found += _approval_risks(await queries.approval_rules(snapshot, project), await queries.waivers(snapshot, project))
+    found += _forge_risks(await queries.forges_in_use(snapshot, project))
+    found += _agent_risks(await queries.agents_of(snapshot, project), rules)
     for name in await queries.members_by_group(snapshot, project):
         risk = "keeps the role from a group, and their tokens, after leaving that group"
         effect = "a role from a group and its tokens lapse without a recent login; scripts need a service account"
@@ -52,10 +53,12 @@ async def load_warnings(snapshot: Snapshot, project: str) -> list[str]:
     return found
 
 
-def _of_secrets(rules: Mapping[str, SecretRule], repositories: Mapping[str, Collection[str]]) -> Iterator[OpenDefault]:
+def _secret_risks(
+    rules: Mapping[str, SecretRule], repositories: Mapping[str, Collection[str]]
+) -> Iterator[OpenDefault]:
     """Yield the secrets that are not bound to a repository. `repositories` lists those that use each secret."""
     for key, rule in rules.items():
-        name = name_of_value(key)
+        name = name_of_value(key)  # a storage key is NAME or NAME#NUMBER
         if not rule.needs_repository:
             effect = "runs of repositories do not get it; no recent run requested it"
             using = sorted(repositories.get(name, ()))
@@ -65,7 +68,7 @@ def _of_secrets(rules: Mapping[str, SecretRule], repositories: Mapping[str, Coll
             yield OpenDefault(kind="secret", name=name, risk="any branch of any repository can use it", effect=effect)
 
 
-def _of_approvals(rules: Sequence[Row], repositories: Sequence[Row]) -> Iterator[OpenDefault]:
+def _approval_risks(rules: Sequence[Row], repositories: Sequence[Row]) -> Iterator[OpenDefault]:
     effect = "a run started by an unknown user needs two approvers"
     for kind, name, approvers in rules:
         risk = "whoever starts a run through plain Git or a custom webhook can approve it alone"
@@ -77,19 +80,20 @@ def _of_approvals(rules: Sequence[Row], repositories: Sequence[Row]) -> Iterator
         yield OpenDefault(kind="repository", name=name, risk=risk, effect=effect)
 
 
-def _of_files(rows: Sequence[Row]) -> Iterator[OpenDefault]:
+def _file_risks(rows: Sequence[Row]) -> Iterator[OpenDefault]:
     for repository, file, warnings in rows:
-        if any(one["code"] == GITHUB_EXPRESSION for one in json.loads(warnings)):
+        findings = json.loads(warnings)
+        if any(one["code"] == GITHUB_EXPRESSION for one in findings):
             effect = "its runs fail until you correct the expressions that `pistage lint` lists"
             risk = "${{ … }} gives a wrong string"
             yield OpenDefault(kind="file", name=f"{repository}/{file}", risk=risk, effect=effect)
         # A warning with `action` is about an action or file that the pipeline calls, not about the pipeline's own file.
-        if any(one["code"] in IGNORED_KEY_CODES and not one.get("action") for one in json.loads(warnings)):
+        if any(one["code"] in IGNORED_KEY_CODES and not one.get("action") for one in findings):
             effect = "its runs fail until you correct the unknown keys that `pistage lint` lists"
             yield OpenDefault(kind="file", name=f"{repository}/{file}", risk="unknown keys are ignored", effect=effect)
 
 
-def _of_forges(rows: Sequence[Row]) -> Iterator[OpenDefault]:
+def _forge_risks(rows: Sequence[Row]) -> Iterator[OpenDefault]:
     for name, spec in rows:
         forge: Forge = codec.from_json(Forge, spec)
         if not forge.has_clone_token and not forge.app_id:
@@ -101,14 +105,16 @@ def _of_forges(rows: Sequence[Row]) -> Iterator[OpenDefault]:
         yield OpenDefault(kind="forge", name=name, risk=risk, effect=effect)
 
 
-def _of_agents(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator[OpenDefault]:
-    for name, described, is_invited in rows:
+def _agent_risks(rows: Sequence[Row], rules: Mapping[str, SecretRule]) -> Iterator[OpenDefault]:
+    for name, described, has_used_join_token in rows:
         agent: AgentInfo = codec.from_json(AgentInfo, described)
-        if "host" in agent.runtimes and Feature.SHELLS in agent.features and Feature.HOST_SHELLS not in agent.features:
+        offers_host_shells = "host" in agent.runtimes and Feature.SHELLS in agent.features
+        has_opted_in = Feature.HOST_SHELLS in agent.features
+        if offers_host_shells and not has_opted_in:
             effect = "shells are refused until the agent has `allow_host_shells: true`"
             yield OpenDefault(kind="agent", name=name, risk="editors can open a shell on its machine", effect=effect)
         matched = [secret for secret, rule in rules.items() if _is_for_labels(rule, agent.labels)]
-        if matched and not is_invited:
+        if matched and not has_used_join_token:  # without a join token, an agent chooses its own labels
             risk = f"its self-assigned labels give it access to the secrets {', '.join(matched)}"
             effect = "secrets for its labels are refused until it joins with `pistage agent token --label …`"
             yield OpenDefault(kind="agent", name=name, risk=risk, effect=effect)

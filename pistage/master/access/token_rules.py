@@ -51,7 +51,8 @@ class Grant(Frozen):
         if self.account.is_operator and self.project is None and self.role is None:
             return "operator"
         held = _highest_role(self.account, self.project)
-        if held and self.role and held.includes(self.role):  # the lower of the account's and the token's role
+        # The result is the lower of two roles: the one that the account holds, and the token's own limit.
+        if held and self.role and held.includes(self.role):
             return self.role
         return held
 
@@ -80,19 +81,8 @@ def grant_for(
         raise _may_not_create()
     if project is not None and project not in {one.name for one in visible_projects(caller, projects)}:
         raise no_project(project, caller, projects)
-    role = None if asked.role is None else Role(asked.role)
-    held = _highest_role(account, project)
-    if role is not None and (held is None or not held.includes(role)):
-        has = "no role" if held is None else f"the role {held}"
-        where = f" in project {project!r}" if project else ""
-        message = f"{account.name} has {has}{where}, so a token cannot have the role {role}"
-        raise PistageError(
-            Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
-        )
-    if scope is not None and asked.age_s is None:  # by default, a token with a scope never expires
-        wanted_end = limits.TOKEN_NEVER_MS
-    else:
-        wanted_end = now + round(1000 * (asked.age_s or limits.TOKEN_S))
+    role = _role_for(asked, account, project)
+    wanted_end = _wanted_end_for(asked, scope, now)
     ends_at = wanted_end
     parent = caller.token  # the token with which this request was made, if any
     if parent is not None and parent.user == account.name:  # a token cannot create a stronger one for its user
@@ -107,8 +97,9 @@ def grant_for(
 def refuse_outside_pool(asked: InvitationBody, scope: TokenScope | None) -> None:
     """Raise PistageError `forbidden` if an autoscaler asks for a join token that its `scope` does not allow.
 
-    It may only ask for a short-lived token for a single one-task agent, with exactly the scope's labels and projects.
-    Labels and projects decide which tasks and secrets an agent gets. Even omitting one can attract other tasks.
+    A join token lets new agents join the cluster. An autoscaler may only ask for a short-lived join token for a single
+    agent that runs one task. The agent must have exactly the scope's labels and projects, because they decide which
+    tasks and secrets it gets. Even an agent with fewer labels or projects could get tasks outside the scope.
     """
     if scope is None:
         return
@@ -189,6 +180,27 @@ def _project_for(asked: TokenBody, account: Account, caller: Caller, configured:
     only_project = next(iter(account.roles)) if len(account.roles) == 1 else None
     by_precedence = (configured, parent_project, only_project, DEFAULT_PROJECT)
     return next(project for project in by_precedence if project is not None)
+
+
+def _role_for(asked: TokenBody, account: Account, project: str | None) -> Role | None:
+    """Return the requested role, or None if there is none. Refuse a role that is higher than the account's own."""
+    role = None if asked.role is None else Role(asked.role)
+    held = _highest_role(account, project)
+    if role is not None and (held is None or not held.includes(role)):
+        has = "no role" if held is None else f"the role {held}"
+        where = f" in project {project!r}" if project else ""
+        message = f"{account.name} has {has}{where}, so a token cannot have the role {role}"
+        raise PistageError(
+            Code.FORBIDDEN, message, hint="omit the role, or raise the user's role: pistage member add NAME --role ROLE"
+        )
+    return role
+
+
+def _wanted_end_for(asked: TokenBody, scope: TokenScope | None, now: int) -> int:
+    """Return the requested expiry time (ms UTC). By default, a token with a scope never expires."""
+    if scope is not None and asked.age_s is None:
+        return limits.TOKEN_NEVER_MS
+    return now + round(1000 * (asked.age_s or limits.TOKEN_S))
 
 
 def _is_administered(account: Account, project: str | None, caller: Caller) -> bool:

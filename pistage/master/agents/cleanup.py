@@ -20,10 +20,10 @@ from pistage.master.state.queries.retention_queries import Pipeline
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S = 60.0
-# Runs that are due for removal but still needed are read again by every check. To limit that cost, a pipeline skips
-# one check per 500 such runs.
+# Some runs exceed the retention limits but cannot be removed, because they are still needed. Every check reads them
+# again. To limit that cost, a pipeline skips one check per 500 of these runs: with 1,200, it skips two checks.
 _HELD_PER_CHECK = 500
-_OWNER = "retention"
+_OWNER = "retention"  # recorded in place of the user who removed the runs
 _REFRESH_EVERY_MS = 86_400_000  # a registered agent's credential is marked as still in use once a day
 
 
@@ -45,7 +45,8 @@ class Cleanup:
         self._earliest_ms = earliest_ms
         self._lost_agents_kept_ms = round(lost_agents_kept_s * 1000)
         self._left: dict[str, int] = {}  # agents that have left permanently: registration epoch by agent id
-        self._skip_until: dict[tuple[Pipeline, bool], float] = {}  # monotonic seconds, by pipeline and trust
+        # For each (pipeline, is_untrusted), the monotonic time in seconds before which its runs are not checked.
+        self._skip_until: dict[tuple[Pipeline, bool], float] = {}
         self._wake_up = asyncio.Event()
         sessions.on_left(self._on_left)
 
@@ -100,6 +101,7 @@ class Cleanup:
                 )
             if not rows:
                 return
+            # A credential is known if its agent is still registered.
             known = tuple(row["digest"] for row in rows if row["is_known"] == 1)
             gone = tuple(row["digest"] for row in rows if row["is_known"] == 0)
             await self._replica.propose(RefreshCredentials(known=known, gone=gone))
@@ -129,11 +131,12 @@ class Cleanup:
 
     async def _remove_runs_of(self, pipeline: Pipeline, bounds: Retention, *, is_untrusted: bool) -> int:
         """Remove the runs that exceed `bounds`, and return how many runs were passed over because they are needed."""
+        _project, pipeline_name = pipeline
         still_needed = 0
         after_run_id = ""  # the pagination cursor; "" starts at the oldest run
         kept = RetainedTotals(runs=0, output_bytes=0)
         now = self._earliest_ms()
-        if bounds.runs_max is not None:
+        if bounds.runs_max is not None:  # only a limit on the number of runs needs the real totals
             async with self._replica.reader.single() as snapshot:
                 kept = await retention_queries.history(snapshot, pipeline, is_untrusted=is_untrusted)
         while True:
@@ -142,13 +145,16 @@ class Cleanup:
                     snapshot, pipeline, after_run_id, REMOVALS_MAX, now=now, is_untrusted=is_untrusted
                 )
             decision = decide(bounds, runs, kept, now)
-            # `decide` subtracts every run that exceeds the bounds from `kept`, but drops only those that nothing needs.
+            # `decision.kept` is `kept` minus all runs of the batch that exceed the bounds. `decision.drops` lists only
+            # the runs among them that can be removed. The others are still needed.
             exceeding = kept.runs - decision.kept.runs
             still_needed += exceeding - len(decision.drops)
             if decision.drops:
                 outcome = await self._replica.propose(RemoveRuns(removals=decision.drops, owner=_OWNER))
-                log.info("removed %d runs of %s", len(outcome.dropped), pipeline[1])
-            if decision.is_all or len(runs) < REMOVALS_MAX:
+                log.info("removed %d runs of %s", len(outcome.dropped), pipeline_name)
+            are_newer_runs_kept = decision.is_all
+            is_last_batch = len(runs) < REMOVALS_MAX
+            if are_newer_runs_kept or is_last_batch:
                 return still_needed
             kept = decision.kept
             after_run_id = runs[-1].run_id

@@ -1,4 +1,8 @@
-"""Authentication of agents that used a join token, and so have their own credential instead of the cluster token."""
+"""Authentication of agents that used a join token, and so have their own credential instead of the cluster token.
+
+The cluster token is a secret that masters and agents share. A join token, or "invitation", lets a new agent obtain a
+secret of its own. The state stores only the digest of that secret, which is called the agent's credential.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +27,7 @@ from pistage.wire.invitations import digest_of, proof_of
 log = logging.getLogger(__name__)
 
 _CHECK_EVERY_S: Final = 60.0
+_UNPROVEN: Final = ""  # the result of `former` if an agent cannot prove that an id is its own
 
 
 class TakenIdError(PistageError):
@@ -63,7 +68,7 @@ class AgentCredentials:
         granted its current name and labels.
         """
         replica = self._replica
-        while replica.command_version < versions.SINCE[AdoptAdmissions]:
+        while replica.command_version < versions.SINCE[AdoptAdmissions]:  # until every master supports the command
             await replica.until_applied(replica.applied_index + 1)
         while True:
             try:
@@ -88,15 +93,17 @@ class AgentCredentials:
         invited = invited_in(request)
         if invited is not None:
             return await self._grants.described(claimed, invited.credential)
+        # The agent sent no secret of its own. Check whether its id was ever used with a join token.
         async with self._replica.reader.single() as snapshot:
-            credential = next(iter(await invitation_queries.credentials_of(snapshot, claimed.id)), None)
+            credentials = await invitation_queries.credentials_of(snapshot, claimed.id)
+            credential = next(iter(credentials), None)  # valid credentials come before revoked ones
             is_enrollment_closed = await invitation_queries.is_enrollment_closed(
                 snapshot, claimed.id, self.token_digest
             )
-        if credential is None and is_enrollment_closed:
-            hint = "join with a token from `pistage agent token`"
-            raise PistageError(Code.FORBIDDEN, "the cluster token was retired, and admits no new agent", hint=hint)
         if credential is None:
+            if is_enrollment_closed:
+                hint = "join with a token from `pistage agent token`"
+                raise PistageError(Code.FORBIDDEN, "the cluster token was retired, and admits no new agent", hint=hint)
             return claimed
         if not self._token:  # without a cluster token, secrets are not checked
             return await self._grants.described(claimed, credential)
@@ -110,9 +117,8 @@ class AgentCredentials:
         Raises PistageError `forbidden` if the secret was revoked.
         """
         digest = digest_of(secret)
-        # The agent may have just joined, and this master may be lagging.
         agent_id = await self._read(digest)
-        if agent_id is None:
+        if agent_id is None:  # the agent may have just joined, and this master may be lagging
             await until_fresh(self._replica)
             agent_id = await self._read(digest)
         return agent_id
@@ -124,14 +130,14 @@ class AgentCredentials:
 
         - the digest of that credential, if it is a valid credential of `agent_id`;
         - None if the agent used the cluster token, which may claim any agent id;
-        - "" if `proof` matches neither.
+        - "" (`_UNPROVEN`) if `proof` matches neither.
         """
         async with self._replica.reader.single() as snapshot:
             credentials = await invitation_queries.credentials_of(snapshot, agent_id)
         known = [digest for digest, is_valid in credentials.items() if is_valid]
         if self._token and _is_proof(proof, digest_of(self._token), invitation):
             return None
-        return next((digest for digest in known if _is_proof(proof, digest, invitation)), "")
+        return next((digest for digest in known if _is_proof(proof, digest, invitation)), _UNPROVEN)
 
     async def _read(self, digest: str) -> str | None:
         async with self._replica.reader.single() as snapshot:

@@ -61,7 +61,8 @@ class Dispatcher:
         self._wake_up = asyncio.Event()
         self._has_unplaced = asyncio.Event()  # wakes `_recall`: an agent cannot start an attempt yet
         self._view: View | None = None  # the scheduler's model of tasks and agents; None unless `serve` is running
-        self._explainer: tuple[float, Explainer] | None = None  # cached, with the monotonic time of its creation
+        self._explainer: Explainer | None = None  # cached for `_EXPLAINED_FOR_S`
+        self._explainer_created_at = 0.0  # monotonic seconds
         self._have_sessions_changed = False
         self._is_assigning = False
         self._hints = hint_queries.HintLoader()
@@ -73,9 +74,10 @@ class Dispatcher:
             return None
         self._update_view(self._view)  # the task may have been submitted in this event loop iteration
         now = time.monotonic()
-        if self._explainer is None or self._explainer[0] < now - _EXPLAINED_FOR_S:
-            self._explainer = now, Explainer(self._view, self._replica.now_ms())
-        return self._explainer[1].explain(task)
+        if self._explainer is None or self._explainer_created_at < now - _EXPLAINED_FOR_S:
+            self._explainer = Explainer(self._view, self._replica.now_ms())
+            self._explainer_created_at = now
+        return self._explainer.explain(task)
 
     async def load_shortages(self, *, is_detailed: bool = False) -> list[Shortage] | None:
         """Return the capacity shortages: tasks that are waiting only because no machine is available for them.
@@ -118,9 +120,9 @@ class Dispatcher:
     async def _load_view(self) -> tuple[View, list[Effect]]:
         """Load the scheduler's in-memory model of tasks and agents from the state database.
 
-        Returns the model and a list of side effects, such as messages to agents, for the caller to carry out. These
-        effects belong to buffered changes that the loaded state already includes. Those changes are removed from the
-        buffer, so that they are not applied to the model twice.
+        The loaded state may already include some commands whose outcomes wait in `_outcomes`. These outcomes are
+        removed, so that the model does not get their changes twice. Their side effects, such as messages to agents,
+        have not happened yet. They are returned with the model, and the caller must carry them out.
         """
         view = View()
         effects = list[Effect]()
@@ -145,8 +147,8 @@ class Dispatcher:
                 await self._load_history(view)
             wake_in_s = self._decide(view, group)
             has_no_deadline = wake_in_s > 0 and view.next_at is None
-            # A band's `lines` hold its waiting tasks. With no deadline and no such task, only a change needs a round.
-            is_idle = has_no_deadline and not any(band.lines for band in view.bands.values())
+            is_idle = has_no_deadline and not _has_waiting_tasks(view)
+            # An idle scheduler sleeps without a timeout, until a change wakes it.
             await wait_at_most(self._wake_up, None if is_idle else min(wake_in_s, _CHECK_EVERY_S))
 
     def _on_applied(self, outcome: Outcome) -> None:
@@ -309,8 +311,15 @@ class Dispatcher:
                 await self._has_unplaced.wait()
 
     async def _expire(self, view: View, task: TaskId) -> None:
+        """End a task that has waited too long. If that fails, retry later, unless the task's state has changed."""
+        run_id, position = task
         try:
-            await self._replica.propose(ExpireTask(run_id=task[0], position=task[1]))
+            await self._replica.propose(ExpireTask(run_id=run_id, position=position))
         except PistageError as refusal:
             if refusal.code is not Code.CONFLICT:
                 view.expire_again(task)
+
+
+def _has_waiting_tasks(view: View) -> bool:
+    """Return whether any task waits for an agent. The view keeps these tasks in the `lines` of its `bands`."""
+    return any(band.lines for band in view.bands.values())

@@ -27,7 +27,8 @@ _MARGIN_S = 1.0
 #: are probably partitioned from the network.
 _PARTITION_AGENTS_MIN = 3
 _PARTITION_FRACTION = 0.1
-# After a pause in declaring agents lost, no new pause starts for this many multiples of `patience_s`.
+#: When it suspects a partition, the leader pauses: it declares no agent lost for `patience_s`. Agents that stay silent
+#: must be declared lost in the end, so no new pause starts for this many times `patience_s` after a pause has ended.
 _PAUSES_APART = 3
 
 
@@ -83,7 +84,8 @@ class FailureDetector:
     async def _handle_silent_agents(self, up: Sequence[agent_queries.AgentUp], paused_until: int) -> None:
         """Declare the silent agents among `up` lost, unless there are so many that this master may be partitioned.
 
-        No agent is declared lost before `paused_until` (ms UTC), the end of the latest pause after such a suspicion.
+        A suspected partition starts a pause, in which no agent is declared lost. `paused_until` (ms UTC) is the end of
+        the latest pause.
         """
         silent = [agent for agent in up if self._is_silent(agent)]
         now = self._replica.now_ms()

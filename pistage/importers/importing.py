@@ -32,6 +32,7 @@ from pistage.importers.writer import yaml_of
 from pistage.value import Frozen, replace
 
 _CRON_LINES_MAX: Final = 1_000
+_LINT_TODOS_MAX: Final = 20
 #: The quoted name that starts a `todo` about an action. It captures `owner/name` in `'owner/name@v1'`.
 _ACTION: Final = re.compile(r"'((?:docker:/|[\w.-]+)/[^'@ ]+)")
 
@@ -39,9 +40,14 @@ _ACTION: Final = re.compile(r"'((?:docker:/|[\w.-]+)/[^'@ ]+)")
 class ImportedFile(Frozen):
     """A pipeline file that `pistage import` generated from another tool's file.
 
-    For a crontab entry, `name` is the pipeline name derived from the entry's command. Otherwise `name` is empty, and
-    the pipeline is named after the original file. `text` is empty if the whole file was dropped, or
-    `is_only_called`. For a called workflow, `source` is its path, and `name` is that of its file, without the suffix.
+    `name` depends on where the pipeline comes from:
+    - For the file that the user imports, `name` is empty, and the pipeline is named after that file.
+    - For a crontab entry, `name` is derived from the entry's command.
+    - For a GitHub workflow that another workflow calls, `name` is the new file's path without the suffix, such as
+      `lib/build`. `source` is the path of the original workflow.
+
+    `text` is empty if nothing was generated: either the whole file was dropped, or it is a workflow that only runs when
+    another one calls it (`is_only_called`).
 
     The other fields say what the user must provide: `secrets`, values for `variables`, replacements for `actions`, and
     agents that have the settings `permissions`.
@@ -141,15 +147,27 @@ def _with_calls(
         if task in draft.get("tasks", ()):
             relative_name = file.name.removeprefix(f"{CALLED}/") if name else file.name
             draft["tasks"][task]["call"] = f"./{relative_name}.yaml"
-    # The linter looks called files up in a commit, so make one up. The checked file needs only a path in the right
-    # directory, and gets `NAME-.yaml`. A top-level workflow that calls nothing is checked without a commit.
+    commit = _commit_for_lint(name, called)
+    actions = _actions_to_replace(conversion)
+    return replace(_checked(name, draft, conversion, conversion.origin, commit), actions=actions)
+
+
+def _commit_for_lint(name: str, called: dict[str, ImportedFile]) -> Commit | None:
+    """Make up a commit with the `called` files, because the linter resolves each `call` in a commit.
+
+    Return None for a top-level workflow that calls nothing, which is checked without a commit.
+    """
     files = {f".pistage/{one.name}.yaml": one.text.encode() for one in called.values()}
-    git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=f".pistage/{name}-.yaml")
-    commit = Commit(git=git, files=files) if name or files else None
+    checked_path = f".pistage/{name}-.yaml"  # a placeholder: only its directory matters, as the base of each `call`
+    git = GitFacts(repository="", event=GitEvent.PUSH, commit="", file=checked_path)
+    return Commit(git=git, files=files) if name or files else None
+
+
+def _actions_to_replace(conversion: Conversion) -> tuple[str, ...]:
+    """Return the names of the GitHub actions that were not converted and have a `todo`."""
     todos = (one.message for one in conversion.remarks if one.kind == "todo")
     matches = (_ACTION.match(message) for message in todos)
-    actions = sorted({found[1] for found in matches if found})
-    return replace(_checked(name, draft, conversion, conversion.origin, commit), actions=tuple(actions))
+    return tuple(sorted({found[1] for found in matches if found}))
 
 
 def _with_free_name(
@@ -170,14 +188,16 @@ def _checked(
 ) -> ImportedFile:
     """Turn the result of an import into a pipeline file, with the conversion remarks as comments at the top.
 
-    The result is linted first, and up to 20 errors are added to its `todo` key for the user to fix.
+    The result is linted first, and the errors are added to its `todo` key for the user to fix.
     """
-    draft.setdefault("name", shortened(origin.rpartition("/")[2].partition(".")[0]) or "CI")
+    file_name = origin.rpartition("/")[2]
+    stem = file_name.partition(".")[0]
+    draft.setdefault("name", shortened(stem) or "CI")
     lint = lint_pipeline(yaml_of(draft, comments=[]), actions=None, commit=commit)
     errors = [one for one in lint.errors if one.code != "todo"]
-    # Of notes with the same text, keep the first: in reverse order, it is the last to be written to the dict.
+    # Remove duplicate remarks. A dict keeps the last value of a key, so reversing makes it keep the earliest remark.
     notes = list({(one.kind, one.message): one for one in reversed(conversion.remarks)}.values())
-    for error in errors[:20]:
+    for error in errors[:_LINT_TODOS_MAX]:
         message = f"{error.path or 'the result'}: {error.message}" + (f" ({error.hint})" if error.hint else "")
         notes.append(ConversionRemark(kind="todo", at=NOT_IN_THE_DOCUMENT, message=message))
         draft.setdefault("todo", []).append(message)

@@ -3,8 +3,9 @@
 Conditions are strings in Pistage's expression syntax, such as ".git.tag != ''". The strings "true" and "false" are the
 conditions that always and never hold. `both`, `either` and `negated` combine conditions with and, or and not.
 
-`conversion.spend` charges work to the import's budget, so that a file cannot expand without limit. `conversion.change`
-tells the user about a difference in behavior, at a position in the file or, with `as_mapping(None)`, at none.
+`conversion.spend` charges a rough estimate of the work to the import's budget, so that a file cannot expand without
+limit. `conversion.change` tells the user about a difference in behavior. Its first argument is the YAML node that the
+remark points to, or `as_mapping(None)` for a remark without a position.
 """
 
 from __future__ import annotations
@@ -82,6 +83,11 @@ _REFERENCE: Final = re.compile(r"\$(?:(\$)|\{(\w+)\}|([A-Za-z_]\w*))", re.ASCII)
 _TOKEN: Final = re.compile(r"""\$\w+|"[^"]*"|'[^']*'|/(?:\\.|[^/\\])*/i?|null|&&|\|\||[=!][=~]|\S""")
 #: Matches the source of a regular expression that has no operators, only plain characters and escaped punctuation.
 _PLAIN: Final = re.compile(r"(?:\\[^\w\s]|[\w /:@#,-])*")
+_EXPANSION_DEPTH_MAX: Final = 20
+_CONDITION_CHARS_MAX: Final = 2_000
+_CONDITION_TOKENS_MAX: Final = 150
+_CONDITION_PARENTHESES_MAX: Final = 30
+_END_OF_TOKENS: Final = ""
 
 
 class JobVariables(Frozen):
@@ -119,12 +125,13 @@ class JobVariables(Frozen):
         if no such variable follows. For example, "v$CI_COMMIT_TAG.zip" yields ("v", "CI_COMMIT_TAG") and (".zip", "").
         `chain` holds the variables that are being expanded, to stop cycles.
         """
-        self.conversion.spend(5 * (1 + len(chain)) + len(text) // 100)
+        depth = len(chain)
+        self.conversion.spend(5 * (1 + depth) + len(text) // 100)  # deep nesting and long strings cost more
         at = 0
         for found in _REFERENCE.finditer(text):
             dollar, in_braces, bare = found.groups("")
             name = in_braces or bare
-            can_expand = name in self.written and name not in (*chain, *self.matrix, *self.given) and len(chain) < 20
+            can_expand = self._has_fixed_value(name) and name not in chain and depth < _EXPANSION_DEPTH_MAX
             plain = text[at : found.start()] + dollar
             if can_expand:
                 yield plain, ""
@@ -162,6 +169,10 @@ class JobVariables(Frozen):
                 template += f"{{{{ {self._expression(name)} }}}}"
         return template.removeprefix("/workspace/")
 
+    def _has_fixed_value(self, name: str) -> bool:
+        """Return whether the file defines a variable, and neither the matrix nor the run overrides it."""
+        return name in self.written and name not in (*self.matrix, *self.given)
+
     def _expression(self, name: str) -> str:
         """Return the Pistage expression for a variable whose value is known only in a run."""
         if name in self.matrix:
@@ -180,15 +191,19 @@ class JobVariables(Frozen):
     def condition(self, source: str) -> str:
         """Convert a GitLab `rules:if` expression to a Pistage condition.
 
-        The parser's methods pop from `tokens`, a stack with the next token last and "" as the end marker. They raise
-        `IndexError` for a syntax error, as popping from an empty stack does.
+        The parser's methods pop from `tokens`, a stack with the next token last. They raise `IndexError` for a syntax
+        error, as popping from an empty stack does.
         """
-        tokens = ["", *reversed(_TOKEN.findall(source[:2_000]))]
-        if len(tokens) > 150 or len(source) > 2_000 or source.count("(") > 30:
+        tokens = [_END_OF_TOKENS, *reversed(_TOKEN.findall(source[:_CONDITION_CHARS_MAX]))]
+        if (
+            len(tokens) > _CONDITION_TOKENS_MAX
+            or len(source) > _CONDITION_CHARS_MAX
+            or source.count("(") > _CONDITION_PARENTHESES_MAX
+        ):
             raise NotConvertedError("the condition is too long")
         try:
             condition = self._parse_condition(tokens)
-            if tokens != [""]:
+            if tokens != [_END_OF_TOKENS]:
                 raise IndexError
         except IndexError:
             raise NotConvertedError(f"the condition {shortened(source)} cannot be read") from None
@@ -210,7 +225,7 @@ class JobVariables(Frozen):
         return either(map(both, alternatives))
 
     def _parse_test(self, tokens: list[str]) -> str:
-        """Parse a comparison, an expression in parentheses, or a lone operand, which holds if it is not empty."""
+        """Parse an expression in parentheses, a lone operand, or a comparison."""
         left = tokens.pop()
         if left == "(":
             inner = self._parse_condition(tokens)
@@ -218,12 +233,20 @@ class JobVariables(Frozen):
                 raise IndexError
             return inner
         if tokens[-1] not in {"==", "!=", "=~", "!~"}:
-            value = self._operand(left)
-            if _is_literal(value):
-                return "false" if value == "''" else "true"
-            return f"{atom(value)} != ''"
+            return self._not_empty(left)
         operator = tokens.pop()
         right = tokens.pop()
+        return self._compare(left, operator, right)
+
+    def _not_empty(self, token: str) -> str:
+        """Convert a lone operand, as in `if: $NAME`, which holds if its value is not empty."""
+        value = self._operand(token)
+        if _is_literal(value):
+            return "false" if value == "''" else "true"
+        return f"{atom(value)} != ''"
+
+    def _compare(self, left: str, operator: str, right: str) -> str:
+        """Convert a comparison of two GitLab tokens with `==`, `!=`, `=~` or `!~`."""
         if operator in {"=~", "!~"}:
             variable = right[1:]  # the pattern may be in a variable, as in `$REF =~ $PATTERN`
             pattern = right if variable in self.given else self.written.get(variable, right)
@@ -245,7 +268,8 @@ class JobVariables(Frozen):
             # Two literals can be compared now. `_operand` turns `null` into '', but in GitLab no string equals null.
             is_equal = left_value == right_value and right != "null"
             return "true" if is_equal else "false"
-        is_set = left[1:] in self.written or left[1:] in self.matrix
+        left_name = left[1:]  # without the `$`
+        is_set = left_name in self.written or left_name in self.matrix
         is_unset = left.startswith("$") and not is_set
         # In GitLab, an unset variable is null, which differs from the empty string.
         if right == "null" and is_set:
@@ -256,12 +280,15 @@ class JobVariables(Frozen):
 
     def _operand(self, token: str) -> str:
         """Convert `null`, a string or a variable to a Pistage expression. A variable with a fixed value is inlined."""
-        if token == "null" or (len(token) > 1 and token[0] in "'\""):
-            return literal("" if token == "null" else token[1:-1])
+        if token == "null":
+            return literal("")
+        is_quoted = len(token) > 1 and token[0] in "'\""
+        if is_quoted:
+            return literal(token[1:-1])
         if not re.fullmatch(r"\$\w+", token):
             raise IndexError
         name = token[1:]
-        if name in self.written and name not in (*self.matrix, *self.given):
+        if self._has_fixed_value(name):
             if "$" in self.written[name]:
                 raise NotConvertedError(f"{shortened(token)} refers to other variables: rewrite the condition")
             return literal(self.written[name])
@@ -276,7 +303,8 @@ def _is_literal(expression: str) -> bool:
 class JobRule(Frozen):
     """The converted `rules` of a GitLab job: the condition under which it runs, and the settings that then apply.
 
-    If there are `paths`, one of them must also have changed, except where the condition `unless` holds.
+    If there are `paths`, a file that matches one of them must also have changed. In a run where the condition `unless`
+    holds, `paths` is ignored.
     """
 
     condition: str = "true"
@@ -296,7 +324,7 @@ class _EarlierRule(NamedTuple):
 
 
 class _Way(NamedTuple):
-    """One way to reach an outcome: a condition, and the patterns of which one must have changed, if there are any."""
+    """One way to reach an outcome: `condition` holds and, if there are `paths`, a file that matches one has changed."""
 
     condition: str
     paths: tuple[str, ...]
@@ -316,8 +344,7 @@ def variables_in(node: Node | None) -> dict[str, str]:
 def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule]:
     """Convert a GitLab `rules` list to one rule for each distinct outcome. At most one of them holds in a run.
 
-    `usual` is the default for a rule that has no `when` key. In GitLab, the first matching rule wins. The condition
-    for each rule therefore also requires that no earlier rule with another outcome matches.
+    A rule's outcome is its `when`, `allow_failure` and `variables`. `usual` is the default for `when`.
     """
     earlier: list[_EarlierRule] = []
     ways_by_outcome: dict[JobRule, list[_Way]] = {}
@@ -333,20 +360,28 @@ def rules_of(node: Node, variables: JobVariables, *, usual: str) -> list[JobRule
         )
         paths = _changes(rule.get("changes"), variables)
         competing = [one for one in earlier if one.outcome != outcome]
-        variables.conversion.spend(sum(len(one.condition) for one in earlier) // 20)
+        earlier_chars = sum(len(one.condition) for one in earlier)  # this rule's condition may have to repeat them
+        variables.conversion.spend(earlier_chars // 20)
         if outcome.when != "never":
-            if any(one.paths for one in competing):
-                raise NotConvertedError(
-                    "a rule applies only if files did not change: write 'changed' with '!' patterns"
-                )
-            reached = both([*(negated(one.condition) for one in competing), condition])
-            is_shadowed = any(one.condition == condition for one in competing)
-            if reached != "false" and not is_shadowed:
+            reached = _condition_to_win(condition, competing)
+            if reached != "false":
                 ways_by_outcome.setdefault(outcome, []).append(_Way(reached, paths))
         earlier.append(_EarlierRule(outcome, condition, paths))
         if condition == "true" and not paths:
             break  # this rule always matches, so no later rule is reached
     return [_joined(outcome, ways) for outcome, ways in ways_by_outcome.items()] or [JobRule(condition="false")]
+
+
+def _condition_to_win(condition: str, competing: list[_EarlierRule]) -> str:
+    """Return the condition under which a rule applies, given the earlier rules with another outcome.
+
+    In GitLab, the first matching rule wins. So the rule's own `condition` must hold, and none of `competing` may match.
+    """
+    if any(one.paths for one in competing):
+        raise NotConvertedError("a rule applies only if files did not change: write 'changed' with '!' patterns")
+    reached = both([*(negated(one.condition) for one in competing), condition])
+    is_shadowed = any(one.condition == condition for one in competing)
+    return "false" if is_shadowed else reached
 
 
 def _joined(outcome: JobRule, ways: list[_Way]) -> JobRule:
@@ -440,7 +475,8 @@ def _changes(node: Node | None, variables: JobVariables) -> tuple[str, ...]:
         variables.conversion.spend(100)
         found = re.search(r"\{([^{}]*)\}", path)
         if found:  # `*.{js,ts}` becomes `*.js` and `*.ts`, which are processed next
-            waiting[:0] = (path[: found.start()] + one + path[found.end() :] for one in found[1].split(","))
+            expanded = [path[: found.start()] + choice + path[found.end() :] for choice in found[1].split(",")]
+            waiting[:0] = expanded  # insert at the front
         else:
             # In GitLab, `**` spans directories only as a whole name before a slash. Elsewhere it means `*`, so
             # `a/**/b` is kept, but `a/**` becomes `a/*` and `a**/b` becomes `a*/b`.
@@ -485,6 +521,18 @@ def matching(expression: str, pattern: str) -> str:
         raise NotConvertedError(f"{shortened(pattern)} is not a regular expression: write the condition with 'matches'")
     source = found[1]
     ignores_case = bool(found[2])
+    comparisons = _as_comparisons(expression, source, ignores_case=ignores_case)
+    if comparisons is not None:
+        return comparisons
+    try:
+        whole = InputPattern(("(?i)" if ignores_case else "") + source.replace("\\/", "/"))
+    except PatternError as error:
+        raise NotConvertedError(f"{shortened(pattern)} {error.message}: rewrite the condition") from None
+    return f"{atom(expression)} | matches({literal(whole.text)})"
+
+
+def _as_comparisons(expression: str, source: str, *, ignores_case: bool) -> str | None:
+    """Express a match of the regular expression `source` with string comparisons. Return None if that is impossible."""
     subject = atom(expression)
     if ignores_case:  # lowercase both sides, but not escapes such as \S
         source = re.sub(r"(?<!\\)[A-Z]", lambda one: one[0].lower(), source)
@@ -495,12 +543,7 @@ def matching(expression: str, pattern: str) -> str:
         at_end = alternative.endswith("$") and not alternative.endswith(".*$")
         text = alternative.removeprefix("^").removeprefix(".*").removesuffix("$").removesuffix(".*")
         if not text or not _PLAIN.fullmatch(text):
-            # No comparison expresses this alternative, so the whole original pattern stays a regular expression.
-            try:
-                whole = InputPattern(("(?i)" if ignores_case else "") + found[1].replace("\\/", "/"))
-            except PatternError as error:
-                raise NotConvertedError(f"{shortened(pattern)} {error.message}: rewrite the condition") from None
-            return f"{atom(expression)} | matches({literal(whole.text)})"
+            return None
         unescaped = re.sub(r"\\(.)", r"\1", text)
         comparisons.append(_comparison(subject, literal(unescaped), at_start=at_start, at_end=at_end))
     return either(comparisons)

@@ -25,7 +25,8 @@ from pistage.importers.conversion import SECRET_LIKE, Draft, NotConvertedError, 
 _VALUE: Final = r"""(?>(?:\$\([^)]*|`[^`]*`?|"(?:\\.|[^"\\])*"?|'[^']*'?|[^\s;&|][^\s;&|$`"']*)*)"""
 #: `NAME=value` or `NAME+=value`. Group 1 is the name and group 2 the value.
 _ASSIGNMENT: Final = re.compile(rf"([A-Za-z_]\w{{0,99}})\+?=({_VALUE})")
-#: Ends where a command starts: at the start of a line, after an operator or a keyword, or before `for`.
+#: Finds commands: the end of each match is the start of a command. A command starts at the start of a line, after an
+#: operator such as `;` or a keyword such as `then`, or with the word `for`.
 _COMMAND: Final = re.compile(
     r"(?m)(?:^|[;&|(){`]|(?<![\w./-])(?:(?:if|while|until|then|do|else|let|export|readonly) |(?=for )))[ \t]*+(?=\w)"
 )
@@ -53,11 +54,12 @@ _NOT_SHELL: Final = re.compile(
     r"""|\b(?:g?awk|jq|yq|perl|php|sed|envsubst)\b(?:[^'"\n;&|$]{0,200}'[^']*')+""",
     re.MULTILINE | re.DOTALL,
 )
-#: Matches quoted text, and captures all but a string in single quotes, so that a substitution can remove just those.
+#: Matches an escaped character or a double-quoted string as group 1, or else a single-quoted string. Replacing each
+#: match with group 1 therefore removes only the single-quoted strings.
 _QUOTED: Final = re.compile(r"""(\\.|"(?:\\.|[^"\\])*")|'[^']*'""", re.DOTALL)
 #: A command that may set any variable: `source`, `.`, `eval` or `export $(…)`.
 _SOURCES: Final = re.compile(r"(?m)(?:^|[;&])[ \t]{0,200}(?:source|\.|eval|export +\$\(\w+) ")
-#: Names that an image may set as well as a project.
+#: Names that the container image may set, such as `JAVA_HOME`, although a GitLab project could set them too.
 _MAY_COME_FROM_IMAGE: Final = re.compile(r".*[a-z].*|\w*PATH|\w+_(?:HOME|VERSION)|USER|TMPDIR|CC|CXX|GOROOT")
 #: Names that say where and as whom to log in. GitLab projects keep them beside the password.
 _LOGIN_SETTING: Final = re.compile(
@@ -83,9 +85,17 @@ class _UnsetRead(NamedTuple):
     """A place where a script reads a variable that may be unset."""
 
     command_index: int
-    # How the read copes with an unset variable: by a test such as `-n`, by an operator such as `:-`, by extending the
-    # variable (`+=`), or not at all ("").
-    handling: str
+    handling: str  # see `_handling_of`
+
+    @property
+    def is_handled(self) -> bool:
+        """Whether this read copes with an unset variable."""
+        return bool(self.handling)
+
+    @property
+    def protects_later_reads(self) -> bool:
+        """Whether this read assigns the variable (`${A:=1}`, `A="$A x"`) or tests it (`-n "$A"`)."""
+        return self.handling.endswith("=") or self.handling.startswith(("-n", "-z"))
 
 
 def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tuple[str, UnsetVariable, int]]:
@@ -100,9 +110,7 @@ def unset_variables(lines: Sequence[str], known: Collection[str]) -> Iterator[tu
         if name in known or is_of_system(name) or is_set_by(Compat.GITLAB, name):
             continue
         first = reads[0]
-        # A first read that assigns (`${A:=1}`, `A="$A x"`) or tests (`-n "$A"`) the variable covers the later reads.
-        is_first_set_or_tested = first.handling.endswith("=") or first.handling.startswith(("-n", "-z"))
-        is_handled = is_first_set_or_tested or all(read.handling for read in reads)
+        is_handled = first.protects_later_reads or all(read.is_handled for read in reads)
         is_sourced = sourced_at < first.command_index
         is_login = all(" login " in lines[read.command_index] for read in reads)
         kind = _kind_of(name, is_handled=is_handled, is_sourced=is_sourced, is_login=is_login)
@@ -113,7 +121,7 @@ def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[_UnsetRead]]:
     """Return, for each variable, the places that read it while it may be unset."""
     script = "\n".join(lines)
     line_start = 0  # this and all other positions are offsets in `script`
-    settings = _first_settings(script)
+    first_values = _first_settings(script)
     deferral = _FUNCTION_OR_TRAP.search(script)
     deferred_at = deferral.start() if deferral else len(script)  # the first function or trap, if there is one
     reads: dict[str, list[_UnsetRead]] = {}
@@ -123,20 +131,40 @@ def _reads_before_setting(lines: Sequence[str]) -> dict[str, list[_UnsetRead]]:
         for read in _READ.finditer(line):
             name = read["braced"] or read["bare"]
             position = line_start + read.start()
-            span = settings.get(name)  # where the variable's first value is; None if the script never sets it
-            if span is not None and position >= span.stop:
-                continue  # the script has already set the variable
-            if span is not None and deferred_at < position < span.start:
-                continue  # the read may be in a function or trap that runs after the setting
-            is_extended = span is not None and position in span and _extends(name, script[span.start : span.stop])
+            is_extended = False
+            if name in first_values:
+                span = first_values[name]
+                if _may_run_after_setting(position, span, deferred_at):
+                    continue
+                is_extended = position in span and _extends(name, script[span.start : span.stop])
             # A name in single quotes may still be expanded, as in `sh -c`. A lowercase one is usually just text.
             if name.isupper() or name in expanded:
-                handling = read["test"] or read["operator"] or ""
-                if not handling and is_extended:
-                    handling = "+="
+                handling = _handling_of(read, is_extended=is_extended)
                 reads.setdefault(name, []).append(_UnsetRead(command_index=at, handling=handling))
-        line_start += len(line) + 1
+        line_start += len(line) + 1  # including the newline
     return reads
+
+
+def _may_run_after_setting(position: int, first_value: range, deferred_at: int) -> bool:
+    """Return whether the read at `position` may run after the variable is set to the value at `first_value`.
+
+    `deferred_at` is the position of the script's first function or trap, whose body runs later than it is written.
+    """
+    follows_setting = position >= first_value.stop
+    may_be_in_function = deferred_at < position < first_value.start
+    return follows_setting or may_be_in_function
+
+
+def _handling_of(read: re.Match[str], *, is_extended: bool) -> str:
+    """Return the shell syntax with which a read copes with an unset variable, or "" if the read does not cope.
+
+    The result is a test such as `-n`, an operator such as `:-`, or `+=` if the read extends the variable, as in
+    `A="$A x"`.
+    """
+    handling: str = read["test"] or read["operator"] or ""
+    if not handling and is_extended:
+        return "+="
+    return handling
 
 
 def _expansions_of(command: str) -> str:
@@ -149,7 +177,8 @@ def _is_for_one_command(setting: re.Match[str]) -> bool:
     """Return whether assignments apply only to the command that follows them, as in `NAME=1 make`."""
     script = setting.string
     text = setting[0]
-    is_declaration = script.endswith(("export ", "readonly ", "let "), 0, setting.start()) or setting["declared"]
+    follows_keyword = script.endswith(("export ", "readonly ", "let "), 0, setting.start())
+    is_declaration = follows_keyword or setting["declared"]
     # Plain assignments have no `local` or `declare` and no parenthesis, and end with a blank.
     is_plain = not text.startswith(("local ", "declare ")) and "(" not in text and text.endswith((" ", "\t"))
     next_char = script[setting.end() : setting.end() + 1]
@@ -163,9 +192,10 @@ def _first_settings(script: str) -> dict[str, range]:
     A variable that is declared without a value, as by `read` or `for`, gets an empty range at the declaration's end.
     """
     found: dict[str, range] = {}
-    starts = (one.end() for one in _COMMAND.finditer(script))
-    for command in filter(None, (_SETTING.match(script, at, at + _SETTING_CHARS_MAX) for at in starts)):
-        if _is_for_one_command(command):
+    for lead_in in _COMMAND.finditer(script):
+        start = lead_in.end()
+        command = _SETTING.match(script, start, start + _SETTING_CHARS_MAX)
+        if command is None or _is_for_one_command(command):
             continue
         for one in _ASSIGNMENT.finditer(script, *command.span("assigned")):
             found.setdefault(one[1], range(*one.span(2)))  # group 1 is the name, and group 2 the value
@@ -238,32 +268,44 @@ def kaniko_build(lines: Sequence[str], template: Callable[[str], str]) -> Draft 
     # The command must be simple: no operator, single quote, escape, glob, command substitution or `${NAME:-…}`.
     if len(commands) != 1 or re.search(r"[;&|`'\\<>*]|\$\(|\$\{\w+[^\w}]", commands[0]):
         return None
-    key_of_repeatable_option = {"--destination": "tags", "--build-arg": "args", "--label": "labels"}
-    build: Draft = {"push": True}
     try:
         command = re.sub(r"(?<!\S)(--[\w-]+)=", r"\1 ", commands[0])  # `--option=value` becomes `--option value`
         program, *words = shlex.split(command)
         if program != "/kaniko/executor":
             return None
-        while words:
-            option = words.pop(0)
-            has_value = bool(words) and not words[0].startswith("-")
-            value = template(words.pop(0)) if has_value else "true"  # a bare flag means `--flag=true`
-            if option in key_of_repeatable_option:
-                build.setdefault(key_of_repeatable_option[option], []).append(value)
-            elif option in {"--context", "--dockerfile", "--target"} and "://" not in value:
-                build[option.removeprefix("--")] = "." if value in {"/workspace", ""} else value
-            elif option == "--no-push":
-                build["push"] = value != "true"
-            elif option not in {"--cache", "--cache-ttl", "--cleanup", "--verbosity", "--snapshot-mode"}:
-                return None
+        build = _build_from_options(words, template)
     except (ValueError, NotConvertedError):
         return None
+    if build is None or not _is_same_as_kaniko(build):
+        return None
+    return build
+
+
+def _build_from_options(words: list[str], template: Callable[[str], str]) -> Draft | None:
+    """Convert and consume kaniko's arguments `words`. Return None if an option has no equivalent in a `build` key."""
+    key_of_repeatable_option = {"--destination": "tags", "--build-arg": "args", "--label": "labels"}
+    ignored_options = {"--cache", "--cache-ttl", "--cleanup", "--verbosity", "--snapshot-mode"}
+    build: Draft = {"push": True}
+    while words:
+        option = words.pop(0)
+        has_value = bool(words) and not words[0].startswith("-")
+        value = template(words.pop(0)) if has_value else "true"  # a bare flag means `--flag=true`
+        if option in key_of_repeatable_option:
+            build.setdefault(key_of_repeatable_option[option], []).append(value)
+        elif option in {"--context", "--dockerfile", "--target"} and "://" not in value:
+            build[option.removeprefix("--")] = "." if value in {"/workspace", ""} else value
+        elif option == "--no-push":
+            build["push"] = value != "true"
+        elif option not in ignored_options:
+            return None
+    return build
+
+
+def _is_same_as_kaniko(build: Draft) -> bool:
+    """Return whether a `build` key certainly means the same as the kaniko options that it was converted from."""
     # kaniko also looks for a Dockerfile in the context, so with `--context app`, `--dockerfile x` may mean `app/x`.
     has_bare_dockerfile = "dockerfile" in build and "/" not in build["dockerfile"]
     is_ambiguous = build.get("context", ".") != "." and has_bare_dockerfile
     # kaniko reads the value of `--build-arg NAME` from a variable.
     has_bare_argument = any("=" not in one for one in build.get("args", ()))
-    if is_ambiguous or has_bare_argument or "context" not in build:
-        return None
-    return build
+    return "context" in build and not is_ambiguous and not has_bare_argument

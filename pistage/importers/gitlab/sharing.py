@@ -1,6 +1,7 @@
-"""Removes repetition from a converted GitLab CI file, with keys of the pipeline and YAML anchors.
+"""Removes repetition from a converted GitLab CI file.
 
-The converter writes `default`, `extends` and the global variables out in every task. This module finds what is equal.
+The converter copies GitLab's `default`, `extends` and global variables into every task. This module finds the values
+that tasks have in common, and moves them to the top level of the pipeline or behind YAML anchors.
 """
 
 from __future__ import annotations
@@ -15,52 +16,69 @@ _SHORT_CHARS: Final = 70  # a shorter value is easier to read in place than behi
 
 
 def share_repeated(draft: Draft) -> None:
-    """State once what several tasks repeat.
-
-    A step's `run` may be a mapping of its unescaped parts by name, such as `before_script`. It becomes a string, or a
-    list with aliases.
-    """
+    """Rewrite the pipeline `draft` in place, so that a value that several tasks repeat is written only once."""
     tasks = [task for task in draft["tasks"].values() if task.get("steps")]
     # Move the settings that the tasks have in common to the top level of the pipeline.
     draft["env"] = _lifted([task.setdefault("env", {}) for task in tasks])
-    draft |= _lifted([task for task in tasks if "build" not in task["steps"][0]], "image")
+    tasks_without_build = [task for task in tasks if "build" not in task["steps"][0]]
+    draft |= _lifted(tasks_without_build, "image")
     draft |= _lifted(tasks, "docker", "agent")
     steps = [step for task in tasks for step in task["steps"]]
-    scripts = [step for step in steps if isinstance(step.get("run"), dict)]
-    for step in scripts:
-        step["run"] = {name: escaped(f"{text}\n" if "\n" in text else text) for name, text in step["run"].items()}
-    for key in ("variables", "before_script", "script", "after_script"):
-        _anchor(draft, [step["run"] for step in scripts], key)
-    for step in scripts:
-        # Join the parts into one script, unless one of them has become an alias.
-        parts = list(step["run"].values())
-        if len(parts) > 1 and all(isinstance(part, str) for part in parts):
-            parts = ["".join(part if part.endswith("\n") else f"{part}\n" for part in parts)]
-        step["run"] = parts if len(parts) > 1 else parts[0]
+    _share_scripts(draft, steps)
     for key in ("when", "changed", "services", "env"):
         _anchor(draft, tasks, key)
     for key in ("secrets", "cache"):
         _anchor(draft, steps, key)
 
 
+def _share_scripts(draft: Draft, steps: list[Draft]) -> None:
+    """Put the repeated parts of the steps' scripts behind anchors, and give each `run` its final form.
+
+    The converter may leave `run` as a mapping of unescaped parts, such as `{"before_script": …, "script": …}`. The
+    mapping becomes a single script, or a list of the parts if one of several parts has become an alias.
+    """
+    scripts = [step for step in steps if isinstance(step.get("run"), dict)]
+    for step in scripts:
+        step["run"] = {name: escaped(f"{text}\n" if "\n" in text else text) for name, text in step["run"].items()}
+    for key in ("variables", "before_script", "script", "after_script"):
+        _anchor(draft, [step["run"] for step in scripts], key)
+    for step in scripts:
+        parts = list(step["run"].values())
+        if len(parts) <= 1:
+            step["run"] = parts[0]
+        elif all(isinstance(part, str) for part in parts):
+            step["run"] = "".join(part if part.endswith("\n") else f"{part}\n" for part in parts)
+        else:
+            step["run"] = parts
+
+
 def _lifted(owners: list[Draft], *keys: str) -> Draft:
     """Remove shared values from the mappings `owners`, and return them by key for the top level of the pipeline.
 
-    Without `keys`, all keys are considered. A key is lifted only if every owner sets it, since the others would inherit
-    it. Its most common value is lifted, and owners with another value keep theirs as an override: of the images
-    `a`, `a` and `b`, `a` is returned and `b` stays. `agent` is lifted only if all owners agree. A value that reads
-    `.matrix` or `.needs` depends on its task, and always stays.
+    Without `keys`, all keys are considered. The most common value of a key is lifted, and owners with another value
+    keep theirs as an override: of the images `a`, `a` and `b`, `a` is returned and `b` stays.
     """
+    if not owners:
+        return {}
     common = {}
-    for key in keys or list(owners[0] if owners else ()):
-        if owners and all(one.get(key) is not None for one in owners):
-            ((text, count),) = Counter(repr(one[key]) for one in owners).most_common(1)
-            is_enough = count == len(owners) or (count > 1 and key != "agent")
-            if is_enough and ".matrix" not in text and ".needs" not in text:
-                with_common_value = [one for one in owners if repr(one[key]) == text]
-                for one in with_common_value:
-                    common[key] = one.pop(key)
+    for key in keys or list(owners[0]):
+        for owner in _owners_to_lift_from(owners, key):
+            common[key] = owner.pop(key)
     return common
+
+
+def _owners_to_lift_from(owners: list[Draft], key: str) -> list[Draft]:
+    """Return the owners that have the most common value of `key`, or no owners if the value must not be lifted."""
+    if any(owner.get(key) is None for owner in owners):
+        return []  # an owner without the key would inherit the lifted value
+    # Values are compared by `repr`, because lists and dicts are not hashable.
+    text, count = Counter(repr(owner[key]) for owner in owners).most_common(1)[0]
+    all_agree = count == len(owners)
+    is_shared_enough = all_agree if key == "agent" else all_agree or count > 1
+    depends_on_its_task = ".matrix" in text or ".needs" in text
+    if not is_shared_enough or depends_on_its_task:
+        return []
+    return [owner for owner in owners if repr(owner[key]) == text]
 
 
 def _anchor(draft: Draft, owners: list[Draft], key: str) -> None:
@@ -70,12 +88,13 @@ def _anchor(draft: Draft, owners: list[Draft], key: str) -> None:
         if one.get(key):
             groups.setdefault(repr(one[key]), []).append(one)
     repeated = []
-    for text, some in groups.items():
+    for text, group in groups.items():
         is_worth_an_anchor = len(text) > _SHORT_CHARS or key == "before_script"
-        if len(some) > 1 and is_worth_an_anchor:
-            repeated.append(some)
-    for number, some in enumerate(repeated):
-        name = f"{key}_{number + 1}" if number else key
-        draft[f"x-{name}"] = anchored = Anchored(name, some[0][key])
-        for one in some:
+        if len(group) > 1 and is_worth_an_anchor:
+            repeated.append(group)
+    for number, group in enumerate(repeated, start=1):
+        name = key if number == 1 else f"{key}_{number}"
+        anchored = Anchored(name, group[0][key])
+        draft[f"x-{name}"] = anchored
+        for one in group:
             one[key] = anchored

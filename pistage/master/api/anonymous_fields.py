@@ -25,13 +25,18 @@ def _only(shown: str, blank: Mapping[str, object] | None = None, /, **nested: Fi
     `shown` has the space-separated names of the fields that pass unchanged. `nested` maps field names to the filters to
     apply to their values. `blank` maps field names to empty replacement values, for hidden fields that clients expect
     to be present.
+
+    For example, `_only("id state", {"reason": ""}, tasks=_TASK)` keeps `id` and `state`, replaces `reason` with "",
+    filters `tasks` with `_TASK`, and removes every other field.
     """
     names = frozenset(shown.split())
     blanks = blank or {}
 
     def apply_filter(value: Any) -> Any:
+        if isinstance(value, list):
+            return [apply_filter(one) for one in value]
         if not isinstance(value, dict):
-            return [apply_filter(one) for one in value] if isinstance(value, list) else None
+            return None
         visible = {key: one for key, one in value.items() if key in names}
         visible |= {key: inner(value[key]) for key, inner in nested.items() if key in value}
         return visible | {key: empty for key, empty in blanks.items() if key in value}
@@ -52,6 +57,7 @@ def _steps(steps: list[dict[str, Any]]) -> list[dict[str, Any]]:
     return [_STEP(step) | {"name": f"step {step['id']}"} for step in steps]
 
 
+#: Replacements for hidden fields that several filters pass as the argument `blank` of `_only`.
 _REASON: Final = {"reason": ""}
 _CAPTION: Final = {"title": "", "parameters": {}, "parameters_left_out": 0}
 _TIMES: Final = "created_at started_at finished_at"

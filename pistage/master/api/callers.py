@@ -49,9 +49,11 @@ class Callers(Frozen):
         return self.cluster_owner if caller is None else caller.name
 
     def known_by_of(self, request: web.Request, command_version: int) -> tuple[str, ...]:
-        """Return the users other than the caller who created the request's API token, directly or with another token.
+        """Return the other users who have seen the request's API token, and so could have sent the request.
 
-        They count as starters and owners of what the request creates, once the cluster's `command_version` allows it.
+        If Alice created the token for the service account `ci`, the caller is `ci` and the result is ("alice",). These
+        users also count as starters and owners of what the request creates. The result is empty until the cluster's
+        `command_version` is new enough to record them.
         """
         if command_version < versions.ENVIRONMENT_RULES_SINCE:
             return ()
@@ -85,7 +87,8 @@ class Callers(Frozen):
         """Return the id of the run that `reference` names. By default, the reference comes from the request path.
 
         Raises PistageError `not_found` if the run does not exist or is in another project. If `task` is given, the run
-        must also have a task with that name. For a visitor of a public project, remote runs do not exist.
+        must also have a task with that name. Remote runs, which test a user's working tree, are hidden from a visitor
+        of a public project.
 
         As an exception, a cluster administrator who uses the `default` project can refer to the runs of all projects.
         The request is then attributed to the run's project.

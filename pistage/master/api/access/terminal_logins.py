@@ -65,18 +65,19 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
                 async with verification.by_password(self.replica, self.passwords, user, sent.password, address):
                     made = await self._make_token(user, sent.project)
             elif sent.invitation is not None and sent.user is None:
-                user = await self._accept(self.logins.digest_of(sent.invitation), sent, address)
+                link_digest = self.logins.digest_of(sent.invitation)
+                user = await self._accept(link_digest, sent, address)
                 made = await self._make_token(user, sent.project)
             else:
                 raise PistageError(Code.INVALID, "expected either user or invitation", hint="use `pistage login`")
         return http.answer(made, status=201, headers=_NOT_STORED)
 
-    async def _accept(self, link: str, sent: TerminalTokenBody, address: str) -> str:
+    async def _accept(self, link_digest: str, sent: TerminalTokenBody, address: str) -> str:
         """Redeem an invitation link: set the invited user's password, and return the user name.
 
         If this fails, the link stays valid.
         """
-        user = await verification.load_link_owner(self.replica, link)
+        user = await verification.load_link_owner(self.replica, link_digest)
         if user == self.callers.cluster_owner:
             raise PistageError(
                 Code.INVALID,
@@ -85,7 +86,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
             )
         await self._refuse_unless_member(user, sent.project)
         stored = await self.passwords.hash(sent.password, address)
-        await self.replica.propose(SetPassword(user=user, password=stored, by=link))
+        await self.replica.propose(SetPassword(user=user, password=stored, by=link_digest))
         return user
 
     @Route(
@@ -149,7 +150,8 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     @summary("Confirm a login code, so that its terminal gets a token for this user. Needs a user's browser session.")
     async def confirm(self, request: web.Request) -> web.Response:
         waiting = self._waiting_for(request)
-        # Claim the code before the wait, so that it cannot be confirmed twice. A failure releases it again.
+        # Claim the code before the `await`, so that a concurrent request cannot confirm it too. If no token is made,
+        # `finally` releases the code again.
         waiting.is_taken = True
         try:
             waiting.token = await self._make_token(self.callers.owner_of(request), waiting.project)
@@ -183,7 +185,7 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
     async def _make_token(self, user: str, project: str | None) -> TerminalToken:
         await self._refuse_unless_member(user, project)
         token_id, token = new_token()
-        ends_at = self.replica.now_ms() + limits.TOKEN_S * 1000
+        requested_ends_at = self.replica.now_ms() + limits.TOKEN_S * 1000
         made = await self.replica.propose(
             CreateToken(
                 id=token_id,
@@ -191,11 +193,11 @@ class TerminalLoginHandlers(ClientHandlers, kw_only=False):
                 user=user,
                 name=_TOKEN_NAME,
                 project=project,
-                ends_at=ends_at,
+                ends_at=requested_ends_at,
                 owner=user,
             )
         )
-        ends_at = int(str(made.value["ends_at"]))
+        ends_at = int(str(made.value["ends_at"]))  # the state machine may have shortened the token's lifetime
         return {"token": token, "id": token_id, "user": user, "project": project, "expires_at": rfc3339(ends_at)}
 
     async def _refuse_unless_member(self, user: str, project: str | None) -> None:

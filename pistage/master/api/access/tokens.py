@@ -60,11 +60,13 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         limit = limit_in(request)
         after_user, _, after_id = request.query.get("cursor", "").partition("/")
         async with self.replica.reader.snapshot() as snapshot:
+            # One extra row shows whether there is another page.
             rows = await account_queries.tokens(snapshot, caller, user, (after_user, after_id), limit + 1)
             items = [_token_view(row) for row in rows]
-            is_accepted = self.callers.has_token and not self.gate.is_cluster_token_revoked
+            # The cluster token has no row. While it is valid, cluster administrators see it at the top of the list.
+            is_cluster_token_valid = self.callers.has_token and not self.gate.is_cluster_token_revoked
             is_first_page_of_all = user is None and not request.query.get("cursor")
-            if is_accepted and caller.is_operator and is_first_page_of_all:
+            if is_cluster_token_valid and caller.is_operator and is_first_page_of_all:
                 items.insert(0, _CLUSTER_TOKEN)
             cursor = None
             if len(items) > limit:
@@ -100,6 +102,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             projects=self.directory.projects,
             now=now,
         )
+        # A retried request gets the same token id, so it cannot create a second token.
         token_id, text = new_token(digest_of_request(request, caller.name, grant.account.name))
         command = CreateToken(
             id=token_id,
@@ -113,6 +116,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             scope=grant.scope,
         )
         if self.replica.command_version >= versions.OFFBOARDING_SINCE:
+            # Record who else has seen the token that the caller is using. Masters of older releases lack this field.
             others = tuple(name for name in caller.witnesses if name not in {command.owner, command.user})
             command = replace(command, known_by=others)
         outcome = await self.replica.propose(command)
@@ -164,8 +168,9 @@ class TokenHandlers(ClientHandlers, kw_only=False):
                 "the cluster token cannot revoke itself: that could lock everyone out",
                 hint="add a cluster administrator (pistage user add NAME --operator), and do this with their token",
             )
-        agents = self.agent_credentials if http.is_set(request, "end_joins") else None
-        agents_digest = "" if agents is None else agents.token_digest
+        agents_digest = ""  # without this digest, new agents can still join with the cluster token
+        if http.is_set(request, "end_joins") and self.agent_credentials is not None:
+            agents_digest = self.agent_credentials.token_digest
         await self.replica.propose(
             RevokeClusterToken(digest=self.gate.cluster_token_digest, agents_digest=agents_digest)
         )
@@ -173,7 +178,8 @@ class TokenHandlers(ClientHandlers, kw_only=False):
 
 def _expiry(ends_at: int) -> str | None:
     """Format a token's expiry, or return None if it never expires."""
-    # "Never" is stored as `TOKEN_NEVER_MS`. A clock correction shifts stored times, so anything near it counts too.
+    # "Never" is stored as the far-off time `TOKEN_NEVER_MS`. A clock correction shifts all stored times, so an exact
+    # comparison could miss it. Any time beyond half of that value therefore means "never".
     return None if ends_at > limits.TOKEN_NEVER_MS // 2 else rfc3339(ends_at)
 
 

@@ -172,8 +172,8 @@ class UserHandlers(ClientHandlers, kw_only=False):
         await self.replica.propose(RenameUser(name=request.match_info["name"], new_name=sent.name))
         return http.answer(_shown(await self._load(sent.name)))
 
-    # Only cluster administrators may link accounts without a proof. Such a link applies to all projects, and can show
-    # that the user did not start a run.
+    # This route takes no proof that the account belongs to the user, so only cluster administrators may use it. A link
+    # applies to all projects, and Pistage relies on it to decide whether the user started a run.
     @Route("POST", "/api/v1/users/{name}/link", Permission.OPERATOR, By.LEADER, body=LinkBody, answers={200: User})
     @summary("""Link an external account to a user. For a Git provider, give its URL as {"forge"}, and the
     {"account_id"}, the {"login"} or both. For single sign-on, give the user's {"subject"}.""")
@@ -292,21 +292,25 @@ class UserHandlers(ClientHandlers, kw_only=False):
 
 
 def _shown(row: Row) -> User:
-    # Pairs of a project and a role, sorted by project and then from the lowest role to the highest.
-    roles = sorted(json.loads(row["roles"]), key=lambda pair: (pair[0], Role(pair[1]).rank))
     return {
         "name": row["name"],
         "kind": row["kind"],
         "is_operator": bool(row["is_operator"] or row["is_operator_by_group"]),
         "is_operator_by_group": bool(row["is_operator_by_group"]),
         "has_password": bool(row["has_password"]),
-        "roles": dict(roles),  # with two roles in one project, the higher one wins
+        "roles": dict(sorted(json.loads(row["roles"]), key=_by_project_and_rank)),  # a project's highest role wins
         "groups": json.loads(row["groups"]),
         "former_names": sorted(json.loads(row["former_names"])),
         "accounts": accounts_in(row),
         "owner": row["owner"],
         "at": rfc3339(row["at"]),
     }
+
+
+def _by_project_and_rank(membership: list[str]) -> tuple[str, int]:
+    """Order [project, role] pairs by project, and then from the lowest role to the highest."""
+    project, role = membership
+    return project, Role(role).rank
 
 
 def accounts_in(row: Row) -> list[LinkedAccount]:

@@ -66,11 +66,13 @@ class BackupHandlers(Mutable, kw_only=False):
         async with self.replica.reader.single() as snapshot:
             if await log_queries.output_dropped(snapshot, [run_id]):
                 return web.Response(status=204)
-        count = await self.replication.readable(run_id)
+        record_count = await self.replication.readable(run_id)  # leaves out what a change of leader could still discard
         response = web.StreamResponse(headers={"Content-Type": "application/x-tar"})
         await http.begin(request, response)
-        codec = Codec.ZLIB if request.headers.get("User-Agent", "").startswith(OLDER_BACKUP_CLIENTS) else None
-        with closing(pack_run(self.output_store.directory / run_id, count, codec)) as pieces:
+        # Older clients may be unable to read zstd, so they get zlib. Other clients get the logs as they are stored.
+        is_older_client = request.headers.get("User-Agent", "").startswith(OLDER_BACKUP_CLIENTS)
+        codec = Codec.ZLIB if is_older_client else None
+        with closing(pack_run(self.output_store.directory / run_id, record_count, codec)) as pieces:
             try:
                 while (piece := await run_in_thread(next, pieces, None)) is not None:
                     await response.write(piece)
@@ -122,14 +124,14 @@ class BackupHandlers(Mutable, kw_only=False):
     @summary("""Confirm a restore or a recovery, which resumes the deletion of expired and unknown data.
     With ?new_environments=true, the first deployment to a new environment no longer needs an admin.""")
     async def confirm(self, request: web.Request) -> web.Response:
-        is_new = await unconfirmed_restore(self.replica.reader) is not None
+        was_unconfirmed = await unconfirmed_restore(self.replica.reader) is not None
         knows_environments = http.is_set(request, "new_environments")
-        if knows_environments or is_new:
+        if knows_environments or was_unconfirmed:
             await self.replica.propose(ConfirmRestore(knows_environments=knows_environments))
             self.retention.wake()
             self.cleanup.wake()
             self.archiver.wake()
-        return http.answer(ConfirmedRestore(is_new=is_new))
+        return http.answer(ConfirmedRestore(is_new=was_unconfirmed))
 
 
 def restore_view(mark: RestoreMark) -> UnconfirmedRestore:

@@ -48,9 +48,11 @@ def waiting_work(found: Iterable[Shortage]) -> list[WaitingWork]:
     groups: dict[tuple[str, tuple[str, ...], tuple[int, int, int]], list[Shortage]] = {}
     for shortage in found:
         selectors = tuple(sorted(map(constraint_text, shortage.demand.constraints)))
-        agent_size = amounts_of(shortage.demand.whole)
+        agent_size = amounts_of(shortage.demand.whole)  # the CPU, memory and GPUs that the agent must have in total
         groups.setdefault((shortage.project, selectors, agent_size), []).append(shortage)
-    items = [_total_of(groups[key], *key) for key in sorted(groups)]
+    items = []
+    for project, selectors, agent_size in sorted(groups):
+        items.append(_total_of(groups[project, selectors, agent_size], project, selectors, agent_size))
     return sorted(items, key=lambda one: -one["tasks"])
 
 

@@ -1,6 +1,7 @@
 """Prometheus metrics for tasks, agents, repositories and backups.
 
-Only the leader measures them, so that sums across masters are correct.
+Only the leader measures them, so that sums across masters are correct. The `Samples` of a metric are a single number,
+a histogram, or a list of pairs of label values and a number, such as `[(("draining",), 2)]`.
 """
 
 from __future__ import annotations
@@ -168,11 +169,13 @@ class FleetMetrics:
                 self._unblocked_at[one.limited_task] = since
             labels = (one.project, _selector_of(one.demand))
             ages[labels] = max(ages[labels], (now - since) / 1000)
-        # Ages cannot be summed into one series, so the youngest are omitted instead.
+        # The number of series is limited. Other metrics sum their excess into one series, but a sum of ages has no
+        # meaning, so only the oldest are reported.
         oldest_first = sorted(ages.items(), key=lambda item: -item[1])
         return {"pistage_demand_wait_seconds": oldest_first[:LABEL_SETS_MAX]}
 
     def _follower_values(self, urls: Mapping[str, str]) -> dict[str, Samples]:
+        """Return how far each follower lags, and how long it has been silent. `urls` maps masters' ids to URLs."""
         replica = self._replica
         leadership = self._replica.node.leadership
         lag_entries: list[tuple[tuple[str, ...], float]] = []
@@ -185,6 +188,7 @@ class FleetMetrics:
         return {"pistage_follower_lag_entries": lag_entries, "pistage_follower_silent_seconds": silent_seconds}
 
     def _observe(self, outcome: Outcome) -> None:
+        """Add the waits and durations of tasks that one applied Raft log entry reports to the histograms."""
         # Count only entries from this master's own term, because an earlier leader may have counted the others.
         leadership = self._replica.node.leadership
         if leadership is not None and outcome.index >= leadership.first_index:
@@ -235,7 +239,7 @@ def _usage_values(
     """Return the metrics of `_USES`: how much of each resource tasks have reserved, and how much agents offer."""
     values: dict[str, Samples] = {}
     by_label = _by_label(agents)
-    # The series "", of the agents that are not limited to projects, exists even if there is no such agent.
+    # Agents that are not limited to projects have the label "". That series is reported even if it has no agents.
     by_projects: defaultdict[str, list[str]] = defaultdict(list, {"": []})
     for agent in agents:
         by_projects[_projects_label(agent["projects"])].append(agent["id"])
@@ -246,7 +250,10 @@ def _usage_values(
             used[row["agent_id"]] += row[column]
             by_task[row["queue"], row["project"], agent_label(row["demand"])] += row[column]
         # An agent that accepts no work offers only what it is using, so offered minus used is the available capacity.
-        offered = {one["id"]: one[column] if statuses[one["id"]] == "accepting" else used[one["id"]] for one in agents}
+        offered: dict[str, float] = {}  # by agent id
+        for agent in agents:
+            is_accepting = statuses[agent["id"]] == "accepting"
+            offered[agent["id"]] = agent[column] if is_accepting else used[agent["id"]]
         values[f"pistage_used_{resource}"] = [(labels, amount / unit) for labels, amount in sorted(by_task.items())]
         values[f"pistage_offered_{resource}"] = _sums(by_projects, offered, unit)
         values[f"pistage_label_used_{resource}"] = _sums(by_label, used, unit)

@@ -29,12 +29,14 @@ from pistage.master.web.permissions import Permission
 from pistage.value import Mutable, field
 from pistage.wire.metrics import METRICS_CONTENT_TYPE, Metric, Samples, metrics_text
 
+#: The possible states of the rows of each table. They give the metrics `pistage_runs`, `_tasks` and `_agents`.
 _STATES: Final[dict[Literal["run", "task", "agent"], Iterable[str]]] = {
     "run": State,
     "task": State,
     "agent": ("up", "lost"),
 }
 
+#: The arguments of `Metric` are: the meaning, what to watch for, and the names of the labels.
 METRICS: Final = {
     "pistage_applied_index": Metric("Last Raft log index applied by this master."),
     "pistage_unapplied_entries": Metric(
@@ -117,8 +119,8 @@ class HealthHandlers(Mutable, kw_only=False):
             values |= demand_values(shortages) | self._fleet.wait_values(shortages)
         if self.outgoing is not None:
             failures = await self.outgoing.load_failures()
-            # Only the first label sets of a metric get their own series. The worker with the most failures comes last,
-            # so that it cannot hide the failures of the others.
+            # A metric has a limited number of series, which go to its first samples. The worker with the most failures
+            # therefore comes last, so that it cannot use up the series of the other workers.
             workers = sorted(failures, key=lambda worker: len(failures[worker]))
             values["pistage_outgoing_failing"] = [
                 ((worker, one["project"], one["name"]), 1) for worker in workers for one in failures[worker]

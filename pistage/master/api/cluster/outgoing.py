@@ -21,6 +21,7 @@ from pistage.value import Frozen
 #: The parts of a URL that can hold a credential: the user information and the query. Removing the matches turns
 #: `https://me:pw@host/path?key=1` into `https://host/path`.
 _CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@|\?\S+")
+_WHOLE_CLUSTER: Final = ""  # in place of a project, for a destination that belongs to no project
 
 
 class OutgoingWorkers(Frozen):
@@ -44,22 +45,23 @@ class OutgoingWorkers(Frozen):
                 if self.replica.command_version >= versions.FAILING_NOTICES_SINCE:
                     notices = await outgoing_queries.failing_notices(snapshot, self.replica.now_ms())
                     found["notifications"] = _failing(notices)
-            archived = [("", "logs", self.log_archiver.last_error), ("", "artifacts", self.block_archiver.last_error)]
-            if settings.archive or self.log_archiver.last_error:  # logs are also deleted from a former archive
+            archived = [
+                (_WHOLE_CLUSTER, "logs", self.log_archiver.last_error),
+                (_WHOLE_CLUSTER, "artifacts", self.block_archiver.last_error),
+            ]
+            # Even without the setting, the log archiver can fail: it still deletes logs from a former archive.
+            if settings.archive or self.log_archiver.last_error:
                 found["archive"] = _failing(archived)
             if settings.traces_url:
                 problem = "it does not accept spans; see the leader's log" if self.trace_status.is_failing else ""
-                found["traces"] = _failing([("", "collector", problem)])
+                found["traces"] = _failing([(_WHOLE_CLUSTER, "collector", problem)])
         if settings.vault:
-            found["vault"] = _failing([("", "token renewal", self.vault.last_error)])
+            found["vault"] = _failing([(_WHOLE_CLUSTER, "token renewal", self.vault.last_error)])
         return found
 
 
 def _failing(results: Iterable[Sequence[str]]) -> list[FailingDestination]:
-    """Convert (project, destination, problem) triples, leaving out those whose problem is "".
-
-    The project is "" for a destination that belongs to the whole cluster.
-    """
+    """Convert (project, destination, problem) triples, leaving out those whose problem is ""."""
     return [
         FailingDestination(project=project, name=name, problem=_CREDENTIALS.sub("", displayed(problem)))
         for project, name, problem in results

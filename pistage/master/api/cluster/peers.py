@@ -79,7 +79,6 @@ class PeerHandlers(Mutable, kw_only=False):
     a master as ?receiver=, show the progress while it is created, and keep the entries after it.""")
     async def snapshot(self, request: web.Request) -> web.Response:
         index = http.number_in(request, "index", 0)
-        # The requesting master is too old for this state.
         if http.number_in(request, "schema", _FIRST_SCHEMA) < machine.SCHEMA:
             raise PistageError(
                 Code.UNAVAILABLE, "the joining master is too old for this state", hint="upgrade it first"
@@ -89,9 +88,10 @@ class PeerHandlers(Mutable, kw_only=False):
             raise PistageError(
                 Code.UNAVAILABLE, f"this master is only at index {replica.applied_index}", hint="try again"
             )
-        receiver = request.query.get("receiver", "")
+        receiver = request.query.get("receiver", "")  # the id of the requesting master, if it sends one
         if receiver:
-            # Any snapshot will do that the retained Raft log can bring up to date.
+            # The receiver also downloads the Raft log entries after the snapshot. An older snapshot than the requested
+            # one is therefore enough, as long as the entries after it are still kept.
             index = replica.keep_log_for(receiver)
         try:
             answer = await self.snapshots.prepare(

@@ -37,7 +37,10 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         projects = None if caller.is_operator else caller.roles.keys()
         async with self.replica.reader.snapshot() as snapshot:
             trusted_only = await scheduler_queries.closed_queues(snapshot)
-            items = [_view(*queue, trusted_only) for queue in await scheduler_queries.queues(snapshot, projects)]
+            items = [
+                _view(settings, is_set, running, waiting, trusted_only)
+                for settings, is_set, running, waiting in await scheduler_queries.queues(snapshot, projects)
+            ]
             return await page(snapshot, items)
 
     @Route(
@@ -69,14 +72,16 @@ class QueueHandlers(ClientHandlers, kw_only=False):
         return web.Response(status=204)
 
     async def _answer(self, name: str) -> web.Response:
+        """Respond with the current settings and load of a queue that was just changed."""
         async with self.replica.reader.snapshot() as snapshot:
-            found = [queue for queue in await scheduler_queries.queues(snapshot) if queue[0].name == name]
+            queues = await scheduler_queries.queues(snapshot)
             trusted_only = await scheduler_queries.closed_queues(snapshot)
-        if not found:  # another request has reset the queue since the change
-            defaults = QueueSettings(name=name)
-            return http.answer(_view(defaults, is_set=False, running=0, waiting=0, trusted_only=trusted_only))
-        settings, is_set, running, waiting = found[0]
-        return http.answer(_view(settings, is_set, running, waiting, trusted_only))
+        for settings, is_set, running, waiting in queues:
+            if settings.name == name:
+                return http.answer(_view(settings, is_set, running, waiting, trusted_only))
+        # Another request has reset the queue since the change.
+        defaults = QueueSettings(name=name)
+        return http.answer(_view(defaults, is_set=False, running=0, waiting=0, trusted_only=trusted_only))
 
 
 def _name_in(request: web.Request) -> str:

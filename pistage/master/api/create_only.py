@@ -33,7 +33,8 @@ def create_key_of(request: web.Request) -> str:
         return ""
     if BODY_DIGEST not in request:
         return wire.new_id()
-    # The key is stored. With the credentials in it, nobody can use it to test guesses of a secret in the body.
+    # The key is stored, and the body may contain a secret. Someone who reads the key could test guesses of that secret
+    # by hashing them. Including the caller's credentials in the hash prevents that.
     credentials = [request.headers.get(name, "") for name in (hdrs.AUTHORIZATION, hdrs.COOKIE)]
     return digest_of_request(request, *credentials, request.path_qs, request[BODY_DIGEST]) or wire.new_id()
 

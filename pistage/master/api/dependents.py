@@ -35,7 +35,7 @@ async def load_for_action(replica: Replica, project: str, name: str, *, is_remov
         # Linting without any actions reports every action that the file uses as missing.
         return name in lint_pipeline(text, actions=None).actions_missing
 
-    found = await _find(replica, project, name, uses_action)
+    found = await _find(replica, project, action=name, depends=uses_action, name=name)
     return [one for one in found if one != {"kind": "action", "name": name}]
 
 
@@ -46,18 +46,19 @@ async def load_for_receiver(replica: Replica, project: str, name: str) -> list[D
         _, notifications = name_and_notify(text)
         return name in {one.to for one in notifications}
 
-    return await _find(replica, project, None, notifies_channel, word=name)
+    return await _find(replica, project, action=None, depends=notifies_channel, name=name)
 
 
 async def _find(
-    replica: Replica, project: str, action: str | None, depends: Callable[[str], bool], word: str = ""
+    replica: Replica, project: str, *, action: str | None, depends: Callable[[str], bool], name: str
 ) -> list[Dependent]:
     """Return the resources that run `action` directly, or for whose pipeline file `depends` returns true.
 
-    To avoid parsing every file, the database first selects the files that mention `word`, which defaults to `action`.
+    `name` is the name of the action or the notification channel, and `action` is None for a channel. To avoid parsing
+    every file, the database first selects the files that mention `name`.
     """
     # Search only for the longest alphanumeric part of the name, because quoting and JSON may escape other characters.
-    words: list[str] = re.findall("[A-Za-z0-9]+", word or action or "")
+    words: list[str] = re.findall("[A-Za-z0-9]+", name)
     async with replica.reader.snapshot() as snapshot:
         rows = await action_queries.mentions(snapshot, project, action, max(words, key=len, default=""))
 

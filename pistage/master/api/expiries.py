@@ -28,7 +28,8 @@ if TYPE_CHECKING:
     from pistage.master.tls.certificates import MasterCertificates
     from pistage.master.tls.lifetimes import DatedCertificate
 
-#: A join token that ends sooner than this after its use was made for one occasion, and not for a pool of machines.
+#: One day. A join token that stays valid for longer than this after it was used is assumed to serve a pool of machines.
+#: Any other join token was made for a single occasion, so its expiry needs no notice.
 _POOL_MS: Final = 86_400_000
 
 ExpiryKind = Literal["provider", "repository", "token", "join_token", "certificate", "vault"]
@@ -56,16 +57,24 @@ class ExpiryFinder(Frozen):
 
     @property
     def has_supplied_files(self) -> bool:
-        """Return whether this master has a certificate or a Vault token, and so probably the other masters too."""
+        """Return whether this master was given a TLS certificate or a Vault token.
+
+        If it was, the other masters probably have such files too.
+        """
         return self.vault.is_configured or bool(self.certificates and self.certificates.supplied_lifetime)
 
     async def load(self, snapshot: Snapshot, project: str, caller: Caller) -> list[ExpiryNotice]:
-        """Return the expiries that concern the caller in `project`. Only admins get more than their own tokens."""
+        """Return the expiries that concern the caller in `project`.
+
+        Every caller gets the API tokens that they may manage. An admin of the project also gets this master's files,
+        and the project's Git providers and repositories. A cluster administrator also gets the join tokens.
+        """
         now = self.replica.now_ms()
         found: list[ExpiryNotice] = []
         for token in await expiry_queries.used_tokens(snapshot, caller.name, after=now, until=now + NOTICE_MS):
             is_for_project = token["project"] in {None, project}
-            if is_for_project and await account_queries.token(snapshot, caller, token["id"]):  # they may manage it
+            # This query finds the token only if the caller may manage it.
+            if is_for_project and await account_queries.token(snapshot, caller, token["id"]):
                 found += _of_token(token, now)
         if caller.role_in(project) is not Role.ADMIN:
             return found

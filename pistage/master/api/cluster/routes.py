@@ -82,17 +82,21 @@ class ClusterHandlers(Mutable, kw_only=False):
             "masters": [self._master(node_id) for node_id in replica.membership.members],
         }
         if http.is_set(request, "disk") and self.callers.may(request, Permission.OPERATOR):
-            body["disk_usage"] = await self.disk_meter.usage()
-            async with replica.reader.snapshot() as snapshot:
-                body["runs_to_compact"] = await history_queries.compaction_backlog(snapshot)
-                body["backup_at"] = rfc3339(await cluster_queries.backup_at(snapshot) or None)
-            if self.outgoing is not None:
-                body["outgoing"] = await self.outgoing.load_failures()
+            await self._add_operator_fields(body)
         if http.is_set(request, "each") and FORWARDED not in request.headers:
             async with asyncio.TaskGroup() as group:
                 asked = [group.create_task(self._with_own_state(request, one, body)) for one in body["masters"]]
             body["masters"] = [one.result() for one in asked]
         return http.answer(body, headers=freshness(self.masters))
+
+    async def _add_operator_fields(self, body: ClusterAnswer) -> None:
+        """Add the fields that a cluster administrator gets with `?disk=1`."""
+        body["disk_usage"] = await self.disk_meter.usage()
+        async with self.replica.reader.snapshot() as snapshot:
+            body["runs_to_compact"] = await history_queries.compaction_backlog(snapshot)
+            body["backup_at"] = rfc3339(await cluster_queries.backup_at(snapshot) or None)
+        if self.outgoing is not None:
+            body["outgoing"] = await self.outgoing.load_failures()
 
     async def _with_own_state(self, request: web.Request, master: MasterOfGroup, here: ClusterAnswer) -> MasterOfGroup:
         """Add a master's self-reported Raft progress and free disk space to its entry in the cluster status.

@@ -37,14 +37,16 @@ from pistage.value import Mutable
 
 log = logging.getLogger(__name__)
 
-#: The user agents of clients whose backups omit compacted runs, and which read zstd only with an extra.
+#: The user agents of clients whose backups omit the logs and artifacts of compacted runs. These clients can also read
+#: zstd only if an optional dependency is installed.
 OLDER_BACKUP_CLIENTS: Final = ("pistage/0.3.", "pistage/0.4.")
 # These clients cannot poll for a snapshot, and give up after 45 seconds of silence.
 _IMPATIENT_CLIENTS: Final = ("pistage/0.1.", "pistage/0.2.", *OLDER_BACKUP_CLIENTS)
 # Every snapshot starts with these bytes: https://www.sqlite.org/fileformat2.html#the_database_header
 _HEADER: Final = b"SQLite format 3\0\x10\0\1\1\0\x40\x20\x20"
 _KEEPALIVE_S = 28.0
-_TRANSFER: Final = re.compile(r"(\d{1,19})-[0-9a-z]{26}")  # the Raft log index that the snapshot must cover, and an id
+# A transfer id: the Raft log index that the snapshot must cover, a dash, and a random id.
+_TRANSFER: Final = re.compile(r"(\d{1,19})-[0-9a-z]{26}")
 _RANGE: Final = re.compile(r"bytes=(\d{1,19})-")
 _POLL_S = 1.0
 
@@ -74,18 +76,21 @@ class SnapshotHandlers(Mutable, kw_only=False):
         is_resumable = TRANSFER in request.headers
         resumed = _TRANSFER.fullmatch(request.headers.get(TRANSFER, ""))
         if resumed:
-            transfer = resumed[0]
-            index = min(index, int(resumed[1]))
+            transfer = resumed.group()
+            index_at_start = int(resumed[1])
+            index = min(index, index_at_start)
             wait_s = _POLL_S
         else:
             self.refuse_unless_space()
             transfer = f"{index}-{wire.new_id()}"
-            wait_s = 0.0
+            wait_s = 0.0  # the first request of a resumable download is answered at once
+        # A resumable download keeps its snapshot until the last byte is sent. Any other releases it in every case.
         should_release = not is_resumable
         try:
             if not is_resumable and request.headers.get("User-Agent", "").startswith(_IMPATIENT_CLIENTS):
                 return await self._send_with_keepalive(request, index, transfer)
             path = self.replica.reader.path
+            # Only a resumable download can poll. Any other waits without a limit until the snapshot is ready.
             copy = await self.snapshots.prepare(path, index, transfer, wait_s=wait_s if is_resumable else None)
             if isinstance(copy, SnapshotProgress):
                 pending = PendingSnapshot(done_bytes=copy.done_bytes, total_bytes=copy.total_bytes)
@@ -104,7 +109,11 @@ class SnapshotHandlers(Mutable, kw_only=False):
             await self.audit.write_or_keep(entry_of(request, BACKUP_ACTION))
 
     async def _send_with_keepalive(self, request: web.Request, index: int, transfer: str) -> web.StreamResponse:
-        """Send a snapshot to a client before 0.5.0. Until it is ready, send its constant header byte by byte."""
+        """Send a snapshot to a client older than 0.5.0, which gives up if the connection stays silent.
+
+        Every snapshot starts with the same bytes, `_HEADER`. While the snapshot is being prepared, one of these bytes
+        is sent every `_KEEPALIVE_S` seconds. The rest of the file follows once it is ready.
+        """
         response = web.StreamResponse(headers={**freshness(self.masters), "X-Accel-Buffering": "no"})
         sent = 0
         response.content_type = "application/octet-stream"
@@ -141,7 +150,8 @@ class SnapshotHandlers(Mutable, kw_only=False):
     async def _prepare_readable(self, request: web.Request, index: int, transfer: str) -> Path:
         """Return the path of a snapshot in which the client finds all logs and artifacts.
 
-        `OLDER_BACKUP_CLIENTS` overlook those of compacted runs, so they get a private copy with these runs expanded.
+        `OLDER_BACKUP_CLIENTS` overlook the logs and artifacts of compacted runs, so they get a private copy in which
+        these runs are expanded.
         """
         copy = await self.snapshots.prepare(self.replica.reader.path, index, transfer)
         assert isinstance(copy, Manifest), "the wait has no limit"
@@ -157,22 +167,19 @@ class SnapshotHandlers(Mutable, kw_only=False):
     async def _send(self, request: web.Request, copy: Manifest, transfer: str | None) -> web.StreamResponse:
         """Stream a snapshot. If `transfer` is None, the download is not resumable and ends with the file's SHA-256."""
         response = web.StreamResponse(headers=freshness(self.masters))
+        has_trailer = transfer is None
         start = 0
         if transfer is not None:
             response.headers.update({TRANSFER: transfer, "ETag": etag_of(copy.sha256)})
-            asked = _RANGE.fullmatch(request.headers.get("Range", ""))
-            if asked and request.headers.get("If-Range") == response.headers["ETag"] and int(asked[1]) < copy.size:
-                start = int(asked[1])
-                response.set_status(206)
-                response.headers["Content-Range"] = f"bytes {start}-{copy.size - 1}/{copy.size}"
+            start = _apply_range(request, response, copy.size)
         response.content_type = "application/octet-stream"
-        response.content_length = copy.size - start + (TRAILER_BYTES if transfer is None else 0)
+        response.content_length = copy.size - start + (TRAILER_BYTES if has_trailer else 0)
         await http.begin(request, response)
         digest = hashlib.sha256()
 
         def read(number: int) -> bytes:
             part = self.snapshots.part(copy.index, number)
-            if transfer is None:
+            if has_trailer:
                 digest.update(part)
             skipped = max(0, start - number * PART_BYTES)  # a resumed download may start inside its first part
             return part[skipped:]
@@ -184,5 +191,21 @@ class SnapshotHandlers(Mutable, kw_only=False):
         except PistageError as error:  # the copy expired while the client stalled
             request.protocol.force_close()
             raise ConnectionError(str(error)) from None
-        await response.write_eof(digest.digest() if transfer is None else b"")
+        await response.write_eof(digest.digest() if has_trailer else b"")
         return response
+
+
+def _apply_range(request: web.Request, response: web.StreamResponse, size: int) -> int:
+    """Return the offset of the first byte to send, and mark `response` as partial if the request's `Range` applies.
+
+    The range applies if `If-Range` equals the response's `ETag`, and the range starts inside the file.
+    """
+    asked = _RANGE.fullmatch(request.headers.get("Range", ""))
+    if asked is None or request.headers.get("If-Range") != response.headers["ETag"]:
+        return 0
+    start = int(asked[1])
+    if start >= size:
+        return 0
+    response.set_status(206)
+    response.headers["Content-Range"] = f"bytes {start}-{size - 1}/{size}"
+    return start

@@ -1,6 +1,10 @@
 """The change feed, which streams changes of the cluster, such as a run finishing, to this master's connected clients.
 
-It records what each Raft command changes, and notifies the clients at a limited rate.
+It records what each Raft command changes, and notifies the clients, or listeners, at a limited rate.
+
+A change has two numbers. `number` is its sequence number in this master's feed. `index` is the Raft log index of the
+command that made it, which is the same on all masters. One command can make several changes. A `FeedPosition` has the
+`number` of the last change that a client received, and `entry`, the Raft log index up to which it has all changes.
 """
 
 from __future__ import annotations
@@ -147,7 +151,7 @@ class ClusterFeed:
         # A listener that comes from another master may be ahead of this one, and must not receive older states.
         changes = [change for change in changes if change.number <= published.number and change.index > position.entry]
         await self._encode(changes)
-        end = FeedPosition(max(published.number, position.number), max(published.entry, position.entry))
+        end = FeedPosition(number=max(published.number, position.number), entry=max(published.entry, position.entry))
         batch = _batch_of([change for change in changes if audience.hears(change)], end, audience)
         # If more changes were published during the encoding, this batch is already too old to be cached.
         if published == self._published and len(self._batches) < _BATCHES_KEPT:
@@ -247,7 +251,7 @@ class ClusterFeed:
         """Add the objects that an applied command changed to the buffer."""
         ring = self._ring
         index = outcome.index
-        if index > ring.newest.entry + 1:  # a snapshot has replaced the state
+        if index > ring.newest.entry + 1:  # log entries were skipped, because a snapshot has replaced the state
             ring.restart(index)
             self._has_changes.set()
         before = ring.newest.number
@@ -280,11 +284,13 @@ def _batch_of(changes: Sequence[RecentChange], end: FeedPosition, audience: Audi
     for change, following in zip_longest(changes, changes[1:]):
         if not change.event:
             continue
-        # A client that reconnects after this event must still get the remaining changes of the same log entry.
-        is_last = following is None or following.index > change.index
-        index = change.index if is_last else change.index - 1
-        parts.append(b"id: %d\n%b" % (index, for_visitor(change.event) if audience.is_visitor else change.event))
+        # A client that reconnects resumes after the log entry in the event's id. If log entry 7 has three changes,
+        # their ids are therefore 6, 6 and 7, so that the client misses none of them.
+        is_last_of_entry = following is None or following.index > change.index
+        complete_index = change.index if is_last_of_entry else change.index - 1
+        event = for_visitor(change.event) if audience.is_visitor else change.event
+        parts.append(b"id: %d\n%b" % (complete_index, event))
         size += len(change.event)
         if size >= _BATCH_BYTES and following is not None:
-            return FeedBatch(b"".join(parts), FeedPosition(change.number, index))
+            return FeedBatch(b"".join(parts), FeedPosition(number=change.number, entry=complete_index))
     return FeedBatch(b"".join(parts), end)

@@ -14,7 +14,9 @@ from pistage.master.state.queries import cluster_queries
 
 #: The change kind for a schedule that is known only by its id.
 SCHEDULE_ID: Final = "schedule id"
-#: Kinds of object that the Raft log identifies by id, so that their names must be read from the state.
+#: The event for an object that has been removed since it changed. Nothing is sent for it.
+_NO_EVENT: Final = b""
+#: Kinds of object that the Raft log identifies by id, and the table of the state from which their names are read.
 _NAMED: Final[dict[str, Literal["agent", "schedule"]]] = {"agent": "agent", SCHEDULE_ID: "schedule"}
 
 
@@ -22,7 +24,7 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
     """Encode each change of the change feed as a server-sent event, and store the event in the buffer `ring`.
 
     An event describes the changed object as it is now in `snapshot`. If the object has been removed since the change,
-    the event is b"", and nothing is sent for it.
+    the event is `_NO_EVENT`.
     """
     by_kind: dict[str, list[RecentChange]] = {}
     for change in changes:
@@ -33,20 +35,9 @@ async def encode_changes(snapshot: Snapshot, changes: Sequence[RecentChange], ri
             by_kind.setdefault(change.thing.kind, []).append(change)
     for kind, of_kind in by_kind.items():
         if kind == "run":
-            runs = await views.runs_of(snapshot, [change.thing.id for change in of_kind])
-            for change in of_kind:
-                run = runs.get(change.thing.id)  # None if removed since, which is a separate change
-                # Visitors must not see a run of `pistage run --remote`, which runs a user's working tree.
-                change.is_private = run is not None and "remote" in (run["git"] or {})
-                event = b"" if run is None else event_text("run", run)
-                ring.set_event(change, event, run["project"] if run else "")
+            await _encode_runs(snapshot, of_kind, ring)
         elif kind in _NAMED:
-            table = _NAMED[kind]
-            named = await cluster_queries.named(snapshot, table, [change.thing.id for change in of_kind])
-            for change in of_kind:
-                row = named.get(change.thing.id)
-                event = b"" if row is None else _changed(table, row["name"])
-                ring.set_event(change, event, row["project"] if row else "")
+            await _encode_named(snapshot, _NAMED[kind], of_kind, ring)
         else:
             for change in of_kind:
                 ring.set_event(change, _changed(kind, change.thing.id), change.project)
@@ -64,7 +55,30 @@ def for_visitor(event: bytes) -> bytes:
     """
     if not event.startswith(b"event: run\n"):
         return event
-    return event_text("run", anonymous_fields.RUN(json.loads(event.partition(b"\ndata: ")[2])))
+    _, _, run_json = event.partition(b"\ndata: ")
+    return event_text("run", anonymous_fields.RUN(json.loads(run_json)))
+
+
+async def _encode_runs(snapshot: Snapshot, changes: Sequence[RecentChange], ring: RecentChanges) -> None:
+    """Encode changes to runs. Each event describes the whole run."""
+    runs = await views.runs_of(snapshot, [change.thing.id for change in changes])
+    for change in changes:
+        run = runs.get(change.thing.id)  # None if removed since, which is a separate change
+        # Visitors must not see a run of `pistage run --remote`, which runs a user's working tree.
+        change.is_private = run is not None and "remote" in (run["git"] or {})
+        event = _NO_EVENT if run is None else event_text("run", run)
+        ring.set_event(change, event, run["project"] if run else "")
+
+
+async def _encode_named(
+    snapshot: Snapshot, table: Literal["agent", "schedule"], changes: Sequence[RecentChange], ring: RecentChanges
+) -> None:
+    """Encode changes to agents or schedules. Each event has only the object's name, which is read from `table`."""
+    named = await cluster_queries.named(snapshot, table, [change.thing.id for change in changes])
+    for change in changes:
+        row = named.get(change.thing.id)
+        event = _NO_EVENT if row is None else _changed(table, row["name"])
+        ring.set_event(change, event, row["project"] if row else "")
 
 
 def _changed(kind: str, name: str) -> bytes:

@@ -58,15 +58,19 @@ class LoginHandlers(ClientHandlers, kw_only=False):
 
         Without this check, a login that is forwarded to such an old leader would fail with status 404.
         """
-        if self.callers.has_token and self.replica.command_version == versions.FIRST:
-            # A new cluster accepts requests shortly before it knows its Raft command version.
+        if self._seems_too_old_for_logins():
+            # A new cluster accepts requests shortly before it knows its Raft command version. Wait, and check again.
             await self.members.until_known()
-        if self.callers.has_token and self.replica.command_version == versions.FIRST:
+        if self._seems_too_old_for_logins():
             raise PistageError(
                 Code.UNAVAILABLE,
                 "browsers can log in once every master has been upgraded",
                 hint="`pistage cluster status` shows the version of each; until then use the token",
             )
+
+    def _seems_too_old_for_logins(self) -> bool:
+        needs_login = self.callers.has_token  # a cluster without a cluster token needs no login
+        return needs_login and self.replica.command_version == versions.FIRST
 
     @Route("GET", "/api/v1/session", Permission.USER, By.THIS_MASTER, answers={200: BrowserSession})
     @summary("Show the caller, their credential and its expiry, and their projects and roles.")
@@ -138,29 +142,45 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         """Verify the credentials and set the session cookie. Returns the session's owner and expiry time."""
         match sent:
             case LoginBody(user=str(name), password=str(password), token=None, code=None):
-                address = self.callers.address_of(request)
-                user = request[CLAIMED_USER] = verification.normalize_user_name(name)
-                async with verification.by_password(self.replica, self.passwords, user, password, address):
-                    return user, await self.logins.log_in(request, response, user)
+                return await self._log_in_by_password(request, response, name, password)
             case LoginBody(token=str(token), code=None, user=None, password=None):
                 self._refuse_unless_cluster_token(token.strip())
-                owner = CLUSTER
-                link = ""
+                await self._refuse_retired_cluster_token()
+                return CLUSTER, await self.logins.log_in(request, response, CLUSTER)
             case LoginBody(code=str(code), token=None, user=None, password=None):
-                link = self.logins.digest_of(code)
-                owner = request[CLAIMED_USER] = await verification.load_link_owner(self.replica, link)
-                # Any site could send the browser to an invitation link for the site's own account. The user must
-                # therefore confirm the account's name first.
-                if sent.unconfirmed and owner != CLUSTER:
-                    raise PistageError(Code.CONFLICT, f"this link logs you in as {owner}", hint='omit "unconfirmed"')
+                return await self._log_in_by_link(request, response, code, sent)
             case _:
                 raise PistageError(
                     Code.INVALID, f"expected one of {_EXPECTED_LOGIN}", hint="`pistage open` creates a link"
                 )
+
+    async def _log_in_by_password(
+        self, request: web.Request, response: web.Response, name: str, password: str
+    ) -> tuple[str, int]:
+        address = self.callers.address_of(request)
+        user = verification.normalize_user_name(name)
+        request[CLAIMED_USER] = user  # for the audit log
+        async with verification.by_password(self.replica, self.passwords, user, password, address):
+            return user, await self.logins.log_in(request, response, user)
+
+    async def _log_in_by_link(
+        self, request: web.Request, response: web.Response, code: str, sent: LoginBody
+    ) -> tuple[str, int]:
+        """Log in with the code of a one-time link. A link belongs to the cluster token, or is a user's invitation."""
+        link_digest = self.logins.digest_of(code)
+        owner = await verification.load_link_owner(self.replica, link_digest)
+        request[CLAIMED_USER] = owner  # for the audit log
         if owner == CLUSTER:
-            await self.directory.until_current()
-            self.gate.caller_of(Credential(CredentialKind.CLUSTER_TOKEN))  # raises if the cluster token is retired
-        return owner, await self.logins.log_in(request, response, owner, link=link)
+            await self._refuse_retired_cluster_token()
+        elif sent.unconfirmed:
+            # An attacker's site could send the browser to an invitation link for the attacker's own account. The user
+            # must therefore confirm the account's name first.
+            raise PistageError(Code.CONFLICT, f"this link logs you in as {owner}", hint='omit "unconfirmed"')
+        return owner, await self.logins.log_in(request, response, owner, link=link_digest)
+
+    async def _refuse_retired_cluster_token(self) -> None:
+        await self.directory.until_current()
+        self.gate.caller_of(Credential(CredentialKind.CLUSTER_TOKEN))  # raises if the cluster token is retired
 
     def _refuse_unless_cluster_token(self, token: str) -> None:
         if self.logins.is_token(token):
@@ -197,18 +217,20 @@ class LoginHandlers(ClientHandlers, kw_only=False):
         sent = await bodies.read(request, PasswordBody, expected='{"current": text, "password": text}')
         refuse_bad_password(sent.password)
         if not caller.session.is_invited:
-            if sent.current is None:
-                raise PistageError(Code.INVALID, "the current password is missing", hint='send it as "current"')
-            stored = await verification.load_password(self.replica, caller.name)
-            if not await self.passwords.check(caller.name, sent.current, stored, address):
-                hint = (
-                    "if you have forgotten it, ask a cluster administrator for a new invitation: `pistage user "
-                    "invite NAME`"
-                )
-                raise PistageError(Code.FORBIDDEN, "the current password is wrong", hint=hint)
-        stored = await self.passwords.hash(sent.password, address)
-        await self.replica.propose(SetPassword(user=caller.name, password=stored, by=caller.session.digest))
+            await self._check_current_password(caller.name, sent.current, address)
+        new_hash = await self.passwords.hash(sent.password, address)
+        await self.replica.propose(SetPassword(user=caller.name, password=new_hash, by=caller.session.digest))
         return web.Response(status=204)
+
+    async def _check_current_password(self, user: str, current: str | None, address: str) -> None:
+        if current is None:
+            raise PistageError(Code.INVALID, "the current password is missing", hint='send it as "current"')
+        stored = await verification.load_password(self.replica, user)
+        if not await self.passwords.check(user, current, stored, address):
+            hint = (
+                "if you have forgotten it, ask a cluster administrator for a new invitation: `pistage user invite NAME`"
+            )
+            raise PistageError(Code.FORBIDDEN, "the current password is wrong", hint=hint)
 
     @Route(
         "DELETE",
@@ -259,12 +281,13 @@ class LoginHandlers(ClientHandlers, kw_only=False):
     the cluster token; with a user's API token, the response is a plain link that does not log in.""")
     async def make_link(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, LoginLinkBody, expected='{"path": page to open, such as "/runs"}')
-        if csrf.LOGIN in request:  # otherwise a session could extend itself forever
+        is_by_browser_session = csrf.LOGIN in request
+        if is_by_browser_session:  # with links, a session could extend itself forever
             raise PistageError(
                 Code.FORBIDDEN, "creating a link requires a token, not a browser session", hint="use `pistage open`"
             )
-        # A link created with a user's API token would have more rights than the token, outlive it, and allow setting a
-        # password.
+        # Only the cluster token gets a link that logs in. For a user's API token, the resulting session would have more
+        # rights than the token, outlive it, and allow setting a password.
         if not self.callers.has_token or self.callers.owner_of(request) != CLUSTER:
             return http.answer({**csrf.link_to(request, sent.path or "/"), "expires_at": None})
         code = secrets.token_urlsafe(_SECRET_BYTES)

@@ -1,4 +1,8 @@
-"""API routes for project members: listing them, and granting and removing roles."""
+"""API routes for project members: listing them, and granting and removing roles.
+
+A member can have two roles in a project. `role_by_hand` was granted through these routes, and `role_by_group` comes
+from a single sign-on (SSO) group. Either may be None, and the higher role applies.
+"""
 
 from __future__ import annotations
 

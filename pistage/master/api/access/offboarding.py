@@ -2,8 +2,8 @@
 
 Transferred webhooks and API tokens get new secrets.
 
-The "heir" is the new owner. A request's "witnesses" are the users who may see its response: the caller, and those who
-created the caller's token. They are stored with each new secret as `known_by`.
+The "heir" is the new owner. A request's "witnesses" are the users who may see its response: the caller, and the users
+who created the caller's token. Each new secret stores the witnesses other than the heir in `known_by`.
 """
 
 from __future__ import annotations
@@ -50,13 +50,12 @@ async def dependents_response(replica: Replica, before: Account, after: Account 
     removed.
     """
     async with replica.reader.snapshot() as snapshot:
-        lost = owners.stopped_dependents(
-            await dependent_queries.of_user(snapshot, before.name, replica.now_ms()), before, after
-        )
-        items = [_shown(one) for one in lost]
-        for item in (one for one in items if one["kind"] == DependentKind.RECEIVER):
-            row = await notice_queries.receiver(snapshot, item["project"], item["name"])
-            item["url"] = redacted_url(codec.from_json(Receiver, row["spec"]).url)
+        dependents = await dependent_queries.of_user(snapshot, before.name, replica.now_ms())
+        items = [_shown(one) for one in owners.stopped_dependents(dependents, before, after)]
+        for item in items:
+            if item["kind"] == DependentKind.RECEIVER:  # a notification channel
+                row = await notice_queries.receiver(snapshot, item["project"], item["name"])
+                item["url"] = redacted_url(codec.from_json(Receiver, row["spec"]).url)
     return http.answer(UserDependents(items=items))
 
 
@@ -102,11 +101,14 @@ class DependentTransfer(Frozen, kw_only=False):
         if leaver in self.request[CALLER].witnesses:
             message = f"{leaver} would see the new credentials, or has seen the token of this request"
             raise PistageError(Code.CONFLICT, message, hint="ask another user to do this with their own token")
+        # The removal revokes the tokens of other users whose secrets the leaver has seen. Read those tokens first, so
+        # that their replacements can have the same settings.
         async with self.replica.reader.single() as snapshot:
             tokens = await dependent_queries.tokens_of_others(snapshot, leaver)
-        value = (await self.replica.propose(replace(command, heir=heir))).value
-        lost = map(Dependent.of, cast("Iterable[list[Any]]", value[LOST]))
-        items = [_shown(one) | await self._renewed(one, heir, tokens) for one in lost]
+        outcome = await self.replica.propose(replace(command, heir=heir))
+        # The outcome has a list of fields for each resource that was stopped or transferred.
+        affected = map(Dependent.of, cast("Iterable[list[Any]]", outcome.value[LOST]))
+        items = [_shown(one) | await self._renewed(one, heir, tokens) for one in affected]
         return http.answer(UserDependents(items=items), status=201, headers={"Cache-Control": "no-store"})
 
     async def _renewed(self, one: Dependent, heir: str, tokens: Mapping[str, Row]) -> UserDependent:
@@ -122,6 +124,7 @@ class DependentTransfer(Frozen, kw_only=False):
         entry = replace(entry_of(self.request, _RENEWED[one.kind]), project=one.project, target=printable(one.name))
         known_by = tuple(name for name in self.request[CALLER].witnesses if name != heir)
         try:
+            # Each renewal gets its own entry in the audit log. `witnessed_by` is unrelated to the caller's witnesses.
             with self.replica.witnessed_by(RequestAuditEntry(lambda _: entry)):
                 if one.kind is DependentKind.WEBHOOK:
                     return await self._renew_webhook(one, heir, known_by)

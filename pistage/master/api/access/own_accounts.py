@@ -1,4 +1,8 @@
-"""API routes with which users link their own accounts at the login provider, and choose to log in with one."""
+"""API routes with which users link their Pistage user to their account at the single sign-on provider.
+
+The user first logs in at the provider, and the browser receives a "proof": a signed statement that names the account.
+Sending the proof here creates the link. The user can then choose whether that account may also log them in to Pistage.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,10 @@ _LOGIN: Final = '{"account_id": text, "is_allowed": true or false, "password": t
 
 
 class OwnAccountHandlers(ClientHandlers, kw_only=False):
-    """The routes under /api/v1/session/accounts. They need a user's browser session, because a link outlasts tokens."""
+    """The routes under /api/v1/session/accounts.
+
+    They need a user's browser session. An API token is refused, because the link would remain after the token ends.
+    """
 
     logins: Logins
     directory: Directory
@@ -111,17 +118,22 @@ class OwnAccountHandlers(ClientHandlers, kw_only=False):
             raise PistageError(Code.FORBIDDEN, "the password is wrong")
 
     async def _issuer_of_own(self, name: str, account_id: str) -> str:
-        """Return the issuer, spelled as in the stored subject, of an account that the user has linked there."""
+        """Return the URL of the provider at which the user `name` has linked `account_id`.
+
+        Raise PistageError unless the user created that link themselves. A login identity is stored as a "subject", such
+        as "https://sso.example.com/ 1234". The URL is taken from there, so that it keeps any trailing slash.
+        """
         if (provider := await provider_in_use(self.identity_provider, self.stored_sso)) is None:
             raise PistageError(Code.CONFLICT, "no provider offers a login")
-        wanted = (provider_of(provider.settings.issuer), account_id)
+        provider_url = provider_of(provider.settings.issuer)
         own = [(one["provider"], one["account_id"]) for one in accounts_in(await self._load(name)) if one["is_self"]]
-        if wanted not in own:
-            message = f"you have not linked this account at {wanted[0]}"
+        if (provider_url, account_id) not in own:
+            message = f"you have not linked this account at {provider_url}"
             raise PistageError(Code.NOT_FOUND, message, remedy=RemedyCode.LINK_OWN_ACCOUNT.of())
         async with self.replica.reader.snapshot() as snapshot:
             subject, _ = await load_account(snapshot, provider.settings, account_id)
-        return subject.partition(" ")[0]
+        issuer, _, _ = subject.partition(" ")
+        return issuer
 
     async def _shown(self, name: str) -> OwnAccounts:
         row = await self._load(name)

@@ -35,7 +35,9 @@ _EXPECTED: Final = (
     '{"is_public": boolean, "is_strict": boolean, "uses_shared_agents": boolean,'
     ' "quota": {"runs", "cpus_milli", "memory_bytes", "gpus", "stored_bytes": number or null}}'
 )
-_PURGES_MAX: Final = 10  # Raft commands per request, which must finish within seconds
+#: One `RemoveProject` command deletes a limited number of runs. A request repeats the command at most this often,
+#: because the request must finish within seconds.
+_PURGES_MAX: Final = 10
 
 
 class ProjectHandlers(ClientHandlers, kw_only=False):
@@ -72,7 +74,8 @@ class ProjectHandlers(ClientHandlers, kw_only=False):
         if is_new:
             check_project_name(name)
         elif is_create_only(request) and (name == DEFAULT_PROJECT or name in self.settings.projects):
-            raise already_exists("project", name)  # these projects need no row in the state
+            # These projects exist even without a row in the database, so `PutProject` would not notice the conflict.
+            raise already_exists("project", name)
         async with self.replica.reader.single() as snapshot:
             known = (await project_queries.settings_of(snapshot, [name]))[name]
         given = sent.model_dump(exclude_unset=True)

@@ -114,6 +114,7 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
     async def delete(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         registry = registry_host(request.match_info["name"])
+        # Deleting counts as a change to the default rule. Only an admin can delete a login that has any other rule.
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
         try:
             await self.secrets.delete(project, SECRET_OF_REGISTRY + registry, check)
@@ -130,18 +131,16 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
         asked = unpack_fields(RegistryLoginRequest, await http.read_body(request, bytes_max=limits.MIB))
         async with self.replica.reader.single() as snapshot, refusal_noted(request, snapshot, asked):
             attempt = await attempt_queries.requesting_attempt(snapshot, asked, request.get(AGENT))
-            # "push:HOST" requests the login for pushing to HOST, but "push:5000" is a registry on the host `push`.
-            name = asked.registry
-            is_for_push = name.startswith(PUSH_LOGIN) and not name.removeprefix(PUSH_LOGIN).isdigit()
-            if is_for_push:
-                stored = await push_login_for(self.secrets, snapshot, attempt, name)
-                host = name.removeprefix(PUSH_LOGIN)
+            if _is_for_push(asked):
+                secret_name = asked.registry
+                host = asked.registry.removeprefix(PUSH_LOGIN)
+                stored = await push_login_for(self.secrets, snapshot, attempt, secret_name)
             else:
+                secret_name = SECRET_OF_REGISTRY + asked.registry
+                host = asked.registry
                 stored = await login_for(self.secrets, snapshot, asked, request.get(AGENT))
-                host = name
-                name = SECRET_OF_REGISTRY + name
         login = await self._sources.read_login(stored, host)
-        await self.audit.write(handout_entries(request, attempt, [name]))
+        await self.audit.write(handout_entries(request, attempt, [secret_name]))
         return web.Response(body=pack_fields(login), content_type="application/msgpack")
 
     async def _view(self, snapshot: Snapshot, row: Row) -> KeptLogin:
@@ -158,3 +157,11 @@ class RegistryHandlers(ClientHandlers, kw_only=False, dict=True):
             "at": rfc3339(row["at"]),
             "untrusted": rule.allows_untrusted,
         }
+
+
+def _is_for_push(asked: RegistryLoginRequest) -> bool:
+    """Return whether an agent asks for the login with which it pushes, as in "push:ghcr.io".
+
+    "push:5000" is an ordinary request for the registry at port 5000 of a host that is named `push`.
+    """
+    return asked.registry.startswith(PUSH_LOGIN) and not asked.registry.removeprefix(PUSH_LOGIN).isdigit()

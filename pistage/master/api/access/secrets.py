@@ -81,6 +81,7 @@ _EXPECTED: Final = (
 # The query parameters that select one of a secret's values.
 _SELECTORS: Final = "environment repository environment_id repository_id"
 _EXTERNAL_VALUE: Final = b""  # the stored value of a secret that has an external source
+_NOT_SELECTED: Final = ""  # takes the place of a storage key if the query parameters select no value
 _AUDITED_AT_ONCE: Final = 2_000  # audit entries per request; the remaining attempts send their own requests
 _REQUESTS_AT_ONCE: Final = 1  # many attempts may start at once, and the leader must handle heartbeats in between
 
@@ -109,8 +110,11 @@ class AgentSecretHandlers(Mutable, kw_only=False, dict=True):
         try:
             async with self._request_slots, self.replica.reader.single() as snapshot:
                 decide = partial(secrets_for, self.secrets, self.id_tokens, snapshot, asked, agent_id)
-                async with refusal_noted(request, snapshot, asked, partial(_refusals, decide)):
+                find_refusals = partial(_refusals, decide)  # tells the audit log which secrets were denied, and why
+                async with refusal_noted(request, snapshot, asked, find_refusals):
                     granted = await decide()
+            # `granted` has the stored values, the `places` to read in external sources such as Vault, and the `tokens`
+            # to create at the Git provider.
             external_values = await self._sources.read_all(granted.places)
             tokens = await self.provider_tokens.create(granted.attempt, granted.tokens)
         except PistageError as refusal:
@@ -198,7 +202,7 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
     async def show(self, request: web.Request) -> web.Response:
         values, key = await self._selected(request, request.match_info["name"])
         project = self.callers.project_of(request)
-        if not key:  # the query selects nothing, so the secret must have exactly one value
+        if key == _NOT_SELECTED:  # the secret must then have exactly one value
             key = values.only(list(values.rules))
         return http.answer(await self._shown(project, key))
 
@@ -227,13 +231,13 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         project = self.callers.project_of(request)
         name = secret_name(request.match_info["name"])
         sent = await bodies.read(request, SecretBody, expected=_EXPECTED)
-        create_key = create_key_of(request)
+        create_key = create_key_of(request)  # identifies a create-only request (`If-None-Match: *`); otherwise ""
         value = await self._value_in(request, name, sent)
         if create_key and value is None:
             raise PistageError(Code.INVALID, "a new secret needs a value or a source", hint="give one of them")
         await self._refuse_predefined(sent.actions or (), project)
-        of_repositories = await self._rule_of_repositories(sent, project)
-        fields = _other_restrictions_in(sent) | of_repositories
+        repository_fields = await self._rule_of_repositories(sent, project)
+        fields = _other_restrictions_in(sent) | repository_fields  # the fields of `SecretRule` that the request sets
         if value is not None:
             fields["source"] = sent.source or ""
         async with self.replica.reader.single() as snapshot:
@@ -247,29 +251,33 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
             check_change_of_rule(self.callers, request, rule, new)
             if value is not None and sent.environments:
                 environment_grants.refuse_to_overwrite(name, rule, new, environments)
-            if (new.branches or new.tags) and not new.repositories:
-                remedy = RemedyCode.NAME_REPOSITORY.of()
-                raise PistageError(Code.INVALID, "branches and tags require a repository", remedy=remedy)
+            _refuse_refs_without_repository(new)
             values.refuse_overlap(key, new)
             if values.rules and key not in values.rules:  # the secret gets an additional value
                 self._refuse_unless_upgraded(name, new)
             return new
 
-        is_renewal = bool(of_repositories) and self.callers.may(request, Permission.ADMIN)
+        # A branch that was deleted and created again loses its secrets. An admin "renews" it by sending the rule again.
+        is_renewal = bool(repository_fields) and self.callers.may(request, Permission.ADMIN)
         owner = self.callers.owner_of(request)
         async with self._changing:
-            values, selected = await self._selected(request, name)
+            values, selected_key = await self._selected(request, name)
             is_new = bool(create_key) and not await self._is_retry(create_key)
-            key = selected or (values.new_key() if is_new else _key_to_set(values, sent, environments))
+            if selected_key != _NOT_SELECTED:
+                key = selected_key
+            elif is_new:
+                key = values.new_key()
+            else:
+                key = _key_to_set(values, sent, environments)
             changed = partial(changed_rule, values, key)
             await self.secrets.put(project, key, value, changed, owner, is_renewal=is_renewal, create_key=create_key)
         findings = [*values.warnings_of_move(key, sent.environments or ())]
-        if not selected:
+        if selected_key == _NOT_SELECTED:
             findings += values.warnings_of_repositories(key, sent.repositories or ())
         return http.answer(await self._shown_with_warnings(project, key, sent, findings))
 
     async def _is_retry(self, create_key: str) -> bool:
-        """Return whether a create-only request (`If-None-Match: *`) has succeeded before. Others have no key."""
+        """Return whether the create-only request with this key has succeeded before, and is being sent again."""
         async with self.replica.reader.single() as snapshot:
             return await create_only_queries.has_created(snapshot, create_key)
 
@@ -305,26 +313,26 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         return _EXTERNAL_VALUE
 
     async def _selected(self, request: web.Request, name: str) -> tuple[SecretValues, str]:
-        """Load the values of a secret, and the key of the one that the query selects; "" if there is no such query."""
+        """Load the values of a secret, and the storage key that the query parameters select, or `_NOT_SELECTED`."""
         project = self.callers.project_of(request)
         query = request.query
-        names = query.getall("environment", ())
+        environments = query.getall("environment", ())
         repositories = query.getall("repository", ())
         async with self.replica.reader.snapshot() as snapshot:
             values = SecretValues(name, await secret_queries.rules_of_values(snapshot, project, name))
-            known = await secret_queries.environments(snapshot, project, names)
+            environment_rows = await secret_queries.environments(snapshot, project, environments)
         if (identity := query.get("environment_id")) is not None:
             return values, values.only([key for key, rule in values.rules.items() if identity in rule.environment_ids])
         if (identity := query.get("repository_id")) is not None:
             keys = [key for key, rule in values.rules.items() if identity in rule.repository_ids]
             return values, values.only(keys, "repository")
         if request.method == "PUT":  # its body names the environments and repositories
-            return values, ""
-        if names:
-            return values, values.only(values.of_environments(names, repositories, known))
+            return values, _NOT_SELECTED
+        if environments:
+            return values, values.only(values.of_environments(environments, repositories, environment_rows))
         if repositories:
             return values, values.only(values.of_repositories(repositories), "repository")
-        return values, ""
+        return values, _NOT_SELECTED
 
     def _refuse_unless_upgraded(self, name: str, rule: SecretRule) -> None:
         """Raise PistageError `conflict` if a master would not know when to select a second value with this rule."""
@@ -377,15 +385,8 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         check = partial(check_change_of_rule, self.callers, request, SecretRule())
         async with self._changing:
             values, key = await self._selected(request, name)
-            if "environment" in request.query and len(values.rules[key].environment_ids) > 1:
-                message = f"several environments share this value of the secret {name!r}"
-                raise PistageError(Code.CONFLICT, message, hint=environment_grants.NARROW_FIRST)
-            if "repository" in request.query and not values.rules[key].environments:
-                values.refuse_if_shared(key, request.query.getall("repository"))
-            if values.are_per_repository and not key:
-                key = values.only(list(values.rules))  # there are several, so this raises and asks for a selection
-            keys = [key] if key else list(values.rules)
-            for one in keys or [name]:  # for an unknown secret, the store raises `not_found`
+            _refuse_to_delete_shared(request, name, values, key)
+            for one in _keys_to_delete(values, key):
                 await self.secrets.delete(project, one, check)
         return web.Response(status=204)
 
@@ -460,6 +461,30 @@ def _key_to_set(values: SecretValues, sent: SecretBody, environments: Sequence[R
     return values.only(list(values.rules) or [values.name])
 
 
+def _keys_to_delete(values: SecretValues, selected_key: str) -> list[str]:
+    """Return the storage key that the query selects, or else all keys of the secret."""
+    if selected_key != _NOT_SELECTED:
+        return [selected_key]
+    if values.are_per_repository:
+        return [values.only(list(values.rules))]  # there are several, so this raises and asks for a selection
+    return list(values.rules) or [values.name]  # for an unknown secret, the store raises `not_found`
+
+
+def _refuse_to_delete_shared(request: web.Request, name: str, values: SecretValues, key: str) -> None:
+    """Raise PistageError if the query selects a value by an environment or repository that shares it with others."""
+    if "environment" in request.query and len(values.rules[key].environment_ids) > 1:
+        message = f"several environments share this value of the secret {name!r}"
+        raise PistageError(Code.CONFLICT, message, hint=environment_grants.NARROW_FIRST)
+    if "repository" in request.query and not values.rules[key].environments:
+        values.refuse_if_shared(key, request.query.getall("repository"))
+
+
+def _refuse_refs_without_repository(rule: SecretRule) -> None:
+    if (rule.branches or rule.tags) and not rule.repositories:
+        remedy = RemedyCode.NAME_REPOSITORY.of()
+        raise PistageError(Code.INVALID, "branches and tags require a repository", remedy=remedy)
+
+
 def _other_restrictions_in(sent: SecretBody) -> dict[str, Any]:
     """Validate the restrictions that name no repository or environment, and return them as `SecretRule` fields."""
     fields: dict[str, Any] = {}
@@ -517,7 +542,9 @@ async def _refusals(decide: Callable[..., Awaitable[object]], attempt: Row) -> d
     check stops at the first denial.
     """
     reasons = {}
-    for name in dict.fromkeys(use.name for use in secret_uses_of(json.loads(attempt["spec"]), attempt["late"])):
+    # `spec` is the task as JSON, and `late` holds the values that were computed during the run.
+    uses = secret_uses_of(json.loads(attempt["spec"]), attempt["late"])
+    for name in dict.fromkeys(use.name for use in uses):
         try:
             await decide(only=name)
         except PistageError as refusal:

@@ -174,6 +174,7 @@ class SsoHandlers(Mutable, kw_only=False):
         if (session := await self._session_of(request)) is None:
             message = "your session ended before the account was linked"
             raise PistageError(Code.UNAUTHENTICATED, message, remedy=RemedyCode.LINK_OWN_ACCOUNT.of())
+        # This command is not proposed. It is only built to get the login names that an ordinary login would store.
         logins = roles.sync_command(provider.settings, replace(user, groups=()), ()).logins
         account = ProvenAccount(
             provider=provider.settings.issuer, account_id=user.subject, login=next(iter(logins), "")
@@ -182,49 +183,44 @@ class SsoHandlers(Mutable, kw_only=False):
         return _redirect(f"{self.settings.public_url}{_ACCOUNTS_PAGE}#{urlencode({'proof': proof, 'next': page})}")
 
     async def _admit(self, request: web.Request, provider: IdentityProvider, user: ProviderUser) -> str:
-        """Admit a user whom the single sign-on provider has authenticated: update their roles from their groups, and
-        return their user name.
+        """Update an authenticated user's roles from their groups at the provider, and return their user name.
 
         Raises PistageError `forbidden` if the user then has no role in the cluster.
         """
         settings = provider.settings
         async with self.replica.reader.snapshot() as snapshot:
-            subject, name = await load_account(snapshot, settings, user.subject)  # `name` is "" for a new user
-            if not name and (owner := await sso_queries.self_linked_by(snapshot, settings.issuer, user.subject)):
+            subject, name = await load_account(snapshot, settings, user.subject)
+            is_new = not name
+            # An existing user may have linked this account to themselves without allowing it to log them in.
+            if is_new and (owner := await sso_queries.self_linked_by(snapshot, settings.issuer, user.subject)):
                 raise login_not_chosen(owner)
             free_names = [one for one in roles.names_for(user) if not await sso_queries.is_taken(snapshot, one)]
         await self.directory.until_current()
-        request[CLAIMED_USER] = name
+        request[CLAIMED_USER] = name  # for the audit log
         command = roles.sync_command(settings, user, self.directory.projects, ignores_case=provider.is_git_provider)
-        command = replace(command, subject=subject, name=next(iter(free_names), name))
-        if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:
+        command = replace(command, subject=subject, name=free_names[0] if free_names else name)
+        if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:  # some master is too old for `logins`
             command = replace(command, logins=())
         if user.why_no_groups:
             self._refuse_if_groups_matter(provider, name, user)
-        # Anyone may have an account at the provider, so write to the Raft log only for users who have or gain a role,
-        # or whose stored groups must be corrected, because repositories rely on them after the role has lapsed.
-        if command.roles or command.is_operator or self._has_role(name) or self._has_groups(name):
+        # Anyone may have an account at the provider, so a stranger's login must not write to the Raft log. Stored
+        # groups are corrected even for a user without a role, because the user's repositories still rely on them.
+        gets_role = bool(command.roles) or command.is_operator
+        if gets_role or self._has_role(name) or self._has_groups(name):
             if not command.name:
                 raise self._with_way_to_link(_no_name(user))
             name = str((await self.replica.propose(command)).value["name"])
             await self.directory.until_current()
         if not self._has_role(name):
-            add = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
-            by_hand = f"give the user {name} a role" if name else f"add you with `{add}` and give you a role"
-            if user.why_no_groups:
-                groups = f"unknown, since {user.why_no_groups}"
-            else:
-                groups = truncate_end(", ".join(command.groups), 300) or "none"
-            refusal = PistageError(
-                Code.FORBIDDEN,
-                f"you are authenticated, but have no role in this cluster (your groups: {groups})",
-                hint=f"ask a cluster administrator which group has a role, or to {by_hand}",
-            )
+            refusal = _no_role(user, command, name)
             raise refusal if name else self._with_way_to_link(refusal)
         return name
 
     def _with_way_to_link(self, refusal: PistageError) -> PistageError:
-        """Add the remedy for a person who has a user with a password, if the cluster has such users."""
+        """Add advice on linking accounts to an error, if the cluster has users who log in with a password.
+
+        The person whose login is refused may be one of those users.
+        """
         has_local_users = any(one.kind is UserKind.LOCAL for one in self.directory.accounts.values())
         if not has_local_users or self.replica.command_version < versions.SELF_LINKS_SINCE:
             return refusal
@@ -295,6 +291,21 @@ def _no_name(user: ProviderUser) -> PistageError:
         reason = f"the name {taken[0]!r} belongs, or belonged, to another user"
         hint += f". If you have a user here already: `pistage user link NAME --sso {subject}`"
     return PistageError(Code.FORBIDDEN, f"you are authenticated, but need a user name: {reason}", hint=hint)
+
+
+def _no_role(user: ProviderUser, command: SyncSsoUser, name: str) -> PistageError:
+    """Build the error for an SSO user who has no role. `name` is "" if the cluster does not know the user."""
+    add = f"pistage user add {command.name or 'NAME'} --sso {shlex.quote(user.subject)}"
+    by_hand = f"give the user {name} a role" if name else f"add you with `{add}` and give you a role"
+    if user.why_no_groups:
+        groups = f"unknown, since {user.why_no_groups}"
+    else:
+        groups = truncate_end(", ".join(command.groups), 300) or "none"
+    return PistageError(
+        Code.FORBIDDEN,
+        f"you are authenticated, but have no role in this cluster (your groups: {groups})",
+        hint=f"ask a cluster administrator which group has a role, or to {by_hand}",
+    )
 
 
 def _redirect(url: str) -> web.Response:

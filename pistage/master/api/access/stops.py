@@ -1,4 +1,11 @@
-"""API routes that list what stops with its owner's role or by expiry, and let an admin take something over."""
+"""API routes that list "stops", and that let an admin take over a stopped resource.
+
+A stop is a notice that something has stopped working, or soon will. There are two causes:
+
+- A repository, trigger or notification channel acts with its owner's permissions, and stops if the owner loses their
+  role. An admin can resume a repository or trigger by becoming its owner.
+- A token or a certificate expires.
+"""
 
 from __future__ import annotations
 
@@ -54,10 +61,11 @@ class StopHandlers(ClientHandlers, kw_only=False):
             shown += map(stop_view, found)
             if self.expiries is not None:
                 shown += [expiry_view(one, now) for one in await self.expiries.load(snapshot, project, caller)]
-            after = request.query.get("cursor", "")
-            rest = sorted((one for one in shown if _cursor_of(one) > after), key=_cursor_of)
-            cursor = _cursor_of(rest[limit - 1]) if len(rest) > limit else None
-            return await page(snapshot, rest[:limit], cursor)
+            cursor = request.query.get("cursor", "")
+            remaining = sorted((one for one in shown if _cursor_of(one) > cursor), key=_cursor_of)
+            items = remaining[:limit]
+            next_cursor = _cursor_of(remaining[limit - 1]) if len(remaining) > limit else None
+            return await page(snapshot, items, next_cursor)
 
     @Route("POST", "/api/v1/takeovers/{name}", Permission.ADMIN, By.LEADER, body=TakeoverBody, answers={200: Takeover})
     @summary("""Become the owner of a resource whose {"kind"} is repository, schedule, after or webhook, and resume it
@@ -80,8 +88,13 @@ class StopHandlers(ClientHandlers, kw_only=False):
         return http.answer(taken, headers={"Cache-Control": "no-store"})
 
     async def _fetch_from_others(self, request: web.Request) -> builtins.list[OwnedStop]:
-        """Fetch the expiries of the other masters' own files. A master that does not respond is left out."""
-        if FORWARDED in request.headers or self.expiries is None or not self.expiries.has_supplied_files:
+        """Ask the other masters which of their own files, such as TLS certificates, expire soon.
+
+        A master that does not respond is left out.
+        """
+        if FORWARDED in request.headers:  # the request comes from another master, so do not pass it on again
+            return []
+        if self.expiries is None or not self.expiries.has_supplied_files:
             return []
         others = set(self.replica.membership.members) - {self.replica.node_id}
         urls = filter(None, map(self.masters.url_of, others))

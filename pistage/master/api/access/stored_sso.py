@@ -66,21 +66,15 @@ class StoredSso:
         return self._provider
 
     async def with_confirmed_groups(self, provider: IdentityProvider, user: ProviderUser) -> ProviderUser:
-        """Keep only a user's groups in the login's organizations, and only if each name still has its stored ID.
+        """Return `user` with only those groups whose organization the Git provider confirms.
 
-        Otherwise, whoever takes the name of a renamed or deleted organization would get its roles.
+        The login's settings store an ID for each organization that grants roles. For example, the group `shop/devs` is
+        kept only if the organization `shop` still has its stored ID. Otherwise, whoever takes the name of a renamed or
+        deleted organization would get its roles.
         """
-        if self._source is not None and (login := self._source[1].settings.login):
-            api = self._source[1].api
-            ids = login.organization_ids
-            try:
-                async with asyncio.timeout(_CONFIRM_S):
-                    claimed = ids.keys() & map(organization_of, user.groups)
-                    confirmed = {name for name in sorted(claimed) if await _has_id(api, name, ids[name])}
-                user = replace(user, groups=tuple(one for one in user.groups if organization_of(one) in confirmed))
-            except (PistageError, TimeoutError) as error:
-                log.warning("cannot confirm the organizations of a login: %s", str(error) or "timeout")
-                user = replace(user, groups=(), why_no_groups="the Git provider did not confirm their organizations")
+        if self._source is not None:
+            _project, forge = self._source
+            user = await _without_unconfirmed_groups(user, forge)
         if await self.load() is not provider:  # the former settings may grant a role that has just been revoked
             raise PistageError(Code.CONFLICT, "the Git provider's settings have just changed", hint="log in again")
         return user
@@ -110,13 +104,30 @@ class StoredSso:
         return provider.IdentityProvider(settings, self._public_url, stored)
 
 
+async def _without_unconfirmed_groups(user: ProviderUser, forge: RegisteredForge) -> ProviderUser:
+    login = forge.settings.login
+    if login is None:
+        return user
+    api = forge.api
+    stored_ids = login.organization_ids
+    try:
+        async with asyncio.timeout(_CONFIRM_S):
+            claimed = stored_ids.keys() & map(organization_of, user.groups)
+            confirmed = {name for name in sorted(claimed) if await _has_id(api, name, stored_ids[name])}
+        return replace(user, groups=tuple(one for one in user.groups if organization_of(one) in confirmed))
+    except (PistageError, TimeoutError) as error:
+        log.warning("cannot confirm the organizations of a login: %s", str(error) or "timeout")
+        return replace(user, groups=(), why_no_groups="the Git provider did not confirm their organizations")
+
+
 async def _has_id(api: ForgeApi, organization: str, stored_id: str) -> bool:
     try:
         if await api.fetch_group_id(organization) == stored_id:
             return True
     except ForgeRefusalError as refusal:
         # 404 means that the name is gone, and so does a redirect, which Gitea sends for a former name.
-        if refusal.status >= 400 and refusal.status != 404:
+        is_name_gone = refusal.status == 404 or refusal.status < 400
+        if not is_name_gone:
             raise
     log.warning("the groups of %s grant nothing: the organization was renamed, deleted or hidden", organization)
     return False

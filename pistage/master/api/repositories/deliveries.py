@@ -3,6 +3,9 @@
 Any master verifies the signature and asks the leader to poll the repository. A delivery also proves that its webhook
 works, so the leader marks the webhook as confirmed. The only part of a delivery that is stored is who pushed which
 commit. Losing the request to poll is harmless, because a new leader polls every repository.
+
+A webhook belongs either to one repository, or to a GitHub App ("App"), whose single webhook serves all its
+repositories. "Forge" means Git provider.
 """
 
 from __future__ import annotations
@@ -65,6 +68,8 @@ _FIELD_CHARS_MAX: Final = 100
 
 
 class _Hook(Frozen):
+    """The stored webhook to which a delivery is addressed."""
+
     secret: Hidden[str]  # "" if there is no such webhook
     repository: StoredRepository | None = None  # None for the webhook of an App
     is_unconfirmed_app: bool = False
@@ -75,13 +80,17 @@ class _AppEvent(Model):
 
 
 class _Wake(Frozen):
-    """A request to the leader to poll a repository. If `app` is set, it only confirms that App's webhook."""
+    """A message to the leader about a verified delivery.
+
+    Usually it asks the leader to poll a repository. If `app` is set, it instead asks the leader to mark that App's
+    webhook as confirmed, and the other fields are empty.
+    """
 
     repository_id: str
     cause: str
     sender: str
     pushes: tuple[Push, ...] = ()
-    app: tuple[str, str] | None = None  # its project and name, if the delivery only confirms an App's webhook
+    app: tuple[str, str] | None = None  # the project and the name of the App's Git provider
 
 
 class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
@@ -144,7 +153,7 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
             )
             delivery = delivery_of(request, proof, body)
             hook = await _verified_hook(delivery, load(project, name))
-            if hook is None:
+            if hook is None:  # this master's secret may be out of date, so try once more with the latest state
                 await self._catch_up()
                 hook = await _verified_hook(delivery, load(project, name))
             if hook is None:
@@ -213,12 +222,14 @@ class ForgeDeliveryHandlers(Mutable, kw_only=False, dict=True):
             if wake.pushes and self.replica.command_version >= versions.PUSHES_SINCE:
                 await self.replica.propose(NotePushes(repository_id=wake.repository_id, pushes=wake.pushes))
         finally:
-            # A poll that is in progress may be about to mark the webhook as having missed this push. Because the
-            # watcher is told before `_confirm` runs, either that poll sees the delivery, or `_confirm` undoes the mark.
+            # The watcher must be told before `_confirm` runs. A poll that finds a push without a delivery marks the
+            # webhook as having missed it, and such a poll may be running now. With this order, either the poll learns
+            # of the delivery in time, or `_confirm` runs later and removes the mark.
             self.watcher.wake(wake.repository_id, wake.cause, wake.sender)
         await self._confirm(wake.repository_id)
 
     async def _confirm(self, repository_id: str) -> None:
+        """Record that the repository's webhook works, and wake whatever is waiting for a delivery from it."""
         try:
             async with self.replica.reader.single() as snapshot:
                 repository = await repository_queries.with_id(snapshot, repository_id)
@@ -252,12 +263,12 @@ def _wake_of(repository: StoredRepository, delivery: Delivery) -> _Wake | None:
     if delivery.event == "pull_request" and payload.action not in _MOVING_ACTIONS:
         return None
     event = _printable_or_empty(delivery.event or "")
-    is_own = payload.is_about(repository.forge_id) and payload.has_owner_of(repository.settings.path)
+    is_about_repository = payload.is_about(repository.forge_id) and payload.has_owner_of(repository.settings.path)
     return _Wake(
         repository_id=repository.id,
         cause=f"delivery: {event}" if event else "delivery",
         sender=_printable_or_empty(payload.account.login) if event in PUSH_EVENTS else "",
-        pushes=tuple(payload.pushes_of(event)) if is_own else (),
+        pushes=tuple(payload.pushes_of(event)) if is_about_repository else (),
     )
 
 

@@ -141,13 +141,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         repository = _repository_in(request)
         rule = _rule_of(sent)
-        if repository and rule.repositories and repository not in rule.repositories:
-            hint = "keep the environment's own repository in the rule; in the API, you can leave out ?repository="
-            raise PistageError(Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint=hint)
-        named_repositories = {*rule.repositories, repository} - {""}
-        if sent.shared is False and len(named_repositories) != 1:  # `shared` is None if the body omits it
-            message = "an environment that is not shared belongs to exactly one repository"
-            raise PistageError(Code.INVALID, message, hint="name it with --repo")
+        _refuse_conflicting_repositories(rule, repository, is_shared=sent.shared)
         command = PutEnvironment(
             project=project,
             name=name,
@@ -349,13 +343,16 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
             problem = "the run does not belong to a repository"
         else:
             commit: str = deployment["commit_id"]
-            # A rollback goes back in history, so its range is reversed and lists the commits that it reverts.
-            older, newer = (commit, since) if deployment["is_rollback"] and since else (since, commit)
+            count = _COMMITS_MAX + 1  # one extra, for `has_more`
             try:
                 async with asyncio.timeout(_COMMITS_TIMEOUT_S):
-                    commits = self.watcher.history_of(repository)
-                    found = await commits.log(older, newer, _COMMITS_MAX + 1)  # one extra, for `has_more`
-                    if since and not deployment["is_rollback"]:  # also list deployed commits that `commit` lacks
+                    commits = self.watcher.history_of(repository)  # `commits.log(a, b, …)` is like `git log a..b`
+                    if not since:  # the first deployment adds the whole history
+                        found = await commits.log(since, commit, count)
+                    elif deployment["is_rollback"]:  # list the commits that the rollback reverts
+                        found = await commits.log(commit, since, count)
+                    else:  # list the commits that are added, and the deployed commits that `commit` lacks
+                        found = await commits.log(since, commit, count)
                         dropped = await commits.log(commit, since, _COMMITS_MAX)
             except (PistageError, TimeoutError) as error:
                 problem = f"the repository cannot be read: {str(error) or 'timed out'}"
@@ -397,6 +394,20 @@ def _rule_of(sent: EnvironmentBody) -> EnvironmentRule:
     )
 
 
+def _refuse_conflicting_repositories(rule: EnvironmentRule, repository: str, *, is_shared: bool | None) -> None:
+    """Raise PistageError `invalid` unless a new rule agrees with the request's `?repository=` and `shared`.
+
+    `is_shared` is None if the request omits `shared`.
+    """
+    if repository and rule.repositories and repository not in rule.repositories:
+        hint = "keep the environment's own repository in the rule; in the API, you can leave out ?repository="
+        raise PistageError(Code.INVALID, f"the rule does not allow {repository[:200]!r}", hint=hint)
+    named_repositories = {*rule.repositories, repository} - {""}
+    if is_shared is False and len(named_repositories) != 1:
+        message = "an environment that is not shared belongs to exactly one repository"
+        raise PistageError(Code.INVALID, message, hint="name it with --repo")
+
+
 async def _target_of(snapshot: Snapshot, project: str, name: str, repository: str, run: str | None) -> Row:
     """Return the deployment that a rollback should repeat. Raises PistageError if there is no eligible deployment."""
     environment = await environment_queries.named(snapshot, project, name, repository)
@@ -417,12 +428,24 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
             message = f"{run[:200]} has no successful deployment to {name!r}"
         raise PistageError(Code.CONFLICT, message, hint=hint)
     title = f"{target['pipeline']}#{target['number']}"
-    if repository not in {SHARED, SUBMITTED, target["repository"]}:
+    selects_repository = repository not in {SHARED, SUBMITTED}
+    if selects_repository and repository != target["repository"]:
         raise PistageError(Code.CONFLICT, f"{title} is not a run of {repository[:200]}", hint=hint)
     if not target["has_run"]:
         raise PistageError(
             Code.CONFLICT, f"the previous successful deployment is in run {title}, which was removed", hint=hint
         )
+    _refuse_unless_rule_allows(rule, target, environment, name=name, title=title, hint=hint)
+    return target
+
+
+def _refuse_unless_rule_allows(
+    rule: EnvironmentRule, target: Row, environment: Row, *, name: str, title: str, hint: str
+) -> None:
+    """Raise PistageError `conflict` if the environment `name` no longer accepts the deployment `target`.
+
+    `title` names the deployment's run, and `hint` tells the user how to choose another one.
+    """
     if rule.names_another(target["repository"], target["repository_id"]):
         message = f"{title} may no longer deploy to {name!r}, because its repository was removed and added again"
         raise PistageError(Code.CONFLICT, message, hint="push the commit that you want to deploy, such as a revert")
@@ -430,13 +453,13 @@ async def _target_of(snapshot: Snapshot, project: str, name: str, repository: st
         is_allowed = rule.allows(target["repository_id"], target["ref"] or "")
         allowed = rule.text
     else:
-        # `home_id` is set by a protected deployment. From then on, only protected deployments may be repeated.
+        # Without a rule, deployments from a default branch are "protected", and the first one sets `home_id`. From
+        # then on, only protected deployments may be repeated.
         is_allowed = target["is_protected"] or environment["home_id"] is None
         allowed = "a default branch"
     if not is_allowed:  # fail here, because a deployment that is rejected later would mark its commit as failed
         message = f"{title} may no longer deploy to {name!r}, which is for {allowed}"
         raise PistageError(Code.CONFLICT, message, hint=f"{hint}, or allow its ref with pistage environment set")
-    return target
 
 
 async def _default_target(snapshot: Snapshot, key: EnvironmentKey, repository: str) -> Row | None:

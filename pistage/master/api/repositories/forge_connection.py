@@ -76,10 +76,9 @@ class ForgeConnection(Mutable):
     async def prepare(self, known: Forge | None, stack: AsyncExitStack) -> None:
         """Test the credentials, and update the provider's applications. `stack` undoes creations after an error."""
         same = await self._find_same_server(known)
-        # The login to set up is the request's. Without one, it is the stored login, or None if there is none.
         login = self.sent.login
-        if login is None and self.is_move and same and same.login:  # a stored login moves with its provider
-            login = ForgeLoginBody(groups=same.login.groups)
+        if login is None:
+            login = self._moved_login(same)
         await self.store.refuse_bad_login(self.project, self.name, self.forge.url, login.groups if login else None)
         create_application = None  # creates the OAuth application, if the credentials allow that
         async with provider_errors_as_conflict():
@@ -93,8 +92,8 @@ class ForgeConnection(Mutable):
         if same is not None:
             await self._keep_stored_settings(same)
         self.forge = self.store.with_public_url(self.forge)
-        if login is None and self.forge.login and has_login(self.forge):  # kept by `_keep_stored_settings`
-            login = ForgeLoginBody(groups=self.forge.login.groups)
+        if login is None:
+            login = self._kept_login()
         if login is not None:
             await self._prepare_login(api, login, same, create_application or _creator_at_gitlab(self.forge, api))
         await self._configure_app_hook(api)
@@ -121,6 +120,18 @@ class ForgeConnection(Mutable):
             raise PistageError(Code.CONFLICT, message, hint=hint)
         return known if self.is_move else None
 
+    def _moved_login(self, same: Forge | None) -> ForgeLoginBody | None:
+        """Return the stored login if the provider moves to a new URL, where the login must be set up again."""
+        if self.is_move and same and same.login:
+            return ForgeLoginBody(groups=same.login.groups)
+        return None
+
+    def _kept_login(self) -> ForgeLoginBody | None:
+        """Return the login that `_keep_stored_settings` has copied to `forge`, if it is turned on."""
+        if self.forge.login and has_login(self.forge):
+            return ForgeLoginBody(groups=self.forge.login.groups)
+        return None
+
     async def _load_repositories(self) -> list[StoredRepository]:
         async with self.store.replica.reader.single() as snapshot:
             stored = await repository_queries.of_project(snapshot, self.project)
@@ -135,8 +146,8 @@ class ForgeConnection(Mutable):
         sso = self.store.settings.sso
         if sso is None or provider_of(sso.issuer) != provider_of(former_url):
             return
-        # A server reports a single OIDC issuer. If that is still not the new URL, logins continue at the former one.
-        # Otherwise they fail until `sso.issuer` is changed.
+        # The masters use this server for single sign-on. If the server now reports the new URL as its OIDC issuer,
+        # logins fail until `sso.issuer` is changed. Otherwise they continue at the former URL.
         self.keeps_logins = await LoginProbe(self.remotes.session, self.forge).fetch_issuer() != self.forge.url
         if self.keeps_logins:
             self.warnings.append(f"logins stay at {former_url}, which the masters' setting sso.issuer names")
@@ -202,8 +213,8 @@ class ForgeConnection(Mutable):
             async with provider_errors_as_conflict():
                 login = await setup.with_application(login, create)
         if self.is_move and self.forge.login and not login.client_secret:
-            # The stored client secret does not move, and there is no new one. That is an error for a login that is in
-            # use. One that is turned off is dropped.
+            # The login has no client secret at the new URL. That is an error if the login is turned on. A login that
+            # is turned off is simply removed.
             if login.groups:
                 message = "the login's stored client secret is not sent to a new address"
                 raise PistageError(Code.INVALID, message, hint="enter it again under Replace tokens in the console")
@@ -232,6 +243,7 @@ class ForgeConnection(Mutable):
             self.forge = replace(self.forge, hook_url=url)
 
     def _warn_of_losses(self, known: Forge) -> None:
+        """Warn of what the stored provider had and the new settings lack, and of old tokens that stay valid."""
         if known.has_clone_token and not self.forge.has_clone_token:
             self.warnings.append("the clone token was removed, because none was given")
         renews_hooks = self.store.replica.command_version >= versions.RECONNECTS_SINCE

@@ -96,7 +96,7 @@ class RecentChanges:
         """
         change.event = event
         change.project = project
-        if self._changes.get(change.thing) is change:
+        if self._changes.get(change.thing) is change:  # it may have been replaced or evicted in the meantime
             self._bytes += len(event)
             self._forget_oldest()
 
@@ -121,7 +121,12 @@ class RecentChanges:
         return list(newer)[::-1]
 
     def _forget_oldest(self) -> None:
-        while len(self._changes) > _CHANGES_MAX or (self._bytes > _BYTES_MAX and len(self._changes) > 1):
+        while self._is_over_limit():
             _, change = self._changes.popitem(last=False)
             self._bytes -= len(change.event or b"")
             self._oldest = FeedPosition(change.number, change.index)
+
+    def _is_over_limit(self) -> bool:
+        if len(self._changes) > _CHANGES_MAX:
+            return True
+        return self._bytes > _BYTES_MAX and len(self._changes) > 1  # the newest change stays, however large it is

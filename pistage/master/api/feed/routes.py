@@ -52,9 +52,8 @@ class FeedHandlers(Mutable, kw_only=False):
             is_visitor=self.callers.is_visitor(request),
             is_operator=self.callers.caller_of(request).is_operator,
         )
-        last = last_event(request)
         # The position is None if this master cannot resume the client's stream. The client then gets a `reset`.
-        position = feed.newest if last is None else await self._position_of(last[0])
+        position = await self._start_of(request)
         with feed.listening(is_visitor=audience.is_visitor, project=audience.project):
             sender = SlicedResponse(request, "text/event-stream")
             await sender.begin()
@@ -62,19 +61,28 @@ class FeedHandlers(Mutable, kw_only=False):
             await sender.send(self._status(status, position or feed.newest))
             while not feed.is_over:
                 batch = None if position is None else await feed.next_batch(position, audience)
-                if batch is None:
+                if batch is None:  # the client has missed changes that are no longer buffered
                     position = feed.newest
                     await sender.send(b"id: %d\n%b" % (position.entry, event_text("reset", {})))
                     continue
                 position = batch.position
                 if batch.events:
                     await sender.send(batch.events)
-                if not await feed.wait(position, status):
+                has_news = await feed.wait(position, status)
+                if not has_news:  # send a heartbeat: clients ignore a line that starts with ":"
                     await sender.send(b": still here\nid: %d\n\n" % position.entry)
                 if status != feed.status:
                     status = feed.status
                     await sender.send(self._status(status, position))
             return await sender.end()
+
+    async def _start_of(self, request: web.Request) -> FeedPosition | None:
+        """Return where a client's stream starts: at the end of the feed, unless the client asks to resume."""
+        last = last_event(request)
+        if last is None:
+            return self.feed.newest
+        index, _byte_offset = last  # only streams of step logs use the offset
+        return await self._position_of(index)
 
     async def _position_of(self, index: int) -> FeedPosition | None:
         """Find the position in the change feed at which a reconnecting client should resume.

@@ -1,4 +1,8 @@
-"""API routes that list, download and remove the artifacts of a run, and show its test reports."""
+"""API routes that list, download and remove the artifacts of a run, and show its test reports.
+
+An artifact's files are stored as a bundle, and `artifact.bundle` is the bundle's digest. The bundle's `root` is its
+index: `root.entries` lists the blocks that hold the list of files.
+"""
 
 from __future__ import annotations
 
@@ -35,6 +39,7 @@ from pistage.wire.bundles import BundleEntry, FileKind
 ENTRIES_MAX: Final = 10_000  # per response
 _KINDS: Final = ("file", "directory", "link")  # indexed by `FileKind`
 _SLASHES: Final = 8  # number of slashes before PATH in /api/v1/runs/ID/artifacts/TASK/NAME/PATH
+_BEFORE_FIRST_ARTIFACT: Final = (-1, "")  # a task position and a name that sort before those of every artifact
 
 
 class ArtifactHandlers(ClientHandlers, kw_only=False):
@@ -50,9 +55,14 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         limit = limit_in(request)
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
+            # One extra row tells whether there is another page.
             found = await artifact_queries.artifacts(snapshot, run_id, _cursor_in(request), limit + 1)
-            cursor = f"{found[limit - 1].task_position}.{found[limit - 1].name}" if len(found) > limit else None
-            return await page(snapshot, list(map(_view, found[:limit])), cursor)
+            shown = found[:limit]
+            cursor = None
+            if len(found) > limit:
+                last = found[limit - 1]
+                cursor = f"{last.task_position}.{last.name}"
+            return await page(snapshot, [_view(artifact) for artifact in shown], cursor)
 
     @Route(
         "GET",
@@ -89,15 +99,20 @@ class ArtifactHandlers(ClientHandlers, kw_only=False):
         A page never spans two blocks. The links that point outside the artifact are in no block, and are listed as if
         they were at the end of the last one.
         """
-        number, first = _place_in(request)
+        block, start = _place_in(request)
         root = await self.files.reader.root(artifact.bundle)
-        entries = await self.files.reader.entries(root, number) if number < len(root.entries) else []
-        if number == max(len(root.entries) - 1, 0):
+        block_count = len(root.entries)
+        entries = await self.files.reader.entries(root, block) if block < block_count else []
+        last_block = max(block_count - 1, 0)  # an artifact without blocks still has one page
+        if block == last_block:
             entries += await self.files.reader.outer_links(root)
-        part = entries[first : first + ENTRIES_MAX]
-        cursor = f"{number}.{first + ENTRIES_MAX}" if first + ENTRIES_MAX < len(entries) else f"{number + 1}.0"
-        is_last = cursor.endswith(".0") and number + 1 >= len(root.entries)
-        text = await asyncio.to_thread(_listed, artifact, None if is_last else cursor, part)
+        end = start + ENTRIES_MAX
+        cursor: str | None = None  # the "BLOCK.INDEX" at which the next page starts, if there is one
+        if end < len(entries):
+            cursor = f"{block}.{end}"
+        elif block < last_block:
+            cursor = f"{block + 1}.0"
+        text = await asyncio.to_thread(_listed, artifact, cursor, entries[start:end])
         return web.Response(text=text, content_type="application/json")
 
     @Route(
@@ -219,9 +234,9 @@ def _path_in(request: web.Request) -> str:
 
 
 def _cursor_in(request: web.Request) -> tuple[int, str]:
-    """Return the task position and the artifact name after which a page starts, or (-1, "") for the first page."""
+    """Parse a cursor such as "3.report" into the task position and the artifact name after which a page starts."""
     position, _, name = request.query.get("cursor", "").partition(".")
-    return (int(position), name) if position.isdecimal() and len(position) < 10 else (-1, "")
+    return (int(position), name) if position.isdecimal() and len(position) < 10 else _BEFORE_FIRST_ARTIFACT
 
 
 def _place_in(request: web.Request) -> tuple[int, int]:

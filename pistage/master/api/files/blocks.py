@@ -1,9 +1,16 @@
-"""API routes for file blocks: agents upload and download artifacts and caches, and masters replicate them."""
+"""API routes for file blocks: agents upload and download artifacts and caches, and masters replicate them.
+
+Files are stored in blocks, each named by its SHA-256 digest. A `bundle` is the digest that identifies all files of one
+artifact or cache. An agent's request names its `attempt_id`, one execution of a task, and that attempt's `fence`, a
+token which shows that the attempt is still current. `request[AGENT]` is set only for an agent that used a join token.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Sequence
+from sqlite3 import Row
 from typing import Final
 
 from aiohttp import web
@@ -39,6 +46,7 @@ from pistage.wire.stored_files import (
 
 _DIGEST: Final = re.compile(r"[0-9a-f]{64}")
 _PACKED: Final = "application/msgpack"
+_NO_LAYERS: Final = ""  # the `bundle` of the answer if a build starts without cached layers
 _TRANSFER_S: Final = limits.REQUEST_HEADER_TIMEOUT_S + limits.BLOCK_BYTES_MAX / limits.BLOCK_RATE_MIN_BYTES_S
 
 
@@ -104,6 +112,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
             attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, agent_id)
             older_than = wanted.attempt_id if wanted.skips_concurrent else None
             found = await file_queries.best_cache(snapshot, attempt, wanted.key, wanted.files_hash, older_than)
+            # A cache of the tools that the agent installs for a task has extra rules, which need two more facts.
             is_tools = wanted.key == TOOLS_KEY and wanted.files_hash.startswith(TOOLS_KEY)
             task = await assignment_queries.task_of_attempt(snapshot, wanted.attempt_id) if is_tools else None
             is_manual = is_tools and await file_queries.is_manual(snapshot, attempt.run_id)
@@ -112,9 +121,8 @@ class AgentFileHandlers(Mutable, kw_only=False):
         # With `--fresh` (`renews_layers`), a task does not restore the tools that another run cached.
         if found is not None and task is not None and task.renews_layers and found["run_id"] != attempt.run_id:
             # A manual run cannot store a replacement. It removes the old cache, so that later runs get fresh tools too.
-            is_own = (found["git_ref"], found["is_untrusted"]) == (attempt.git_ref, attempt.is_untrusted)
-            if is_manual and is_own and not task.keeps_cached_tools:
-                await self.replica.propose(RemoveCaches(keys=(file_queries.cache_key(found),)))
+            if is_manual and not task.keeps_cached_tools:
+                await self._remove_if_own(found, attempt)
             found = None
         if found is None:
             raise PistageError(Code.NOT_FOUND, f"there is no cache {wanted.key!r} yet")
@@ -145,23 +153,33 @@ class AgentFileHandlers(Mutable, kw_only=False):
             if task is None or not task.has_build:
                 raise PistageError(Code.FORBIDDEN, "this task builds no image")
             scope = self.own_files.layer_scope(task, wanted.secrets)
-            bundle = ""
+            bundle = _NO_LAYERS
+            # Layers are cached under "SCOPE:STEP". Any layers of the scope can be used, and the step's own come first.
             files_hash = f"{scope}:{wanted.build}"
             found = await image_queries.layers(snapshot, attempt, f"{scope}:", files_hash)
         if task.renews_layers:
             # With `--fresh`, the build starts without layers. A manual run cannot store a replacement, so the layers
             # that other runs cached for this ref are removed, and later runs build fresh ones too.
             old = [one for one in found if one["git_ref"] == attempt.git_ref and one["run_id"] != attempt.run_id]
-            for at in range(0, len(old), limits.STORED_REMOVALS_MAX):
-                keys = map(file_queries.cache_key, old[at : at + limits.STORED_REMOVALS_MAX])
-                await self.replica.propose(RemoveCaches(keys=tuple(keys)))
+            await self._remove_caches(old)
         elif found:
-            self.files.retention.note_use(found[0])
-            bundle = found[0]["bundle"]
+            best = found[0]
+            self.files.retention.note_use(best)
+            bundle = best["bundle"]
             if AGENT in request:
                 await self.own_files.let_read(wanted.attempt_id, bundle)
         answer = FoundLayers(bundle=bundle, files_hash=files_hash, secrets=scope)
         return web.Response(body=pack_fields(answer), content_type=_PACKED)
+
+    async def _remove_if_own(self, cache: Row, attempt: file_queries.StoringAttempt) -> None:
+        """Remove a cache if it has the attempt's Git ref and trust level. An attempt can also read other caches."""
+        if cache["git_ref"] == attempt.git_ref and cache["is_untrusted"] == attempt.is_untrusted:
+            await self._remove_caches([cache])
+
+    async def _remove_caches(self, caches: Sequence[Row]) -> None:
+        for start in range(0, len(caches), limits.STORED_REMOVALS_MAX):
+            batch = caches[start : start + limits.STORED_REMOVALS_MAX]
+            await self.replica.propose(RemoveCaches(keys=tuple(map(file_queries.cache_key, batch))))
 
 
 class PeerBlockHandlers(Mutable, kw_only=False):
@@ -212,7 +230,10 @@ def digest_in(request: web.Request) -> bytes:
 
 
 async def block_in(request: web.Request, replica: Replica) -> bytes:
-    """Read an uploaded block. Decompress it while the cluster may have a master that would consider it damaged."""
+    """Read an uploaded block, which may be compressed.
+
+    Older masters take a compressed block for a damaged one. Until all masters are upgraded, the block is decompressed.
+    """
     data = await http.read_body(request, bytes_max=limits.BLOCK_BYTES_MAX, rate=limits.BLOCK_RATE_MIN_BYTES_S)
     if replica.command_version >= versions.COMPRESSED_BLOCKS_SINCE:
         return data

@@ -25,8 +25,11 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import replace
 
-_KEY: Final = tuple[str, str, int, str, str, str, str, str, str]  # types of the key columns at the start of a row
+#: The types of the first columns of a row, which identify a cache and order the list: project, pipeline, is_untrusted,
+#: stranger, action, repository_id, git_ref, key, files_hash. A cursor is these columns of a page's last row, as JSON.
+_KEY: Final = tuple[str, str, int, str, str, str, str, str, str]
 _KEY_COLUMNS: Final = 9
+_IS_UNTRUSTED_COLUMN: Final = 2
 
 
 class CacheHandlers(ClientHandlers, kw_only=False):
@@ -54,11 +57,14 @@ class CacheHandlers(ClientHandlers, kw_only=False):
                 pipeline=pipeline,
                 key=None,
                 after=after,
-                limit=limit + 1,
+                limit=limit + 1,  # one extra row tells whether there is another page
                 repository=request.query.get("repository"),
                 ref=request.query.get("ref"),
             )
-            cursor = json.dumps(rows[limit - 1][:_KEY_COLUMNS]) if len(rows) > limit else None
+            cursor = None
+            if len(rows) > limit:
+                last_shown = rows[limit - 1]
+                cursor = json.dumps(last_shown[:_KEY_COLUMNS])
             return await page(snapshot, [_view(row) for row in rows[:limit]], cursor)
 
     @Route(
@@ -79,7 +85,7 @@ class CacheHandlers(ClientHandlers, kw_only=False):
                 )
             if not rows:
                 break
-            keys = (replace(file_queries.cache_key(row), is_result=row["until"] is not None) for row in rows)
+            keys = (replace(file_queries.cache_key(row), is_result=_is_result(row)) for row in rows)
             await self.replica.propose(RemoveCaches(keys=tuple(keys)))
             removed += len(rows)
         if not removed:
@@ -93,18 +99,30 @@ class CacheHandlers(ClientHandlers, kw_only=False):
 
 def _after(cursor: str | None) -> tuple[object, ...]:
     """Decode a cursor into the key columns of the previous page's last row, or return () for the first page."""
-    key: tuple[object, ...] | None = () if cursor is None else codec.from_json_or_none(_KEY, cursor)
-    # The third column, if there is one, is `is_untrusted` and must be 0 or 1.
-    if key is None or key[2:3] not in {(), (0,), (1,)}:
+    if cursor is None:
+        return ()
+    key: tuple[object, ...] | None = codec.from_json_or_none(_KEY, cursor)
+    if key is None or key[_IS_UNTRUSTED_COLUMN] not in {0, 1}:
         raise PistageError(Code.USAGE, "cursor: expected the `next` of a page of caches")
     return key
 
 
+def _is_result(row: Row) -> bool:
+    """Return whether a row is a stored task result, rather than a cache."""
+    return row["until"] is not None
+
+
 def _view(row: Row) -> StoredCache:
+    """Convert a row for the API.
+
+    `stranger` names the external contributor whose untrusted runs alone use the cache. `action` is empty for an
+    ordinary cache. It identifies the action (a reusable pipeline) to which the cache is private, or it starts with
+    `APART` if the cache is isolated for another reason.
+    """
     return {
         "pipeline": row["pipeline"],
         "key": row["key"],
-        "is_result": row["until"] is not None,
+        "is_result": _is_result(row),
         "expires_at": rfc3339(row["until"]),
         "files_hash": row["files_hash"],
         "is_untrusted": bool(row["is_untrusted"]),

@@ -62,7 +62,7 @@ def _range_in(request: web.Request, size: int, etag: str) -> tuple[int, int] | N
     if not text or "," in text or request.headers.get("If-Range", etag) != etag:
         return None
     try:
-        start, end, _ = request.http_range.indices(size)
+        start, end, _step = request.http_range.indices(size)  # `http_range` is a `slice`
     except ValueError:
         return None
     if start >= end:
@@ -106,22 +106,22 @@ async def _archive(reader: BundleReader, root: BundleRoot) -> AsyncGenerator[mem
     """Yield the chunks of a tar archive of a bundle.
 
     The bundle's content is its files concatenated in the order of its entries. It arrives in pieces that ignore file
-    boundaries, so `rest` carries the unused end of a piece over to the next file.
+    boundaries, so `unread` carries the unused end of a piece over to the next file.
     """
     collected = bytearray()
     async with aclosing(reader.contents(root, 0, root.size)) as pieces:
-        rest = memoryview(b"")
-        for number in range(len(root.entries)):
-            for entry in await reader.entries(root, number):
+        unread = memoryview(b"")
+        for block in range(len(root.entries)):  # the list of entries is stored in several blocks
+            for entry in await reader.entries(root, block):
                 collected += _header(entry)
-                left = entry.size
-                while left:
-                    if not rest:
-                        rest = await anext(pieces)
-                    taken = min(left, len(rest))
-                    collected += rest[:taken]
-                    rest = rest[taken:]
-                    left -= taken
+                bytes_to_copy = entry.size
+                while bytes_to_copy:
+                    if not unread:
+                        unread = await anext(pieces)
+                    taken = min(bytes_to_copy, len(unread))
+                    collected += unread[:taken]
+                    unread = unread[taken:]
+                    bytes_to_copy -= taken
                     if len(collected) >= _COLLECTED_BYTES:
                         yield memoryview(bytes(collected))
                         collected.clear()

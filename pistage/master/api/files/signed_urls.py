@@ -80,7 +80,8 @@ class FileTickets:
         `bundle` is the digest that identifies the files. Repeated calls within the same hour return the same ticket, so
         that browsers can cache the files.
         """
-        expiry_hour = self._now_ms() // _HOUR_MS + _VALID_HOURS_MIN + 1
+        next_full_hour = self._now_ms() // _HOUR_MS + 1
+        expiry_hour = next_full_hour + _VALID_HOURS_MIN
         payload = expiry_hour.to_bytes(_HOUR_BYTES, "big") + bytes.fromhex(bundle)
         if holder is not None:
             payload += f"{holder.kind} {holder.digest} {holder.project}".encode()
@@ -94,9 +95,9 @@ class FileTickets:
         Raises PistageError `forbidden` if the ticket is expired or forged.
         """
         try:
-            raw = urlsafe_b64decode(ticket + "=" * (-len(ticket) % 4))
+            raw = urlsafe_b64decode(ticket + "=" * (-len(ticket) % 4))  # restore the padding to a multiple of 4
         except ValueError:
-            raw = b""
+            raw = b""  # this fails the signature check below
         payload = raw[:-_SIGNATURE_BYTES]
         signature = raw[-_SIGNATURE_BYTES:]
         is_authentic = hmac.compare_digest(self._sign(payload), signature)

@@ -27,6 +27,10 @@ from pistage.value import Mutable, field
 _PAGE_RECORDS: Final = 64
 _PAGES_LOADED_AT_ONCE: Final = 8
 _PAGES_BYTES_MAX: Final = 16 * limits.MIB  # total for all runs; clients that fall further behind read from disk
+# These three estimate the memory use of a page, including its events, which are encoded later.
+_PAGE_OVERHEAD_BYTES: Final = 4096
+_RECORD_OVERHEAD_BYTES: Final = 1024
+_MEMORY_PER_LOG_BYTE: Final = 3
 _FEW_FOLLOWERS: Final = 50
 _PAUSE_PER_FOLLOWER_S = 0.001
 _PAUSE_MAX_S = 1.0
@@ -148,7 +152,8 @@ class RunEvents:
         The page starts at record number `start`. Return None if that record does not exist yet.
 
         A log stream can include several runs, and `source` is the index of the run to read. `count` is that run's total
-        number of records, if known.
+        number of records, or None if the run may still print more. `news` is the asyncio event on which the caller will
+        wait for new output.
         """
         page = self.cached_page(source, start)
         if page is None:
@@ -173,7 +178,9 @@ class RunEvents:
                 size += record.kept
                 if size > limits.FRAME_BYTES_MAX and items:
                     break
-                items.append(OutputPiece(source, number, record, 0, 0, record.kept, missing_of(record)))
+                items.append(
+                    OutputPiece(source, number, record, lines=0, skip=0, kept=record.kept, missing=missing_of(record))
+                )
             return items, read_pieces(directory, items)
 
         items, data = await self._cache.files.do(load)
@@ -182,8 +189,8 @@ class RunEvents:
         known = self.selection.attempts
         if any(item.record.attempt_id not in known and not item.record.is_barrier for item in items):
             await live.update_attempts(self.selection)
-        # The size is an estimate that includes the events, which are encoded later.
-        estimated_bytes = 4096 + 3 * sum(map(len, data)) + 1024 * len(items)
+        log_bytes = sum(map(len, data))
+        estimated_bytes = _PAGE_OVERHEAD_BYTES + _MEMORY_PER_LOG_BYTE * log_bytes + _RECORD_OVERHEAD_BYTES * len(items)
         page = EventPage(start, items, data, estimated_bytes)
         self._cache.store(self._cache_key_of(source), page)
         return page
@@ -216,8 +223,8 @@ class RunEvents:
         """Return whether the run whose logs are being streamed has finished.
 
         `news` is the asyncio event on which the caller waits for new output. To save work, clients that wait on the
-        same event share one database query. Sharing only among these clients ensures that the query did not run before
-        the event was created.
+        same event share one database query. A client with a newer event starts its own query, because an older query
+        may have run before the run finished.
         """
         run_id = self.selection.run_id
         if not self._has_ended:
@@ -263,7 +270,7 @@ class RunEvents:
         event, and the other clients are then woken in turns. Waking a thousand asyncio tasks at once for each log line
         would block the event loop.
 
-        On return, the caller holds a turn of `FairShare`.
+        On return, the caller holds a turn of `FairShare`, which is its permission to use the event loop.
         """
         turns = self._cache.turns
         if self._has_watcher and not news.is_set():
@@ -271,20 +278,24 @@ class RunEvents:
             self._waiting.append(place)
             return await turns.wait_for(place)
         if not news.is_set():
-            self._has_watcher = True
-            try:
-                async with asyncio.timeout(limits.SSE_HEARTBEAT_S):
-                    await news.wait()
-                # With many followers, batch the lines. Sending each line immediately would dominate the master's load.
-                if len(self._waiting) > _FEW_FOLLOWERS:
-                    await asyncio.sleep(min(_PAUSE_MAX_S, len(self._waiting) * _PAUSE_PER_FOLLOWER_S))
-            except TimeoutError:
-                pass
-            finally:
-                self._has_watcher = False
-                waiting, self._waiting = self._waiting, TurnQueue()
-                turns.admit(waiting)
+            await self._watch_for_all(news)
         await turns.take()
+
+    async def _watch_for_all(self, news: asyncio.Event) -> None:
+        """Wait on `news` on behalf of all clients, then put the other waiting clients in line for their turns."""
+        self._has_watcher = True
+        try:
+            async with asyncio.timeout(limits.SSE_HEARTBEAT_S):
+                await news.wait()
+            # With many followers, batch the lines. Sending each line immediately would dominate the master's load.
+            if len(self._waiting) > _FEW_FOLLOWERS:
+                await asyncio.sleep(min(_PAUSE_MAX_S, len(self._waiting) * _PAUSE_PER_FOLLOWER_S))
+        except TimeoutError:
+            pass
+        finally:
+            self._has_watcher = False
+            waiting, self._waiting = self._waiting, TurnQueue()
+            self._cache.turns.admit(waiting)
 
 
 def _event(event_id: str, kind: str, data: str) -> bytes:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Sequence
 from typing import Final
@@ -17,6 +18,10 @@ from pistage.master.logs.reading.walk import OutputPiece
 from pistage.master.logs.run_index import FrameRecord
 
 _HEARTBEAT: Final = b": still here\n\n"
+#: Gaps without a log record need a record number for their event id. Deleted output is numbered from 0, in place of the
+#: deleted records. Lost output is numbered above any real record, so that event ids keep increasing.
+_FIRST_DROPPED_NUMBER: Final = 0
+_FIRST_LOST_NUMBER: Final = SOURCE_RECORDS_MAX // 2
 
 
 class EventStream:
@@ -57,10 +62,10 @@ class EventStream:
             self._run_events.include(self._selection)
             begins_at = self._record_number
             if begins_at == 0:
-                await self._write_gaps("dropped", 0)
+                await self._write_gaps("dropped", first=0)
             if self._live.is_read(self._selection, self._source):
                 await self._write_source()
-                await self._write_gaps("lost", begins_at)
+                await self._write_gaps("lost", first=begins_at)
             if self._selection.is_growing(self._source):
                 await self._live.update_sources(self._selection)
             self._source = self._source + 1
@@ -74,7 +79,7 @@ class EventStream:
         A response can consist of the logs of several runs: the requested run, and earlier runs whose task results it
         uses. Each call handles one of these runs. For the requested run, new output is sent until that run finishes.
 
-        Each iteration of the loop starts with a turn held. The turn ends in `_send_slice`, or before a page is loaded.
+        Each iteration of the loop starts with a turn held. `_send_next_slice` ends that turn.
         """
         run_id = self._selection.sources[self._source]
         is_growing = self._selection.is_growing(self._source)
@@ -83,30 +88,38 @@ class EventStream:
         await self._turns.take()
         while True:
             news = self._live.news(run_id)
-            page = self._run_events.cached_page(self._source, self._record_number)
-            if page is None:
-                self._turns.done()
-                async with self._run_events.loading:  # limits how many pages are in memory outside the cache
-                    page = await self._run_events.page(self._source, self._record_number, self._live, news, count)
-                    if page is not None:
-                        await self._turns.take()
-                        await self._send_slice(page)
-                if page is None:
-                    if is_over:
-                        return
-                    # Check once more for output that arrived just before the run finished.
-                    is_over = await self._run_events.is_over(self._live, news)
-                    if not is_over:
-                        await self._run_events.wait(news)
-                        await self._send_heartbeat()
-                    else:
-                        await self._turns.take()
-                    continue
+            has_advanced = await self._send_next_slice(news, count)
+            if has_advanced:
+                await self._sender.drain()  # thousands of followers may wait here, so no page may be referenced
+                await self._turns.take()
+                continue
+            if is_over:
+                return
+            is_over = await self._run_events.is_over(self._live, news)
+            if is_over:  # loop once more, for output that arrived just before the run finished
+                await self._turns.take()
             else:
-                await self._send_slice(page)
-            page = None  # free the page, because thousands of followers may wait here
-            await self._sender.drain()
+                await self._run_events.wait(news)  # returns with a turn held
+                await self._send_heartbeat()
+
+    async def _send_next_slice(self, news: asyncio.Event, count: int | None) -> bool:
+        """Send the next few events from the cache or from disk, and end the caller's turn.
+
+        Return False if there is no record at the stream's position yet. `news` signals new output, and `count` is the
+        run's number of records, or None if the run may still print more.
+        """
+        page = self._run_events.cached_page(self._source, self._record_number)
+        if page is not None:
+            await self._send_slice(page)
+            return True
+        self._turns.done()  # let other streams run while the page is loaded
+        async with self._run_events.loading:  # limits how many pages are in memory outside the cache
+            page = await self._run_events.page(self._source, self._record_number, self._live, news, count)
+            if page is None:
+                return False
             await self._turns.take()
+            await self._send_slice(page)
+        return True
 
     async def _send_slice(self, page: EventPage) -> None:
         """Send the next few log events from `page` to the client, without waiting for the client to read them.
@@ -144,9 +157,11 @@ class EventStream:
         return events
 
     def _is_selected(self, record: FrameRecord) -> bool:
-        if record.is_barrier:
+        """Return whether the client's query selects a record."""
+        if record.is_barrier:  # marks a change of leader, and has no output
             return False
         selection = self._selection
+        # The reader that all clients share may know of attempts that started after this client connected.
         known = self._run_events.selection.attempts
         if record.attempt_id not in selection.attempts and record.attempt_id in known:
             selection.set_attempts(known)
@@ -169,9 +184,8 @@ class EventStream:
             return unsent
         # The client's position is not at a boundary between cached events, so encode the rest of the chunk anew.
         data = page.data[self._record_number - page.start][self._chunk_offset :]
-        return self._run_events.encode(
-            OutputPiece(self._source, self._record_number, record, 0, self._chunk_offset, len(data)), data
-        )
+        rest = OutputPiece(self._source, self._record_number, record, lines=0, skip=self._chunk_offset, kept=len(data))
+        return self._run_events.encode(rest, data)
 
     async def _write_gaps(self, what: str, first: int) -> None:
         """Send the client one event for each gap in the logs that is not already marked by a log record.
@@ -179,14 +193,11 @@ class EventStream:
         `what` selects the kind of gap: "dropped" for deleted output, or "lost" for lost output. Events with a number
         below `first` are skipped.
         """
-        # These gaps have no record number of their own. Deleted output is numbered from 0, in place of the records.
-        # Lost output is numbered above any real record, so that event ids keep increasing.
-        number = 0 if what == "dropped" else SOURCE_RECORDS_MAX // 2
+        number = _FIRST_DROPPED_NUMBER if what == "dropped" else _FIRST_LOST_NUMBER
         for record, missing in await self._run_events.gaps(what, self._source, self._live):
             if number >= first and self._includes_gap(record):
-                ((_, event),) = self._run_events.encode(
-                    OutputPiece(self._source, number, record, 0, missing=missing), b""
-                )
+                gap = OutputPiece(self._source, number, record, lines=0, missing=missing)
+                [(_, event)] = self._run_events.encode(gap, b"")  # a gap is always a single event
                 await self._sender.send(event)
             number += 1
 

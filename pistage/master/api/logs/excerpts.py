@@ -21,8 +21,10 @@ _BYTES_MAX: Final = 1 << 20
 async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, task: FailedTask) -> list[str]:
     """Return the relevant lines of the task's failed step. Raises PistageError.
 
-    Only the last `_BYTES_MAX` bytes of the attempt's logs are read. Return an empty list if any step printed
-    `::add-mask::` in them: the log does not mask the value before that line, and a comment may be public.
+    Only the last `_BYTES_MAX` bytes of the attempt's logs are read.
+
+    Return an empty list if any step printed `::add-mask::VALUE` in those bytes. That command hides a secret value in
+    later output only, so earlier lines may still show the secret, and a pull request comment may be public.
     """
     query = OutputQuery(task=task["task"], attempt=str(task["attempt"]))
     live = LiveRunStatus(context=context, files=files, is_stale=False, includes_kept=True, has_gaps=False)
@@ -39,8 +41,9 @@ async def load_excerpt(context: OutputContext, files: OutputFiles, run_id: str, 
                 text = unfinished[stream] + data
                 if b"::add-mask" in text.lower():
                     return []
-                *whole, unfinished[stream] = text.split(b"\n")
+                *complete_lines, rest = text.split(b"\n")
+                unfinished[stream] = rest
                 if piece.record.step == task["step"]:
-                    lines += whole
+                    lines += complete_lines
     lines += (rest for (step, _), rest in unfinished.items() if step == task["step"])
     return relevant_lines(line.decode(errors="replace") for line in lines[-LOG_LINES:])

@@ -121,7 +121,10 @@ class TextFormat:
 
 
 class LineFormat:
-    """Converts log lines to text, prefixing each with a timestamp if `has_times` is true."""
+    """Converts log lines to text, prefixing each with a timestamp if `has_times` is true.
+
+    Terminal control sequences, such as colors, are removed unless `has_controls` is true.
+    """
 
     def __init__(self, *, has_controls: bool, has_times: bool) -> None:
         self._has_controls = has_controls
@@ -133,26 +136,34 @@ class LineFormat:
 
         `is_cut` means that `data` is only part of a long line, and that the rest follows.
         """
-        head = f"{_text_time(line.record.at)} " if self._has_times and self._line is None else ""
-        if self._line is None and not is_cut:
-            text = data.decode("utf-8", "replace")
-            if not self._has_controls and not text.isprintable():
-                text = to_plain_text(text).removesuffix("\n")  # produced by a carriage return before the newline
-            return f"{head}{text}\n"
-        if self._line is None:
-            self._line = PlainBytes(has_controls=self._has_controls)
-        text = self._line.feed(data, is_last=not is_cut)
-        if is_cut:
-            return head + text
-        self._line = None
-        if not self._has_controls:
-            text = text.removesuffix("\n")
-        return f"{head}{text}\n"
+        starts_line = self._line is None
+        head = f"{_text_time(line.record.at)} " if self._has_times and starts_line else ""
+        if starts_line and not is_cut:
+            return head + self._whole_line(data)
+        return head + self._part_of_long_line(data, is_last=not is_cut)
 
     def gap(self, record: FrameRecord, missing: MissingOutput) -> str:
         """Return a line of text, in brackets, that notifies the reader of missing log output."""
         head = f"{_text_time(record.at)} " if self._has_times else ""
         return f"{head}[{missing.text}]\n"
+
+    def _whole_line(self, data: bytes) -> str:
+        text = data.decode("utf-8", "replace")
+        if not self._has_controls and not text.isprintable():
+            text = to_plain_text(text).removesuffix("\n")  # produced by a carriage return before the newline
+        return f"{text}\n"
+
+    def _part_of_long_line(self, data: bytes, *, is_last: bool) -> str:
+        """Decode the next part of a long line. Only the last part ends with a newline."""
+        if self._line is None:
+            self._line = PlainBytes(has_controls=self._has_controls)
+        text = self._line.feed(data, is_last=is_last)
+        if not is_last:
+            return text
+        self._line = None
+        if not self._has_controls:
+            text = text.removesuffix("\n")
+        return f"{text}\n"
 
 
 @lru_cache(maxsize=4096)

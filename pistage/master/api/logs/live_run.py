@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import Final
 
 from pistage.core.plans.calls import calls_around
 from pistage.errors import Code, PistageError
@@ -23,6 +24,10 @@ from pistage.master.state.queries.call_queries import callers_in
 from pistage.master.state.timestamps import rfc3339
 from pistage.value import Frozen, replace
 
+#: The stream numbers of log records.
+_STDOUT: Final = 1
+_STDERR: Final = 2
+
 
 class OutputContext(Frozen, kw_only=False):
     """The components of a master that are needed to check which of a run's logs are stored and replicated."""
@@ -38,6 +43,8 @@ class LiveRunStatus(Frozen):
 
     It implements the `LiveRuns` protocol of `pistage.master.logs.reading.walk`, which documents the methods that have
     no docstring here.
+
+    One response can include the logs of several runs, which `selection.sources` lists. `source` is an index into it.
     """
 
     context: OutputContext
@@ -94,25 +101,23 @@ class LiveRunStatus(Frozen):
         async with self.context.replica.reader.snapshot() as snapshot:
             rows = await log_queries.ended_steps(snapshot, run_id)
         ends = []  # for each stream: an empty record at its final offset, and its count of bytes known to be missing
-        for row in rows:
-            for stream in (1, 2):  # stdout and stderr; `ended_steps` describes their columns
-                size = row[2 * stream]
-                missing = row[2 * stream + 1]
-                if size and selection.includes(source, (row["attempt_id"], row["id"], stream)):
-                    end = FrameRecord(row["attempt_id"], row["id"], stream, 0, size, row["finished_at"])
-                    ends.append((end, missing))
+        for attempt_id, step_id, stdout_bytes, stdout_missing, stderr_bytes, stderr_missing, finished_at in rows:
+            streams = ((_STDOUT, stdout_bytes, stdout_missing), (_STDERR, stderr_bytes, stderr_missing))
+            for stream, printed, known_missing in streams:
+                if printed and selection.includes(source, (attempt_id, step_id, stream)):
+                    end = FrameRecord(attempt_id, step_id, stream, length=0, offset=printed, at=finished_at)
+                    ends.append((end, known_missing))
         if not ends:
             return ()
         stored_bytes = (await self.layout(selection)).sizes[source]
         found = []
-        for end, missing in ends:
-            count = end.offset - missing - stored_bytes[end.key]
-            if count > 0:
-                offset = end.offset - count
-                record = FrameRecord(
-                    *end.key, count, offset, end.at, place=stored_bytes[end.key], kind=RecordKind.GAP_LOST
-                )
-                found.append((record, gaps.lost(count)))
+        for end, known_missing in ends:
+            stored = stored_bytes[end.key]
+            lost_bytes = end.offset - known_missing - stored
+            if lost_bytes > 0:
+                gap_start = end.offset - lost_bytes
+                record = replace(end, length=lost_bytes, offset=gap_start, place=stored, kind=RecordKind.GAP_LOST)
+                found.append((record, gaps.lost(lost_bytes)))
         return [(record, missing) for record, missing in found if selection.query.includes_time(record.at)]
 
     async def refuse_if_lost(self, selection: StreamSelection) -> None:
@@ -139,6 +144,7 @@ class LiveRunStatus(Frozen):
         return await self.files.do(lambda: SelectionLayout(selection, directories, readable))
 
     async def dropped(self, selection: StreamSelection, source: int) -> Sequence[tuple[FrameRecord, MissingOutput]]:
+        """Return a gap for each selected task that was kept from an earlier run whose logs have been deleted."""
         run_id = selection.sources[source]
         if run_id == selection.run_id or not self.has_gaps or not self.is_read(selection, source):
             return ()
@@ -149,15 +155,16 @@ class LiveRunStatus(Frozen):
             rows = await log_queries.kept_tasks(snapshot, selection.run_id, run_id)
             callers = await callers_in(snapshot, selection.run_id)
             title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
-        at, reason = found
-        missing = gaps.dropped(title, str(rfc3339(at)), reason)
+        dropped_at, reason = found
+        missing = gaps.dropped(title, str(rfc3339(dropped_at)), reason)
         found_gaps = []
         for row in rows:
             if not row["attempt_id"]:
                 continue
+            # A query can select a task by its own name, by the name of its matrix, or by a task that calls it.
             names = {row["name"], row["leg_of"], *calls_around(row["name"], callers)}
             if selection.query.task is None or selection.query.task in names:
-                whole_attempt = FrameRecord(row["attempt_id"], step="", stream=0, length=0, offset=0, at=at)
+                whole_attempt = FrameRecord(row["attempt_id"], step="", stream=0, length=0, offset=0, at=dropped_at)
                 found_gaps.append((whole_attempt, missing))
         return found_gaps
 

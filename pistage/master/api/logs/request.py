@@ -26,6 +26,7 @@ _RUN_EVENT_MAX: Final = (1 << 63) - 1  # the largest integer that SQLite stores
 WITHOUT_LIMIT: Final = 1 << 62
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _OFFSET = re.compile(r"-?\d{1,18}", re.ASCII)
+_WHOLE_CHUNK: Final = 0  # in place of a number of bytes: the event id has no byte offset, so the client has all of them
 
 
 class LogResponseFormat(Enum):
@@ -58,7 +59,7 @@ class LogRequestOptions(Frozen):
     has_times: bool = False
     is_by_time: bool = False
     is_followed: bool = False
-    is_stale: bool = False
+    is_stale: bool = False  # accept this master's copy of the logs, even if it is not up to date
 
     @property
     def has_lines(self) -> bool:
@@ -85,8 +86,9 @@ class LogRequestOptions(Frozen):
         That is the case if the request asks for server-sent events, gives its start as a log chunk number, and has
         neither a limit nor a start time.
         """
-        is_all = self.by is OutputUnit.PIECE and self.offset >= 0 and self.limit == WITHOUT_LIMIT
-        return self.form is LogResponseFormat.EVENTS and is_all and not self.query.since
+        starts_at_chunk = self.by is OutputUnit.PIECE and self.offset >= 0  # a negative offset counts from the end
+        is_unrestricted = self.limit == WITHOUT_LIMIT and not self.query.since
+        return self.form is LogResponseFormat.EVENTS and starts_at_chunk and is_unrestricted
 
 
 def options_in(request: web.Request) -> LogRequestOptions:
@@ -146,7 +148,10 @@ def last_event(request: web.Request) -> tuple[int, int] | None:
     means all).
     """
     match = _event_id_in(request)
-    return None if match is None else (min(int(match[1]), OFFSET_MAX), int(match[2] or 0))
+    if match is None:
+        return None
+    chunk_number, received_bytes = match.groups()
+    return min(int(chunk_number), OFFSET_MAX), int(received_bytes or _WHOLE_CHUNK)
 
 
 def last_run_event(request: web.Request) -> int:
@@ -174,8 +179,10 @@ def _event_options(request: web.Request, options: LogRequestOptions) -> LogReque
     last = last_event(request)
     if last is None:
         return options
-    number, part = last  # a `part` of 0 means that the client has the whole chunk
-    return replace(options, by=OutputUnit.PIECE, offset=number if part else number + 1, part=part)
+    chunk_number, received_bytes = last
+    if received_bytes == _WHOLE_CHUNK:
+        return replace(options, by=OutputUnit.PIECE, offset=chunk_number + 1, part=0)
+    return replace(options, by=OutputUnit.PIECE, offset=chunk_number, part=received_bytes)
 
 
 def _refuse_contradictions(options: LogRequestOptions) -> LogRequestOptions:

@@ -3,6 +3,9 @@
 A request's `offset` and `limit` count in the unit `by`: bytes, chunks ("pieces") or lines. A negative offset counts
 from the end. The `LogRequestOptions` also decide whether the response consists of chunks, of lines (`has_lines`), or
 only of the numbers of matching lines (`has_hits`). `WITHOUT_LIMIT` is a huge number that stands for no limit.
+
+A run that reuses task results also shows the logs of the earlier runs. A "source" is one of these runs, and a "record"
+is the entry of one chunk in a source's log index. An "open" line is one that has no newline yet.
 """
 
 from __future__ import annotations
@@ -50,6 +53,7 @@ from pistage.value import replace
 #: The response header with the total number of lines in the requested streams.
 LINES: Final = "Pistage-Lines"
 _READ_BYTES: Final = 256 * limits.KIB  # per read, for one client
+_SMALL_READ_BYTES: Final = _READ_BYTES // 8  # the same with more than `_FEW_READERS` clients
 _FEW_READERS: Final = 64  # up to this many clients, large reads are worth their memory
 _LINES_AT_ONCE: Final = 256
 
@@ -142,10 +146,7 @@ class LogResponse:
         options = self._options
         layout = self._layout
         if options.offset < 0:
-            self._start, self._first_line = layout.find_from_end(options.by, -options.offset)
-            if options.by is OutputUnit.LINE and not options.has_lines:
-                # An unfinished line starts after the last newline.
-                self._start, _ = layout.find(OutputUnit.LINE, min(self._first_line, layout.lines))
+            self._find_start_from_end(-options.offset)
         else:
             self._start, self._to_skip = layout.find(options.by, options.offset)
             self._first_line = options.offset if options.by is OutputUnit.LINE else 0
@@ -153,6 +154,16 @@ class LogResponse:
             self._start = replace(self._start, skip=options.part)
         if options.query.since:
             self._start = max(self._start, layout.find_first_in_time())
+
+    def _find_start_from_end(self, count: int) -> None:
+        """Start at the last `count` bytes, chunks or lines, like `tail`."""
+        options = self._options
+        layout = self._layout
+        self._start, self._first_line = layout.find_from_end(options.by, count)
+        if options.by is OutputUnit.LINE and not options.has_lines:
+            # A response of chunks is not filtered by line number later, so it must start exactly at the first line.
+            # `layout.lines` counts the newlines. Open lines have higher numbers, but start after the last newline.
+            self._start, _ = layout.find(OutputUnit.LINE, min(self._first_line, layout.lines))
 
     async def write(self) -> None:
         """Send the requested logs to the client, in the format that it asked for."""
@@ -207,7 +218,7 @@ class LogResponse:
             LogResponseFormat.TEXT,
         }
         if is_divisible and self._resources.turns.readers > _FEW_READERS:
-            return with_data(self._files, self._selection, split_large(batches, _READ_BYTES // 8), _READ_BYTES // 8)
+            return with_data(self._files, self._selection, split_large(batches, _SMALL_READ_BYTES), _SMALL_READ_BYTES)
         return with_data(self._files, self._selection, batches, _READ_BYTES)
 
     async def _stream(self) -> None:
@@ -342,8 +353,10 @@ class LogResponse:
             search = LineSearch(
                 options.pattern, self._search_pool, self._files, self._selection, self._start, before=options.before
             )
-        # `reader` turns chunks into lines. A search does so itself and yields only matches, but in the order of
-        # arrival. For lines sorted by time, the splitter yields all of them, and they are matched one by one below.
+        # `reader` turns chunks into lines. There are three cases:
+        # - Without a search, the splitter yields every line.
+        # - A search in the order of arrival splits the chunks itself, and yields only the matching lines.
+        # - A search cannot sort by time. The splitter then yields every line, and `_filter_matching` tests each.
         reader: LineSplitter | LineSearch = splitter if search is None or options.is_by_time else search
         async with aclosing(self._batches()) as batches:
             found = reader.found(batches) if isinstance(reader, LineSearch) else self._all_lines(batches, splitter)
@@ -356,7 +369,7 @@ class LogResponse:
                         yield self._select(some)
                     if not self._left:
                         return
-        if search is not None and search.is_at_limit:
+        if search is not None and search.is_at_limit:  # the search stopped at the line `options.before`
             return
         for line in await self._open_lines(reader):
             if search is None or await search.matches(line):
@@ -398,14 +411,11 @@ class LogResponse:
             return open_lines(read.unfinished(), read.number)
         layout = await self._live.layout(self._selection) if options.is_followed else self._layout
         starts = await self._files.do(layout.open_lines)
-        # The line number 0 is a placeholder, which `open_lines` replaces.
-        found = {
-            (source, key): LineSpan(0, source, start.last, start.place, start.length, None, is_open=True)
-            for (source, key), start in starts.items()
-        }
-        if until < FOREVER:  # a line that was unfinished at that time may have ended since
-            return open_lines(found, layout.lines)
-        of_unread_streams = {key: found[key] for key in found.keys() - read.streams}
+        stored = {(source, key): _open_line_at(source, start) for (source, key), start in starts.items()}
+        if until < FOREVER:
+            # `read` stopped at the time `until`. Its unfinished lines may have ended since, so they cannot be used.
+            return open_lines(stored, layout.lines)
+        of_unread_streams = {key: stored[key] for key in stored.keys() - read.streams}
         return open_lines(of_unread_streams | read.unfinished(), read.number)
 
     def _select(self, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:
@@ -428,6 +438,13 @@ class LogResponse:
                 if not self._left:
                     break
         return wanted
+
+
+def _open_line_at(source: int, start: LineStart) -> LineSpan:
+    """Describe a stored line that has no newline yet. Its number is a placeholder, which `open_lines` replaces."""
+    return LineSpan(
+        number=0, source=source, record=start.last, place=start.place, length=start.length, data=None, is_open=True
+    )
 
 
 async def _filter_matching(search: LineSearch, found: Sequence[LineSpan | OutputPiece]) -> list[LineSpan | OutputPiece]:

@@ -32,7 +32,9 @@ from pistage.value import Mutable, field
 
 log = logging.getLogger(__name__)
 
-_ASKED_AGAIN_S: Final = 10.0
+_ASKED_AGAIN_S: Final = 10.0  # for this long, a retry gets the error of the aborted response
+#: The result of `last_event` for a client that has received the final event of the stream.
+_END_OF_STREAM: Final = (http.LAST_EVENT, 0)
 _CONTENT_TYPES: Final = {
     LogResponseFormat.BYTES: "application/octet-stream",
     LogResponseFormat.TEXT: "text/plain",
@@ -72,18 +74,14 @@ class LogHandlers(Mutable, kw_only=False):
     &before= ends the search at a line number. ?download= returns raw bytes as a file, regardless of `Accept`.""")
     async def logs(self, request: web.Request) -> web.StreamResponse:
         options = options_in(request)
-        if options.form is LogResponseFormat.EVENTS and last_event(request) == (http.LAST_EVENT, 0):
+        if options.form is LogResponseFormat.EVENTS and last_event(request) == _END_OF_STREAM:
             return http.no_more_events()
         with self.readers.reader(is_visitor=self.callers.is_visitor(request), project=self.callers.project_of(request)):
             return await self._logs(request, options)
 
     async def _logs(self, request: web.Request, options: LogRequestOptions) -> web.StreamResponse:
         selection, title = await self._selection(request, options)
-        known = self._unreadable.pop((selection.run_id, options.query), None)
-        if known is not None:
-            earlier_error, failed_at = known
-            if time.monotonic() < failed_at + _ASKED_AGAIN_S:
-                raise earlier_error
+        self._raise_if_just_failed((selection.run_id, options.query))
         if not options.is_stale:
             # Confirm leadership, because a leader that was deposed without noticing has incomplete logs.
             await self.replica.read_barrier()
@@ -109,17 +107,25 @@ class LogHandlers(Mutable, kw_only=False):
             await answer.write()
             return await sender.end()
         except PistageError as refusal:
-            is_storage_error = refusal.code is Code.STORAGE
-            error = _unreadable(title, refusal) if is_storage_error else refusal
-            if is_storage_error:
+            error = refusal
+            if refusal.code is Code.STORAGE:
+                error = _logs_lost(title, refusal)
                 log.error("run=%s cannot read the logs: %s", selection.run_id, refusal.message)
+                if sender.has_begun:  # it is too late for an error response, so keep the error for the client's retry
+                    self._remember((selection.run_id, options.query), error)
             if not sender.has_begun:
                 raise error from None
-            if is_storage_error:
-                self._remember((selection.run_id, options.query), error)
             # Abort the connection, so that the client knows the response is incomplete. Leadership may have been lost.
             request.protocol.force_close()
             raise ConnectionError(str(refusal)) from None
+
+    def _raise_if_just_failed(self, asked: tuple[str, OutputQuery]) -> None:
+        """Raise the error that recently aborted a response for the same run and query, if there is one."""
+        known = self._unreadable.pop(asked, None)
+        if known is not None:
+            earlier_error, failed_at = known
+            if time.monotonic() < failed_at + _ASKED_AGAIN_S:
+                raise earlier_error
 
     def _remember(self, asked: tuple[str, OutputQuery], error: PistageError) -> None:
         self._unreadable[asked] = (error, time.monotonic())
@@ -135,20 +141,24 @@ class LogHandlers(Mutable, kw_only=False):
             run_id = await self.callers.run_of(request, snapshot, task=options.query.task)
             sources = await log_queries.output_sources(snapshot, run_id, options.query.task)
             dropped = (await log_queries.output_dropped(snapshot, [run_id])).get(run_id)
-            title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
+            title_of = await run_queries.run_titles(snapshot, [run_id])
+            title = title_of(run_id)
         if dropped is not None:
             at, reason = dropped
             raise PistageError(Code.NOT_FOUND, f"the logs of {title} were deleted at {rfc3339(at)}: {reason}")
         return StreamSelection(run_id, sources, options.query), title
 
 
-def _unreadable(title: str, cause: PistageError) -> PistageError:
+def _logs_lost(title: str, cause: PistageError) -> PistageError:
     hint = cause.hint or "the logs of other tasks may be complete: request them one by one"
     return PistageError(Code.STORAGE, f"logs of {title} are lost: {cause.message}", hint=hint)
 
 
 def _names_of(title: str, query: OutputQuery) -> Iterator[str]:
-    """Yield the parts of the download's file name: the run, and the selected task, attempt, step and stream."""
+    """Yield the parts of the download's file name: the run, and the selected task, attempt, step and stream.
+
+    For example, the parts are "CI", "12", "build", "attempt 2", "" and "stderr". A part that is not selected is "".
+    """
     yield from title.rsplit("#", 1)
     for name, value in (("", query.task), ("attempt", query.attempt), ("step", query.step)):
         yield f"{name} {value}".strip() if value else ""

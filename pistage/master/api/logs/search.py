@@ -35,11 +35,13 @@ from pistage.master.web import http
 from pistage.master.web.permissions import Permission
 from pistage.value import Frozen, Mutable, replace
 
-# Runs whose logs are compared with other masters concurrently. After an election, a master needs about 30 ms for a run
-# of 30 tasks, and all runs of a comparison share one timeout.
+# Before a search, this many runs at a time are compared with the other masters, to fetch any missing logs. The number
+# is small because these runs share one timeout. After an election, a run of 30 tasks takes about 30 ms.
 _RUNS_AT_ONCE: Final = 8
 #: Tolerance for clock skew on agents: log timestamps may be earlier or later than the times of their run.
 _CLOCKS_MS: Final = 3_600_000
+_UNTIL_MAX_MS: Final = 1 << 53  # later than any real time, but far below the largest integer that SQLite stores
+_FROM_NEWEST_RUN: Final = ""  # in place of a run id, in the cursor of the first page
 # RUN_ID[.LINE[.SENT]]; see `_Cursor`.
 _CURSOR = re.compile(r"([0-9a-z]{26})(?:\.(\d{1,18})(?:\.(\d{1,18}))?)?", re.ASCII)
 
@@ -54,6 +56,10 @@ class _Cursor(Frozen, kw_only=False):
     run_id: str
     line: int = 0
     sent: int = 0
+
+    def after_sending(self, line: int) -> _Cursor:
+        """Return the cursor after one more part of the line with the number `line` has been sent."""
+        return replace(self, line=line, sent=self.sent + 1 if line == self.line else 1)
 
     def __str__(self) -> str:
         return f"{self.run_id}.{self.line}" + (f".{self.sent}" if self.sent else "")
@@ -73,7 +79,7 @@ class _SearchedRun(Frozen, kw_only=False):
         It is inserted into each search result to show which run the matching line is from.
         """
         named = {"run": self.id, "name": self.name, "number": self.number}
-        return json.dumps(named, ensure_ascii=False)[1:-1] + ", "
+        return json.dumps(named, ensure_ascii=False).removeprefix("{").removesuffix("}") + ", "
 
 
 class SearchHandlers(Mutable, kw_only=False):
@@ -139,10 +145,10 @@ class SearchHandlers(Mutable, kw_only=False):
         project = self.callers.project_of(request)
         state = request.query.get("state")
         name = request.query.get("name")
-        until = min(options.query.until, 1 << 53) + _CLOCKS_MS
+        until = min(options.query.until, _UNTIL_MAX_MS) + _CLOCKS_MS
         since = options.query.since - _CLOCKS_MS
         # `before` is an exclusive bound. "~" sorts after every character of an id, so this includes the run `newest`,
-        # or every run if `newest` is "".
+        # or every run if `newest` is `_FROM_NEWEST_RUN`.
         before = newest + "~"
         while True:
             async with self.replica.reader.snapshot() as snapshot:
@@ -179,20 +185,24 @@ class _Search:
 
     async def run(self, pages: AsyncGenerator[list[_SearchedRun], None], cursor: _Cursor) -> None:
         """Search the runs and write the matching lines, followed by the cursor for the next page."""
-        after: _Cursor | None = None
         async with aclosing(pages):
-            async for runs in pages:
-                if not self._options.is_stale:
-                    await self._compare(runs)
-                for run in runs:
-                    start = cursor if run.id == cursor.run_id else _Cursor(run.id)
-                    after = start if self._is_done() else await self._search_run(run, start)
-                    if after is not None:
-                        break
-                if after is not None:
-                    break
-        end = {"kind": "end", "next": None if after is None else str(after), "runs": self._searched_runs}
+            stopped_at = await self._search_pages(pages, cursor)
+        end = {"kind": "end", "next": None if stopped_at is None else str(stopped_at), "runs": self._searched_runs}
         await self._sender.add(json.dumps(end) + "\n")
+
+    async def _search_pages(self, pages: AsyncGenerator[list[_SearchedRun], None], cursor: _Cursor) -> _Cursor | None:
+        """Search until the limit or the deadline, and return where to continue. Return None after the last run."""
+        async for runs in pages:
+            if not self._options.is_stale:
+                await self._compare(runs)
+            for run in runs:
+                start = cursor if run.id == cursor.run_id else _Cursor(run.id)
+                if self._is_done():
+                    return start
+                stopped_at = await self._search_run(run, start)
+                if stopped_at is not None:
+                    return stopped_at
+        return None
 
     def _is_done(self) -> bool:
         # Search at least one run, so that repeated requests always make progress.
@@ -217,8 +227,10 @@ class _Search:
 
         Return the position at which the next request must continue, or None if the whole run was searched.
         """
-        options = replace(self._options, offset=at.line, limit=self._left + at.sent)
-        to_skip = at.sent  # the parts of the first line that an earlier response has sent
+        # An earlier response has sent `at.sent` parts of the first line. They are found again and skipped below, so
+        # the limit is raised by their number.
+        to_skip = at.sent
+        options = replace(self._options, offset=at.line, limit=self._left + to_skip)
         selection = StreamSelection(run.id, [run.id], options.query)
         live = LiveRunStatus(
             context=self._context,
@@ -243,7 +255,7 @@ class _Search:
                             continue
                         await writer.line(one)
                         self._left -= 1
-                        at = replace(at, line=one.number, sent=at.sent + 1 if one.number == at.line else 1)
+                        at = at.after_sending(one.number)
                         if not self._left:
                             break
                     await self._sender.flush()
@@ -262,7 +274,8 @@ def _cursor_in(request: web.Request) -> _Cursor:
     text = request.query.get("cursor", "")
     match = _CURSOR.fullmatch(text)
     if match is not None:
-        return _Cursor(match[1], int(match[2] or 0), int(match[3] or 0))
+        run_id, line, sent = match.groups()
+        return _Cursor(run_id, int(line or 0), int(sent or 0))
     if text:
         raise PistageError(Code.USAGE, f"cursor: expected the `next` of a page, got {text[:50]!r}")
-    return _Cursor("")
+    return _Cursor(_FROM_NEWEST_RUN)

@@ -32,7 +32,9 @@ class _SecretUse(NamedTuple):
     """What decides whether a task gets a secret. Tasks that agree in all of this share one warning."""
 
     name: str
-    shared: str  # describes what the requesting action shares with its caller; empty if it shares nothing
+    # A secret that is bound to an action is given only to an action that is isolated from its caller. This text says
+    # why the action that uses the secret is not isolated. It is empty if the action is isolated.
+    shared: str
     has_approval: bool
     deploys: str | None  # the environment to which the task deploys
     repository: str | None
@@ -57,6 +59,7 @@ async def missing_secrets(replica: Replica, plans: Iterable[Plan], project: str)
     uses = _secret_uses_in(plans)
     if not uses:
         return []
+    # The rules of the secrets are loaded once for each pair of an environment and a repository.
     places = {(use.deploys, use.repository) for use in uses}
     async with replica.reader.single() as snapshot:
         rules_in = {place: await secret_queries.rules(snapshot, project, *place) for place in places}
@@ -138,16 +141,29 @@ def _secret_uses_in(plans: Iterable[Plan]) -> dict[_SecretUse, tuple[str, str]]:
                 continue
             for job in task.variants or [task]:
                 for use in job.secret_uses():
-                    if ":" not in use.name:  # internal secrets have a prefix with a colon, such as "registry:"
-                        key = _SecretUse(use.name, use.shared, task.approval is not None, task.deploys, repository)
-                        uses[key] = (plan.name, task.name)
+                    is_internal = ":" in use.name  # internal secrets have a prefix with a colon, such as "registry:"
+                    if is_internal:
+                        continue
+                    key = _SecretUse(
+                        name=use.name,
+                        shared=use.shared,
+                        has_approval=task.approval is not None,
+                        deploys=task.deploys,
+                        repository=repository,
+                    )
+                    uses[key] = (plan.name, task.name)
     return uses
 
 
 def _warning_about(
     use: _SecretUse, pipeline: str, task: str, rules: Mapping[str, str], guarded: Collection[str]
 ) -> Finding | None:
-    """Explain why a task would not get a secret, or return None. `guarded` names the environments with approvers."""
+    """Explain why a task would not get a secret, or return None if it would.
+
+    `rules` maps the name of each existing secret to its `SecretRule` as JSON. A rule can restrict the secret to certain
+    repositories, environments and actions, and can require an approval. `guarded` names the environments that have
+    approvers, so that every deployment to them asks for an approval.
+    """
     name = use.name
     if name not in rules:
         message = f"there is no secret {name!r}, so the task {task!r} will fail"

@@ -1,4 +1,8 @@
-"""API routes that show repositories: the state of their refs, and the outcome of their events."""
+"""API routes that show repositories: the state of their refs, and the outcome of their events.
+
+A "head" is a ref (a branch, a tag or a pull request) with its latest commit. A paginated route reads one row more than
+its `limit`. If that row exists, there is a next page, and the cursor describes the last row that is shown.
+"""
 
 from __future__ import annotations
 
@@ -74,8 +78,9 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             view = await self._load_view(request, snapshot)
             rows = await head_queries.heads(snapshot, view.row["id"], HEAD_KINDS[kind], after, limit + 1)
-            cursor = f"{rows[limit - 1]['at']}-{rows[limit - 1]['ref']}" if len(rows) > limit else None
-            return await page(snapshot, await view.heads(rows[:limit]), cursor)
+            shown = rows[:limit]
+            cursor = f"{shown[-1]['at']}-{shown[-1]['ref']}" if len(rows) > limit else None
+            return await page(snapshot, await view.heads(shown), cursor)
 
     @Route(
         "GET",
@@ -93,8 +98,9 @@ class RepositoryStateHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             view = await self._load_view(request, snapshot)
             rows = await head_queries.deliveries(snapshot, view.row["id"], before, limit + 1)
-            cursor = str(rows[limit - 1]["number"]) if len(rows) > limit else None
-            return await page(snapshot, await view.deliveries(rows[:limit]), cursor)
+            shown = rows[:limit]
+            cursor = str(shown[-1]["number"]) if len(rows) > limit else None
+            return await page(snapshot, await view.deliveries(shown), cursor)
 
     async def _load_view(self, request: web.Request, snapshot: Snapshot) -> RepositoryView:
         name = request.match_info["name"]

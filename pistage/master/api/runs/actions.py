@@ -1,4 +1,9 @@
-"""API routes for registered actions, and for linting and planning a pipeline file without running it."""
+"""API routes for registered actions, and for linting and planning a pipeline file without running it.
+
+An action is a reusable pipeline. It is either predefined, which means bundled with Pistage, or registered in a project,
+where each change creates a new version. A version may use secrets that are bound to the action only once an admin has
+accepted it.
+"""
 
 from __future__ import annotations
 
@@ -88,11 +93,9 @@ class ActionHandlers(ClientHandlers, kw_only=False):
             )
         owner = self.callers.owner_of(request)
         is_admin = self.callers.may(request, Permission.ADMIN)
-        if not is_admin and name in predefined_actions():
-            current = await self.planner.find_action(name, project)
-            if current.is_predefined:  # no registered action overrides it yet
-                message = f"{name!r} is a predefined action, and only an admin can override one"
-                raise PistageError(Code.FORBIDDEN, message, hint="give yours another name")
+        if not is_admin:
+            await self._refuse_override(name, project)
+        # Move any literal passwords into encrypted storage, so that the stored text does not contain them.
         text = await self.given_values.take_passwords(text, project, owner)
         outcome = await self.replica.propose(
             PutAction(
@@ -123,6 +126,14 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         sent = await bodies.read(request, AcceptanceBody, expected='{"sha256": the 64-digit digest of the text}')
         await self.replica.propose(AcceptAction(project=project, name=name, sha256=sent.sha256))
         return web.Response(status=204)
+
+    async def _refuse_override(self, name: str, project: str) -> None:
+        """Raise PistageError `forbidden` if `name` is a predefined action that no registered action overrides yet."""
+        if name in predefined_actions():
+            current = await self.planner.find_action(name, project)
+            if current.is_predefined:
+                message = f"{name!r} is a predefined action, and only an admin can override one"
+                raise PistageError(Code.FORBIDDEN, message, hint="give yours another name")
 
     async def _is_accepted(self, project: str, name: str, version: int) -> bool:
         async with self.replica.reader.single() as snapshot:

@@ -37,8 +37,9 @@ from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
 _EXPECTED: Final = '{"task": name, "reject": false, "with": {…}, "comment": text}'
-# A run's id and a task's position.
+# A cursor has the run id and the task position of the last approval on the previous page.
 _CURSOR: Final = re.compile(r"([0-9a-z]{26})-([0-9]{1,9})")
+_FIRST_PAGE: Final = ("", 0)  # sorts before every pair of a run id and a position
 
 
 class ApprovalHandlers(ClientHandlers, kw_only=False):
@@ -123,10 +124,11 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
 
 def _cursor_in(request: web.Request) -> tuple[str, int]:
     if not (text := request.query.get("cursor")):
-        return "", 0
+        return _FIRST_PAGE
     if (found := _CURSOR.fullmatch(text)) is None:
         raise PistageError(Code.USAGE, "cursor: expected the `next` of an earlier page")
-    return found[1], int(found[2])
+    run_id, position = found.groups()
+    return run_id, int(position)
 
 
 def _terms_of(row: Row) -> ApprovalTerms:
@@ -211,7 +213,9 @@ def _inputs_in(sent: ApprovalBody, task: Task | None) -> dict[str, str]:
         if sent.parameters:
             raise PistageError(Code.INVALID, "a rejection takes no inputs", hint="give the reason in the comment")
         return {}
-    # Divide the size limit among the task's steps, because the inputs count once for each step.
-    share = limits.PARAMETERS_SPREAD_BYTES_MAX // 2 // max(1, sum(1 for _ in task.steps()))
-    bytes_max = min(limits.APPROVAL_INPUTS_BYTES_MAX, share)
+    # The inputs may use half of the size limit for parameters. They count once for each step of the task.
+    bytes_for_inputs = limits.PARAMETERS_SPREAD_BYTES_MAX // 2
+    step_count = sum(1 for _ in task.steps())
+    bytes_per_step = bytes_for_inputs // max(1, step_count)
+    bytes_max = min(limits.APPROVAL_INPUTS_BYTES_MAX, bytes_per_step)
     return checked_inputs(declared_inputs(task.approval.inputs), sent.parameters, bytes_max)

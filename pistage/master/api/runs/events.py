@@ -41,7 +41,7 @@ class EventHandlers(ClientHandlers, kw_only=False):
     )
     @summary("List the events of a run; with `Accept: text/event-stream`, stream them until the run ends.")
     async def events(self, request: web.Request) -> web.StreamResponse:
-        after = last_run_event(request)
+        after = last_run_event(request)  # the id of the last event that the client has, or 0 if it has none
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
             if "text/event-stream" not in request.headers.get("Accept", ""):
@@ -49,12 +49,13 @@ class EventHandlers(ClientHandlers, kw_only=False):
                 next_id = items[-1]["id"] if len(items) == limits.PAGE_MAX else None
                 return http.answer({"items": items, "next": next_id})
             is_over = await run_queries.is_over(snapshot, run_id)
-            if after and is_over and not await _events_after(snapshot, run_id, after, 1):
+            # A client that reconnects after the last event of a finished run is told to stop reconnecting.
+            if after and is_over and not await _events_after(snapshot, run_id, after, count=1):
                 return http.no_more_events()
         sender = SlicedResponse(request, "text/event-stream")
         await sender.begin()
         while True:
-            changed = self.run_signals.changed(run_id)
+            changed = self.run_signals.changed(run_id)  # subscribe before reading, so that no change is missed
             async with self.replica.reader.snapshot() as snapshot:
                 is_over = await run_queries.is_over(snapshot, run_id)
                 items = await _events_after(snapshot, run_id, after, _EVENTS_AT_ONCE)

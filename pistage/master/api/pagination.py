@@ -44,8 +44,11 @@ async def paginated_response(
     project = callers.project_of(request)
     limit = limit_in(request)
     async with replica.reader.snapshot() as snapshot:
+        # One extra row shows whether there is another page.
         rows = await load(snapshot, project, request.query.get("cursor", ""), limit + 1)
         items = [await view(snapshot, row) for row in rows[:limit]]
         if len(rows) <= limit:
             return await page(snapshot, items)
-        return await page(snapshot, items, cursor_of(rows[limit - 1]) if cursor_of else str(items[-1]["name"]))
+        last_row_shown = rows[limit - 1]
+        next_cursor = cursor_of(last_row_shown) if cursor_of else str(items[-1]["name"])
+        return await page(snapshot, items, next_cursor)

@@ -22,6 +22,7 @@ from pistage.master.web.permissions import INTERNAL, Permission
 
 #: Parameters that request a dry run in other APIs.
 _DRY_RUNS: Final = frozenset({"dry", "dryrun", "noop", "preview", "simulate", "validateonly"})
+#: Values that turn a dry run off, as in `?dry_run=false`. Such a request is harmless.
 _DENIALS: Final = frozenset({"0", "false", "no", "off"})
 #: Parameters with which some routes limit a request to part of a resource, such as one task of a run.
 _NARROWING: Final = frozenset({"task", "step", "attempt", "version", "output"})
@@ -65,6 +66,7 @@ def _hint_for(name: str, value: str, route: Route) -> str:
         return ""
     normalized = re.sub(r"[-_]", "", name).lower()
     near = closest_match(name, known)
+    # A short name counts as the intended one only if the two differ in nothing but case, `-` and `_`.
     if near and (len(near) > _SHORT_CHARS or normalized == near):
         return f"did you mean ?{near}=?"
     if normalized in _DRY_RUNS and value.lower() not in _DENIALS:

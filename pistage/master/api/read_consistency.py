@@ -31,17 +31,17 @@ def linearizable_read(context: Masters, handler: Handler) -> Handler:
     """
 
     async def answer(request: web.Request) -> web.StreamResponse:
-        least = http.number_in(request, "min_index", 0)
+        min_index = http.number_in(request, "min_index", 0)  # 0 if it is absent
         if http.is_set(request, "stale"):
             pass
-        elif least:
-            await _wait_for_index(context, least)
+        elif min_index:
+            await _wait_for_index(context, min_index)
         else:
             await wait_until_fresh(context)
-        least_fresh = freshness(context)  # a lower bound: the handler may read a newer state
+        headers = freshness(context)  # taken first, so the handler reads a state that is at least this fresh
         response = await handler(request)
         if not response.prepared:
-            response.headers.update(least_fresh)
+            response.headers.update(headers)
         return response
 
     return answer

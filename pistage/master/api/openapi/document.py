@@ -59,6 +59,7 @@ def _query(routes: Sequence[Route]) -> list[dict[str, Any]]:
 
 
 def _operation(route: Route, components: Components) -> dict[str, Any]:
+    """Describe one route: its path parameters, its request body and its responses."""
     in_path = [
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in re.findall(r"{(\w+)}", route.template)
@@ -66,7 +67,7 @@ def _operation(route: Route, components: Components) -> dict[str, Any]:
     problem = {"description": "an error", "content": {_PROBLEM: {"schema": components.schema_of(Problem)}}}
     operation: dict[str, Any] = {"summary": route.summary, "parameters": in_path}
     if route.permission in OPEN:
-        operation["security"] = []
+        operation["security"] = []  # the route needs no credentials
     if route.body is not None:
         operation["requestBody"] = {"required": route.needs_body, "content": _content(route.body, components)}
     responses: dict[str, Any] = {}
@@ -96,6 +97,7 @@ def _content(kind: Any, components: Components) -> dict[str, Any]:
 
 
 def _schema(kind: Any, components: Components) -> Schema:
+    """Return the schema of a type. `PageOf(Queue)` stands for one page of a list of `Queue` items."""
     if not isinstance(kind, PageOf):
         return components.schema_of(kind)
     items = {"type": "array", "items": components.schema_of(kind.item)}

@@ -52,17 +52,20 @@ class Components:
         return {"$ref": f"{_REF_PREFIX}{kind.__name__}"}
 
     def with_unique_titles(self) -> dict[str, Schema]:
-        """Return `schemas`, in which a nested type is titled with its full name if another type has the same title.
+        """Return `schemas` with unique titles. A schema whose title is not unique gets its component name as title.
 
+        For example, if `A.Item` and `B.Item` both have the title "Item", they get the titles "A.Item" and "B.Item".
         Generators of API clients name their classes after the titles, and drop a class whose name is taken.
         """
-        counts = Counter(schema.get("title", name) for name, schema in self.schemas.items())
-        return {
-            name: schema | {"title": name} if counts[schema.get("title", name)] > 1 else schema
-            for name, schema in self.schemas.items()
-        }
+        title_counts = Counter(schema.get("title", name) for name, schema in self.schemas.items())
+        titled = {}
+        for name, schema in self.schemas.items():
+            is_title_shared = title_counts[schema.get("title", name)] > 1
+            titled[name] = schema | {"title": name} if is_title_shared else schema
+        return titled
 
     def _named(self, kind: Any) -> Schema:
+        """Build the schema of a type that becomes a component of its own."""
         if kind is JsonDefinition:
             return self._definition()
         if get_origin(kind) is Literal:
@@ -76,11 +79,12 @@ class Components:
         properties: dict[str, Schema] = {}
         required = []
         for key, hint in get_type_hints(kind, include_extras=True).items():
-            is_always = get_origin(hint) is not NotRequired
-            schema = self.schema_of(hint if is_always else get_args(hint)[0])
+            is_required = get_origin(hint) is not NotRequired
+            value_type = hint if is_required else get_args(hint)[0]  # the T of `NotRequired[T]`
+            schema = self.schema_of(value_type)
             is_time = _TIME.fullmatch(key) and "string" in schema.get("type", ())
             properties[key] = schema | {"format": "date-time"} if is_time else schema
-            if is_always:
+            if is_required:
                 required.append(key)
         about = " ".join((kind.__doc__ or "").split())
         return {"type": "object", "description": about, "properties": properties, "required": required}

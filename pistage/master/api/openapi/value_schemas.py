@@ -21,6 +21,7 @@ from pistage.value import Tagged, default_of, fields
 Schema = dict[str, Any]
 
 _PLAIN: Final = {str: "string", bool: "boolean", int: "integer", float: "number", NoneType: "null"}
+#: The JSON Schema keyword for each numeric limit of msgspec's `Meta`.
 _KEYWORDS: Final = {"ge": "minimum", "gt": "exclusiveMinimum", "le": "maximum", "lt": "exclusiveMaximum"}
 #: For each JSON type, the suffix of the keywords that limit its size, as in `minLength` and `maxItems`.
 _COUNTED: Final = {"string": "Length", "array": "Items", "object": "Properties"}
@@ -43,6 +44,7 @@ class _Maker:
         self.parts: dict[str, Schema] = {}
 
     def of_class(self, kind: Any) -> Schema:
+        """Return the schema of the class `kind`, which is an enum or a class with fields."""
         head: Schema = {"title": kind.__name__}
         if kind.__doc__:
             head["description"] = cleandoc(kind.__doc__)
@@ -53,11 +55,15 @@ class _Maker:
         }
         required = [one.encode_name for one in fields(kind) if one.required]
         if issubclass(kind, Tagged):
-            # A base class accepts the `kind` of any subclass. A class without subclasses has a fixed one.
-            kinds = [one.kind for one in kind.__subclasses__()]
-            tag = {"enum": kinds} if kinds else {"const": kind.kind, "default": kind.kind}
-            properties = {"kind": tag | {"title": "Kind", "type": "string"}} | properties
-            required = ["kind", *required] if kinds else required
+            # The JSON of a `Tagged` class has a key "kind", the tag, which says which class it is.
+            subclass_tags = [subclass.kind for subclass in kind.__subclasses__()]
+            tag_schema: Schema
+            if subclass_tags:  # a base class stands for any of its subclasses
+                tag_schema = {"enum": subclass_tags}
+                required = ["kind", *required]
+            else:
+                tag_schema = {"const": kind.kind, "default": kind.kind}
+            properties = {"kind": tag_schema | {"title": "Kind", "type": "string"}} | properties
         closed = {"additionalProperties": False} if kind.__struct_config__.forbid_unknown_fields else {}
         schema = head | closed | {"type": "object", "properties": properties}
         if required:
@@ -65,6 +71,7 @@ class _Maker:
         return schema
 
     def _of_field(self, kind: Any, name: str, hint: Any, key: str) -> Schema:
+        """Return the schema of the field `name` of the class `kind`. `hint` is its type, and `key` its name in JSON."""
         schema = self._of(hint)
         default = default_of(kind, name)
         first_alternative = schema["anyOf"][0] if "anyOf" in schema else schema
@@ -73,11 +80,13 @@ class _Maker:
         # Omit the default of a nested body. A client that sent it would reset values that it meant to leave unchanged.
         if default is NODEFAULT or isinstance(default, Model):
             return schema
-        if default == "" and schema.get("minLength"):  # it stands for an absent key, and a client must not send it
+        # If the schema forbids "", that default only stands for an absent key, and a client must not send it.
+        if default == "" and schema.get("minLength"):
             return schema
         return schema | {"default": codec.to_jsonable(hint, default)}
 
     def _of(self, hint: Any) -> Schema:  # noqa: PLR0911 - one branch per kind of type
+        """Return the schema of a type. For `list[int]`, `origin` is `list` and `parts` is `(int,)`."""
         origin = get_origin(hint)
         parts = get_args(hint)
         if origin is Annotated:
@@ -86,16 +95,13 @@ class _Maker:
             return {"type": "string", "enum": list(parts)}
         if origin in (Union, UnionType):
             return self._of_union(parts)
-        if origin is tuple and parts[-1] is not ...:
+        if origin is tuple and parts[-1] is not ...:  # a fixed length, unlike `tuple[int, ...]`
             items = {"prefixItems": list(map(self._of, parts)), "minItems": len(parts), "maxItems": len(parts)}
             return {"type": "array"} | items
         if origin in (list, tuple):
             return {"type": "array", "items": self._of(parts[0])}
         if origin in (dict, Mapping):
-            key_schema = self._of(parts[0])
-            names = {} if key_schema == {"type": "string"} else {"propertyNames": key_schema}
-            values = self._of(parts[1]) or True  # `true` stands for the empty schema, which accepts anything
-            return {"type": "object", "additionalProperties": values} | names
+            return self._of_mapping(key_type=parts[0], value_type=parts[1])
         if hint is Any or hint in _PLAIN:
             return {} if hint is Any else {"type": _PLAIN[hint]}
         if hint.__name__ not in self.parts:
@@ -103,23 +109,33 @@ class _Maker:
             self.parts[hint.__name__] = self.of_class(hint)
         return {"$ref": self._place + hint.__name__}
 
+    def _of_mapping(self, key_type: Any, value_type: Any) -> Schema:
+        key_schema = self._of(key_type)
+        names = {} if key_schema == {"type": "string"} else {"propertyNames": key_schema}
+        values = self._of(value_type) or True  # `true` stands for the empty schema, which accepts anything
+        return {"type": "object", "additionalProperties": values} | names
+
     def _of_union(self, members: tuple[Any, ...]) -> Schema:
+        """Return the schema of a union. In a union of `Tagged` classes, the key "kind" selects the member."""
         if not all(hasattr(one, "kind") and issubclass(one, Tagged) for one in members):
             return {"anyOf": list(map(self._of, members))}
-        # Classes that differ only in their `kind` share the schema of their base class.
-        places = {one.kind: self._of(one if one.__base__ is Tagged else one.__base__)["$ref"] for one in members}
-        either = [{"$ref": place} for place in dict.fromkeys(places.values())]
-        if len(either) == 1:
-            return either[0]
-        return {"oneOf": either, "discriminator": {"propertyName": "kind", "mapping": places}}
+        references_by_tag = {}
+        for member in members:
+            # Classes with a common base class below `Tagged` differ only in their tag, and share the base's schema.
+            described_class = member if member.__base__ is Tagged else member.__base__
+            references_by_tag[member.kind] = self._of(described_class)["$ref"]
+        alternatives = [{"$ref": reference} for reference in dict.fromkeys(references_by_tag.values())]
+        if len(alternatives) == 1:
+            return alternatives[0]
+        return {"oneOf": alternatives, "discriminator": {"propertyName": "kind", "mapping": references_by_tag}}
 
 
 def _with_limits(schema: Schema, notes: list[Meta]) -> Schema:
     """Return `schema` with the constraints of msgspec's `Meta` annotations as JSON Schema keywords."""
     for meta in notes:
-        counted = _COUNTED.get(schema.get("type", ""))
+        counted = _COUNTED.get(schema.get("type", ""))  # None for a type without a size, which has no such limits
         keywords = {keyword: getattr(meta, name) for name, keyword in _KEYWORDS.items()}
         keywords |= {f"min{counted}": meta.min_length, f"max{counted}": meta.max_length, "pattern": meta.pattern}
-        schema = dict(meta.extra_json_schema or schema)
+        schema = dict(meta.extra_json_schema or schema)  # an explicit schema replaces the generated one
         schema |= {keyword: limit for keyword, limit in keywords.items() if limit is not None}
     return schema

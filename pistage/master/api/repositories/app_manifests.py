@@ -60,6 +60,8 @@ class _Owner(ForgeItem):
 
 
 class _App(ForgeItem):
+    """GitHub's description of a newly created App. `pem` is its private key."""
+
     owner: _Owner
     html_url: Annotated[str, Meta(pattern="^https?://")]
     pem: Hidden[str]
@@ -69,12 +71,18 @@ class _App(ForgeItem):
 
 
 class _Flow(Mutable):
+    """One App that is being created.
+
+    `sent` is the request that began the flow, and `forge` is the Git provider to add. `state` is a random value that
+    GitHub passes back, which shows that a callback belongs to this flow.
+    """
+
     project: str
     sent: AppManifestBody
     forge: Forge
     state: Hidden[str]
     ends_at_s: float
-    app: _App | None = None  # kept until it is stored
+    app: _App | None = None  # set once GitHub has returned the App, in case storing it fails
 
 
 class AppManifestHandlers(Mutable, kw_only=False, dict=True):
@@ -85,7 +93,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
     forge_store: ForgeStore
 
     def __post_init__(self) -> None:
-        self._flows: dict[str, _Flow] = {}  # the latest of each browser session
+        self._flows: dict[str, _Flow] = {}  # the latest flow of each browser session, by its credential
 
     @Route("POST", _PATH, Permission.OPERATOR, By.LEADER, query="project", body=AppManifestBody, answers={204: None})
     @summary("""Begin to create a GitHub App as the Git provider {"name"} of ?project=: {"url", "organization",
@@ -99,14 +107,7 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         forge_ssl_context(sent.authority)  # raises if the CA certificates are invalid
         if request.headers.get(hdrs.ORIGIN) not in {None, str(URL(base).origin())}:
             raise PistageError(Code.CONFLICT, f"GitHub would return you to {base}", hint="open the console there")
-        if sent.groups and not sent.organization:
-            message = "only its owner can log in with the App of a personal account"
-            raise PistageError(Code.INVALID, message, hint="name an organization, or no groups")
-        organizations = {organization_of(group) for group in sent.groups or ()}
-        others = sorted(organizations - {sent.organization.lower()})
-        if others:
-            message = f"the App of {sent.organization} cannot see the members of {others[0]}"
-            raise PistageError(Code.INVALID, message, hint=f"name only {sent.organization} and its teams")
+        _refuse_unusable_groups(sent)
         forge = Forge(kind=ForgeKind.GITHUB, url=checked_url(sent.url), authority=sent.authority)
         if sent.webhook and not _is_out_of_reach(base, forge.url):
             forge = replace(forge, hook_url=base + http.in_project(FORGE_HOOK_PATH + sent.name, project))
@@ -152,20 +153,14 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
             await self._refuse_unless_possible(flow)
             if flow.app is None:  # a code works only once, so a repeated request uses the App that the first one got
                 flow.app = await self._convert(flow.forge, sent.code)
-            app = flow.app
-            forge = replace(flow.forge, app_id=str(app.id), install_url=f"{app.html_url}/installations/new")
-            credentials = ForgeCredentials(app_key=app.pem, hook_secret=app.webhook_secret or "")
-            login = ForgeLoginBody(
-                groups=flow.sent.groups or {}, client_id=app.client_id, client_secret=app.client_secret
-            )
-            ids = {app.owner.login.lower(): str(app.owner.id)} if login.groups else {}
-            forge, credentials = with_login(forge, credentials, login, ids)
+            forge, credentials = _provider_of(flow, flow.app)
             forge = self.forge_store.with_public_url(forge)
             await self.forge_store.put(request, flow.project, flow.sent.name, forge, credentials)
             self._flows.pop(self.callers.caller_of(request).credential, None)
         return http.answer(CreatedApp(install_url=forge.install_url), status=201)
 
     def _flow_of(self, request: web.Request, state: str | None = None) -> _Flow:
+        """Return the unexpired flow of the caller's browser session. If `state` is given, it must be the flow's."""
         flow = self._flows.get(self.callers.caller_of(request).credential)
         if flow and time.monotonic() < flow.ends_at_s and (state is None or hmac.compare_digest(state, flow.state)):
             return flow
@@ -174,7 +169,10 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
         raise PistageError(Code.NOT_FOUND, message, hint=hint)
 
     async def _refuse_unless_possible(self, flow: _Flow) -> None:
-        """Check what can be checked beforehand, because GitHub returns the App's key only once."""
+        """Raise PistageError if the Git provider could not be stored.
+
+        This is checked before the App is fetched, because GitHub returns the App's key only once.
+        """
         store = self.forge_store
         name = flow.sent.name
         store.refuse_unless_ready()
@@ -195,6 +193,27 @@ class AppManifestHandlers(Mutable, kw_only=False, dict=True):
             raise PistageError(Code.CONFLICT, error.message.replace(code, "CODE"), hint=hint) from None
 
 
+def _refuse_unusable_groups(sent: AppManifestBody) -> None:
+    """Raise PistageError `invalid` unless the groups whose members may log in all belong to the App's organization."""
+    if sent.groups and not sent.organization:
+        message = "only its owner can log in with the App of a personal account"
+        raise PistageError(Code.INVALID, message, hint="name an organization, or no groups")
+    organizations = {organization_of(group) for group in sent.groups or ()}
+    others = sorted(organizations - {sent.organization.lower()})
+    if others:
+        message = f"the App of {sent.organization} cannot see the members of {others[0]}"
+        raise PistageError(Code.INVALID, message, hint=f"name only {sent.organization} and its teams")
+
+
+def _provider_of(flow: _Flow, app: _App) -> tuple[Forge, ForgeCredentials]:
+    """Return the settings and the credentials of the Git provider that uses a newly created App."""
+    forge = replace(flow.forge, app_id=str(app.id), install_url=f"{app.html_url}/installations/new")
+    credentials = ForgeCredentials(app_key=app.pem, hook_secret=app.webhook_secret or "")
+    login = ForgeLoginBody(groups=flow.sent.groups or {}, client_id=app.client_id, client_secret=app.client_secret)
+    organization_ids = {app.owner.login.lower(): str(app.owner.id)} if login.groups else {}
+    return with_login(forge, credentials, login, organization_ids)
+
+
 def _permissions_of(sent: AppManifestBody) -> dict[str, str]:
     needed = needed_permissions(Repository(url="", has_comments=sent.comments))
     permissions = {"metadata": "read"} | {one.name: one.level for one in needed}
@@ -213,8 +232,10 @@ def _is_out_of_reach(base: str, github_url: str) -> bool:
     if _is_local(host):
         return not _is_local(URL(github_url).host or "")
     is_self_hosted = api_url_of(github_url).startswith(github_url)  # GitHub's cloud has a separate host for its API
+    if is_self_hosted:
+        return False
     with suppress(ValueError):  # the host is a name, not an IP address
-        return not (is_self_hosted or ip_address(host).is_global)
+        return not ip_address(host).is_global
     return False
 
 

@@ -66,12 +66,14 @@ class BadgeHandlers(ClientHandlers, kw_only=False):
                 raise _no_badge()
             head = await head_queries.head(snapshot, repository["id"], BRANCHES + branch)
             runs = [] if head is None else await head_queries.runs_of_head(snapshot, repository, head)
+        # `head` is the branch with its latest commit. `due` tells, by pipeline file, whether that commit needs a run.
         due = {} if head is None else head_queries.due_files(head)
         if file:
             runs = [run for run in runs if file in _names_of(run.file)]
             due = {path: is_due for path, is_due in due.items() if file in _names_of(path)}
         found = head_state_of(runs, due, is_lost=repository["is_lost"])
-        image = badge_image(PurePosixPath(file).stem if file and runs else "pistage", found.state, text=found.summary)
+        label = PurePosixPath(file).stem if file and runs else "pistage"
+        image = badge_image(label, found.state, text=found.summary)
         headers = _HEADERS | {"ETag": f'"{hashlib.sha256(image.encode()).hexdigest()[:32]}"'}
         if headers["ETag"] in request.headers.get("If-None-Match", ""):
             return web.Response(status=304, headers=headers)
@@ -95,7 +97,8 @@ def badge_image(label: str, state: State | None, *, is_debugged: bool = False, t
     if is_debugged and state is State.SUCCEEDED:
         word = f"{word} (debugged)"
         colour = _COLOURS[State.QUEUED]
-    left, right = (len(text) * _CHAR_PX + 2 * _MARGIN_PX for text in (label, word))
+    left = _width_px(label)
+    right = _width_px(word)
     label = html.escape(label)
     width = left + right
     return (
@@ -107,6 +110,11 @@ def badge_image(label: str, state: State | None, *, is_debugged: bool = False, t
         '<g fill="#fff" font-family="Verdana, DejaVu Sans, sans-serif" font-size="11" text-anchor="middle">'
         f'<text x="{left / 2}" y="14">{label}</text><text x="{left + right / 2}" y="14">{word}</text></g></svg>'
     )
+
+
+def _width_px(text: str) -> int:
+    """Estimate the width of the half of a badge that shows `text`."""
+    return len(text) * _CHAR_PX + 2 * _MARGIN_PX
 
 
 def _names_of(path: str) -> tuple[str, ...]:

@@ -52,29 +52,37 @@ class CheckoutHandlers(Mutable, kw_only=False, dict=True):
             own = await repository_queries.named(snapshot, attempt["project"], name)
             if own is None:
                 raise PistageError(Code.NOT_FOUND, f"the repository {name} was removed")
+            # `own` is the run's repository, and `wanted` is the one to clone. `wanted` is None for a submodule for
+            # which the attempt gets no stored credentials.
             wanted = await _permitted_repository(snapshot, attempt, own, asked.submodule) if asked.submodule else own
         if wanted is None:
             remote = await self._anonymous_remote(own, asked.submodule)
         else:
-            try:
-                async with asking_for_agent():
-                    remote = await self._for_agents.remote_of(
-                        wanted, is_strict=attempt["is_strict"], is_untrusted=attempt["is_untrusted"]
-                    )
-            except PistageError as refusal:
-                # An older cluster cannot return a task to the queue during a provider's outage. The outage is then
-                # not reported as one, so that the task waits on its agent.
-                if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:
-                    refusal.details.pop(PROVIDER_OUTAGE, None)
-                note_refused(request, attempt, {SECRET_OF_REPOSITORY + wanted.name: refusal.message})
-                raise
-        if wanted is not None and remote.password:
-            await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REPOSITORY + wanted.name]))
-        forge_url = (
-            (await self.remotes.load_forge(own.project, own.settings.forge)).settings.url if own.settings.forge else ""
-        )
+            remote = await self._remote_with_credentials(request, attempt, wanted)
+        forge_url = ""  # for a repository without a Git provider
+        if own.settings.forge:
+            forge = await self.remotes.load_forge(own.project, own.settings.forge)
+            forge_url = forge.settings.url
         access = CheckoutAccess(remote=remote, repository_id=own.id, stranger=stranger, forge_url=forge_url)
         return web.Response(body=pack_fields(access), content_type="application/msgpack")
+
+    async def _remote_with_credentials(self, request: web.Request, attempt: Row, wanted: StoredRepository) -> GitRemote:
+        """Return the URL and credentials of a stored repository, and note the handout or refusal in the audit log."""
+        try:
+            async with asking_for_agent():
+                remote = await self._for_agents.remote_of(
+                    wanted, is_strict=attempt["is_strict"], is_untrusted=attempt["is_untrusted"]
+                )
+        except PistageError as refusal:
+            # The detail `PROVIDER_OUTAGE` makes the agent return its task to the queue. Older masters do not support
+            # that, so the detail is removed, and the task waits on its agent instead.
+            if self.replica.command_version < versions.PROVIDER_WAITS_SINCE:
+                refusal.details.pop(PROVIDER_OUTAGE, None)
+            note_refused(request, attempt, {SECRET_OF_REPOSITORY + wanted.name: refusal.message})
+            raise
+        if remote.password:
+            await self.audit.write(handout_entries(request, attempt, [SECRET_OF_REPOSITORY + wanted.name]))
+        return remote
 
     async def _anonymous_remote(self, own: StoredRepository, url: str) -> GitRemote:
         """Return a submodule's remote without credentials. On the server of `own`, it gets that repository's CA."""

@@ -17,9 +17,11 @@ CreateApplication = Callable[[str], Awaitable[tuple[str, str]]]
 
 
 class LoginSetup(Mutable):
-    """Prepares the login of one request. `forge` and `credentials` include what is kept from the stored provider.
+    """Checks that users can log in with a Git provider, for one request that adds or changes the provider.
 
+    `forge` holds the provider's settings. `forge` and `credentials` still contain the stored OAuth application, if any.
     `former_public_url` is the masters' address that the provider was given before, or "" if it is unknown.
+    The checks leave their results in the last three fields.
     """
 
     probe: LoginProbe
@@ -48,27 +50,20 @@ class LoginSetup(Mutable):
         A missing or broken application is replaced only if `create` is given and the user has named no other client ID
         and no secret. If a broken one is not replaced, this adds a warning.
         """
-        kept_id = self.forge.login.client_id if self.forge.login else ""
-        client_id = login.client_id or kept_id
-        secret = login.client_secret or (self.credentials.client_secret if client_id == kept_id else "")
-        may_replace = client_id == kept_id and not login.client_secret
-        if not (client_id and secret):
-            return await self._create(login, create) if create and may_replace else login
-        fault = await self._find_fault(client_id, secret, is_kept=client_id == kept_id)
+        stored_id = self.forge.login.client_id if self.forge.login else ""
+        client_id = login.client_id or stored_id
+        is_stored = client_id == stored_id
+        secret = login.client_secret or (self.credentials.client_secret if is_stored else "")
+        is_named_by_user = not is_stored or bool(login.client_secret)
+        if not (client_id and secret):  # the application is missing
+            return login if create is None or is_named_by_user else await self._create(login, create)
+        fault = await self._find_fault(client_id, secret, is_stored=is_stored)
         if fault is None:
             return login
-        if create and may_replace:
-            try:
-                login = await self._create(login, create)
-            except PistageError:
-                pass  # the warning below says what to do instead
-            else:
-                self.has_wrong_address = False
-                self.is_address_in_doubt = False
-                self.warnings.append(f"the login has a new OAuth application: delete the previous one, {client_id}")
-                return login
-        self.warnings.append(fault)
-        return login
+        if create is None or is_named_by_user:
+            self.warnings.append(fault)
+            return login
+        return await self._replace_broken(login, create, client_id, fault)
 
     @property
     def _redirect_uri(self) -> str:
@@ -78,17 +73,29 @@ class LoginSetup(Mutable):
         client_id, secret = await create(self._redirect_uri)
         return replace(login, client_id=client_id, client_secret=secret)
 
-    async def _find_fault(self, client_id: str, secret: str, *, is_kept: bool) -> str | None:
+    async def _replace_broken(
+        self, login: ForgeLoginBody, create: CreateApplication, client_id: str, fault: str
+    ) -> ForgeLoginBody:
+        """Return `login` with a new application in place of `client_id`. If none can be created, warn of `fault`."""
+        try:
+            repaired = await self._create(login, create)
+        except PistageError:
+            self.warnings.append(fault)
+            return login
+        self.has_wrong_address = False
+        self.is_address_in_doubt = False
+        self.warnings.append(f"the login has a new OAuth application: delete the previous one, {client_id}")
+        return repaired
+
+    async def _find_fault(self, client_id: str, secret: str, *, is_stored: bool) -> str | None:
         """Return a warning if an application does not work, and set `has_wrong_address` and `is_address_in_doubt`.
 
-        `is_kept` means that the application is the stored one.
+        The probe returns None for a question that the provider does not answer.
         """
         registered = await self.probe.fetch_redirect_uris(self.credentials.token, client_id)
         needed = f"until the OAuth application {client_id} has the redirect URI {self._redirect_uri}"
-        was_in_doubt = self.forge.login is not None and self.forge.login.needs_redirect_uri
-        has_moved = was_in_doubt or self.former_public_url not in {"", self.public_url}
         self.has_wrong_address = registered is not None and self._redirect_uri not in registered
-        self.is_address_in_doubt = registered is None and is_kept and has_moved
+        self.is_address_in_doubt = registered is None and is_stored and self._has_address_changed()
         if self.has_wrong_address:
             return f"users cannot log in {needed}"
         if await self.probe.fetch_accepts(client_id, secret) is False:
@@ -96,3 +103,9 @@ class LoginSetup(Mutable):
         if self.is_address_in_doubt:
             return f"the masters have a new address, so users cannot log in {needed}"
         return None
+
+    def _has_address_changed(self) -> bool:
+        """Return whether the masters' address has changed, either now or earlier with no successful login since."""
+        changed_earlier = self.forge.login is not None and self.forge.login.needs_redirect_uri
+        changed_now = bool(self.former_public_url) and self.former_public_url != self.public_url
+        return changed_earlier or changed_now

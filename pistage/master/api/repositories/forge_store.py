@@ -1,5 +1,7 @@
 """Validates the login settings of a Git provider, and stores a provider with its encrypted credentials.
 
+"Forge" means a Git provider, such as GitHub. The "cluster key" is the file whose keys encrypt stored credentials.
+
 `public_url`, `needs_redirect_uri` and `create_key` are left unset until every master supports the command version
 `RECONNECTS_SINCE`, because older masters do not know those fields.
 """
@@ -50,7 +52,7 @@ class ForgeStore(Frozen, kw_only=False):
         return None if row is None else codec.from_json(Forge, row["spec"])
 
     def with_public_url(self, forge: Forge) -> Forge:
-        """Return a copy of `forge` that records the masters' current `public_url` as the one that the provider has."""
+        """Return a copy of `forge` that records that the provider has been given the masters' current `public_url`."""
         can_store_url = self.replica.command_version >= versions.RECONNECTS_SINCE
         return replace(forge, public_url=self.settings.public_url) if can_store_url else forge
 
@@ -67,7 +69,10 @@ class ForgeStore(Frozen, kw_only=False):
             raise key_not_shared_error()
 
     async def refuse_bad_login(self, project: str, name: str, url: str, groups: Mapping[str, Role] | None) -> None:
-        """Raise PistageError `conflict` if there are `groups`, but they could not log in with this provider."""
+        """Raise PistageError `conflict` if the request turns on a login that cannot work with this provider.
+
+        `groups` maps the provider's organizations and teams to roles. The login is off if there are no groups.
+        """
         if not groups:
             return
         async with self.replica.reader.single() as snapshot:
@@ -78,7 +83,7 @@ class ForgeStore(Frozen, kw_only=False):
             reason = "the masters need the settings public_url and token_file"
         elif plain_http_warnings(url):
             reason = "the provider has no TLS"
-        elif other is not None and tuple(other) != (project, name):
+        elif other is not None and (other["project"], other["name"]) != (project, name):
             reason = f"users already log in with the provider {other['name']} of project {other['project']}"
         else:
             return
@@ -122,8 +127,10 @@ class ForgeStore(Frozen, kw_only=False):
 async def checked_create_key(replica: Replica, request: web.Request, noun: str, *, exists: bool) -> str:
     """Return the `create_key` for a request's command, and refuse a create-only request whose resource `exists`.
 
-    A retry of the request that created the resource is not refused. The state machine checks this too, but only after
-    the request has changed things at the Git provider.
+    A create-only request must not replace an existing resource. Its `create_key` identifies it, so that a retry of the
+    request that created the resource is not refused. Other requests have the key "".
+
+    The state machine makes the same check, but only after the request has changed things at the Git provider.
     """
     create_key = create_key_of(request)
     if create_key and exists:
@@ -168,7 +175,8 @@ def with_login(
     client_id = sent.client_id or known_id
     stored_secret = credentials.client_secret if client_id == known_id else ""  # it is only valid for its application
     secret = sent.client_secret or stored_secret
-    if not (sent.groups or client_id or secret):
+    is_login_unused = not (sent.groups or client_id or secret)
+    if is_login_unused:
         return forge, credentials
     if not (client_id and secret):
         message = "the login needs the client ID and secret of an OAuth application"
@@ -179,9 +187,7 @@ def with_login(
 
 
 def key_not_shared_error() -> PistageError:
-    """Build the error for a request to store credentials while some master may lack the cluster key that would encrypt
-    them.
-    """
+    """Build the error for credentials that cannot be stored, because some master may lack the key to decrypt them."""
     return PistageError(
         Code.UNAVAILABLE,
         "not every master is known to have the first key of cluster_key_file, which encrypts credentials",

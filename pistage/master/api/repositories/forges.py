@@ -96,11 +96,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         check_name(name, "a Git provider")
         until = asyncio.get_running_loop().time() + _ANSWER_S
         sent = await bodies.read(request, ForgeBody, expected=_EXPECTED)
-        callers_token = request.headers.get("Authorization", "").partition(" ")[2]
-        if callers_token and callers_token in {sent.token, sent.clone_token}:
-            raise PistageError(
-                Code.INVALID, "that is your token for this cluster", hint="give the Git provider's token"
-            )
+        _refuse_callers_own_token(request, sent)
         store = self._store
         connection = ForgeConnection.of(store, self.remotes, project, name, sent)
         async with store.locks.forges, AsyncExitStack() as stack:
@@ -151,9 +147,9 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
                 public_url=self.settings.public_url,
                 former_public_url=public_url_known_to(known.settings),
             )
-            if sent.groups:
+            if sent.groups:  # the login is on, so test it; `setup` collects the results
                 await setup.check_issuer(is_new=not has_login(known.settings))
-                await setup.with_application(sent, None)
+                await setup.with_application(sent, create=None)
             if setup.has_wrong_address:
                 forge = store.with_redirect_problem(forge)
             await store.put(request, project, name, forge, credentials)
@@ -172,17 +168,18 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
     async def _renew_hooks(self, connection: ForgeConnection, known: Forge, until: float) -> Sequence[str]:
         """Renew and test the webhooks of a provider that was reconnected, and return warnings.
 
-        `known` holds the settings from before, and `until` is a deadline on the event loop's clock. A provider with a
-        `hook_url` is a GitHub App with one webhook for all repositories, which is only checked. Otherwise the webhook
-        of each repository is created again.
+        `known` holds the settings from before, and `until` is a deadline on the event loop's clock.
         """
         project = connection.project
         name = connection.name
-        if self.hook_setup is None or not self.hook_setup.has_states:
+        if self.hook_setup is None or not self.hook_setup.has_states:  # an older master cannot store a `HookState`
             return []
-        if not connection.forge.hook_url:
+        is_github_app = bool(connection.forge.hook_url)
+        if not is_github_app:
+            # Each repository has its own webhook. Mark them all as due for renewal, and create them again.
             await self.replica.propose(NoteWebhook(project=project, forge=name, state=HookState.DUE))
             return await self.hook_setup.renew_due(project, name, until=until)
+        # A GitHub App has one webhook for all repositories. That webhook is only checked.
         if connection.forge.hook_url != known.hook_url:
             await self.replica.propose(NoteWebhook(project=project, forge=name, state=HookState.UNCONFIRMED))
         hook = await fetch_app_hook(await self.remotes.load_forge(project, name))
@@ -190,7 +187,11 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
 
 
 async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str:
-    """Return why a pattern adds no repositories, or "" if it does."""
+    """Return why a followed pattern is paused, or "" if it is not.
+
+    Following a pattern such as `shop/*` adds the provider's matching repositories as they appear. This works only while
+    all users who own the pattern are cluster administrators.
+    """
     for name in followed.owners:
         if name in RESERVED_NAMES:  # these stand for callers such as the cluster token, and have no account
             continue
@@ -198,6 +199,13 @@ async def why_not_followed(snapshot: Snapshot, followed: FollowedPattern) -> str
         if not (user and (user["is_operator"] or user["is_operator_by_group"])):
             return f"{followed.pattern} is paused, because {name} is not a cluster administrator: follow it again"
     return ""
+
+
+def _refuse_callers_own_token(request: web.Request, sent: ForgeBody) -> None:
+    """Catch a caller who gives their Pistage token by mistake, before it is sent to the Git provider."""
+    _scheme, _, callers_token = request.headers.get("Authorization", "").partition(" ")
+    if callers_token and callers_token in {sent.token, sent.clone_token}:
+        raise PistageError(Code.INVALID, "that is your token for this cluster", hint="give the Git provider's token")
 
 
 async def _listed(snapshot: Snapshot, row: Row, *, public_url: str) -> ListedForge:

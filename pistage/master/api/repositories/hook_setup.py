@@ -1,8 +1,16 @@
 """Creates and removes the webhooks of stored repositories, one at a time or for a whole Git provider.
 
-A webhook is *unconfirmed* until a delivery arrives, and then *confirmed*. It is *missed* if a poll found a push that no
-delivery announced, and *due* while it waits to be created again. The masters poll a repository unless its webhook is
-confirmed. In this module, `known` is the repository as it is stored before a change.
+A "delivery" is a request that the provider sends to the masters through a webhook. A webhook has one of four states:
+
+- *unconfirmed*: no delivery has arrived yet.
+- *confirmed*: a delivery has arrived. In every other state, the masters poll the repository.
+- *missed*: a poll found a push that no delivery announced.
+- *due*: the webhook waits to be created again.
+
+`poll_s=None` in a repository's settings leaves it to that state whether the masters poll.
+
+In this module, `known` is the repository as it is stored before a change, and `at_forge` is the client for that
+repository at its Git provider ("forge").
 """
 
 from __future__ import annotations
@@ -74,13 +82,13 @@ class HookSetup(Frozen):
         """Return settings that make the masters poll, because no delivery has arrived."""
         if self.has_states:
             return replace(settings, poll_s=None, hook_state=HookState.UNCONFIRMED)
-        return replace(settings, poll_s=POLL_S)
+        return replace(settings, poll_s=POLL_S)  # an older master knows no states, so set a polling interval
 
     def with_app_hook(self, settings: Repository, forge: Forge, known: StoredRepository | None) -> Repository:
         """Return settings that use the webhook of a GitHub App, which serves all of the App's repositories.
 
-        The repository takes over the state of that webhook, unless it has missed a delivery. It then stays `MISSED`
-        until a delivery arrives for this very repository.
+        The repository normally gets the state of the App's webhook. A repository that has missed a delivery stays
+        `MISSED` until a delivery arrives for that repository.
         """
         if known is not None and hook_state_of(known.settings) is HookState.MISSED:
             return replace(settings, poll_s=None, hook_state=HookState.MISSED)
@@ -89,7 +97,7 @@ class HookSetup(Frozen):
         return self.unconfirmed(settings)
 
     def hook_of(self, at_forge: ForgeRepository, project: str, name: str, known: StoredRepository | None) -> ForgeHook:
-        """Return a repository's webhook, which replaces that of `known`."""
+        """Return the object that creates a repository's webhook, and removes the webhook that `known` has."""
         former_id = "" if known is None else known.settings.hook_id
         return ForgeHook.of(at_forge, self.masters, self.settings.public_url, project, name, former_id=former_id)
 
@@ -102,7 +110,10 @@ class HookSetup(Frozen):
             yield known
 
     async def store(self, command: Stored, credentials: RepositoryCredentials | None) -> dict[str, object]:
-        """Propose a command with encrypted credentials, and return its result. With None, the stored ones stay."""
+        """Add `credentials` to a command in encrypted form, propose it, and return its result.
+
+        If `credentials` is None, the repository keeps its stored credentials.
+        """
         if credentials is None:
             return dict((await self.replica.propose(command)).value)
         self.secrets.refuse_unless_ready(since=versions.REPOSITORIES_SINCE)
@@ -120,7 +131,10 @@ class HookSetup(Frozen):
         await self.store(command, credentials)
 
     async def note_due(self, known: StoredRepository) -> None:
-        """Mark a webhook as due before it is deleted, so that the masters poll and retry if no new one is stored."""
+        """Mark a webhook as due. Call this before deleting the webhook at the provider.
+
+        If creating its replacement then fails, the masters poll the repository and try again later.
+        """
         if self.has_states and known.settings.hook_id and not _is_due(known):
             forge = known.settings.forge
             await self.replica.propose(
@@ -145,8 +159,11 @@ class HookSetup(Frozen):
                 raise PistageError(Code.CONFLICT, f"{at_forge.url} leads to another repository or owner")
             await self.note_due(known)
             hook_id, shown = await hook.make(secret)
-        settings = self.unconfirmed(replace(settings, hook_id=hook_id or settings.hook_id))
-        await self.change(known, settings, RepositoryCredentials(hook_secret=secret) if hook_id else None)
+        if hook_id:
+            with_new_hook = replace(settings, hook_id=hook_id)
+            await self.change(known, self.unconfirmed(with_new_hook), RepositoryCredentials(hook_secret=secret))
+        else:  # the provider refused, so the former ID and secret stay
+            await self.change(known, self.unconfirmed(settings))
         return NewHook(hook=hook, id=hook_id, shown=shown, can_test=access.can_test, repository_id=known.id)
 
     async def test(self, new: NewHook) -> AddedHook:
@@ -171,12 +188,12 @@ class HookSetup(Frozen):
     async def renew_due(self, project: str, forge: str, *, until: float | None = None) -> list[str]:
         """Renew and test the webhooks of a Git provider that are due, and return warnings.
 
-        Those that are not reached before the event loop's time `until` stay due.
+        `until` is a deadline on the event loop's clock. A webhook that has not been renewed by then stays due.
         """
         async with self.replica.reader.single() as snapshot:
             stored = await repository_queries.of_project(snapshot, project)
         names = [one.name for one in stored if one.settings.forge == forge and _is_due(one)]
-        # Each renewal overwrites its entry when it ends, so this text remains for those that the deadline cuts off.
+        # A renewal overwrites its entry when it ends. This text remains only if the deadline interrupts the renewal.
         problems = dict.fromkeys(names, "its test has not ended yet, and continues in the background")
         slots = asyncio.Semaphore(_AT_ONCE)
 

@@ -1,4 +1,8 @@
-"""The leader's loop that notices a changed address of the masters, and renews the webhooks that are still due."""
+"""The leader's loop that keeps the webhooks at Git providers ("forges") working.
+
+It notices when the masters' address, the setting `public_url`, differs from the address that the webhooks call. It also
+renews the webhooks that are "due", which means that they wait to be created again.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +34,9 @@ class HookUpkeep(Frozen, kw_only=False):
 
     async def serve(self) -> None:
         """Check each provider's address once, and renew due webhooks, until cancelled."""
-        checked: set[tuple[str, str]] = set()
+        checked: set[tuple[str, str]] = set()  # the project and name of each provider whose check has succeeded
         while True:
-            if self.hooks.has_states:
+            if self.hooks.has_states:  # false until every master is new enough to store the state of a webhook
                 with Requester(RequestPriority.POLL).acting():
                     await self._check_addresses(checked)
                     await self._renew_due()
@@ -44,7 +48,8 @@ class HookUpkeep(Frozen, kw_only=False):
         for project, name, spec in forges:
             if (project, name) in checked:
                 continue
-            if await problem_of(self._check_address(project, name, codec.from_json(Forge, spec))) is None:
+            error = await problem_of(self._check_address(project, name, codec.from_json(Forge, spec)))
+            if error is None:  # a failed check is repeated in the next round
                 checked.add((project, name))
 
     async def _renew_due(self) -> None:
@@ -57,14 +62,16 @@ class HookUpkeep(Frozen, kw_only=False):
     async def _check_address(self, project: str, name: str, forge: Forge) -> None:
         """Mark a provider's webhooks as unconfirmed if they call a former `public_url`, so that the masters poll.
 
-        The webhooks are not pointed at the new address, because this cluster may be a copy of one that still uses them.
+        The webhooks are not pointed at the new address. This cluster may be a copy of another cluster, which still
+        needs them.
         """
         replica = self.hooks.replica
         public_url = self.hooks.settings.public_url
         if not public_url:
             return
         if not public_url_known_to(forge):  # releases up to 0.6.0 did not store the address that the provider was given
-            forge = replace(forge, public_url=await self._fetch_called_url(project, name) or public_url)
+            called_url = await self._fetch_called_url(project, name)
+            forge = replace(forge, public_url=called_url or public_url)
             await replica.propose(NotePublicUrl(project=project, name=name, public_url=forge.public_url))
         if problem := address_problem(name, forge, public_url):
             log.warning("project=%s %s", project, problem["message"])
@@ -86,5 +93,6 @@ class HookUpkeep(Frozen, kw_only=False):
             if error.code in TRANSIENT_CODES:
                 raise
             return ""
+        # A webhook's URL consists of the masters' address, `HOOK_PATH` and the repository's name.
         base, hook_path, _ = urls.get(hooked.settings.hook_id, "").partition(HOOK_PATH)
         return base if hook_path else ""

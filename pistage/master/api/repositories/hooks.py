@@ -104,8 +104,10 @@ class ForgeHook(Frozen):
 async def fetch_app_hook(forge: RegisteredForge, *, has_missed: bool = False) -> AddedHook:
     """Return the status of the webhook that serves all repositories of a GitHub App.
 
-    Only a delivery confirms it. GitHub's log, which can lag by minutes, merely explains why none has arrived.
-    `has_missed` means that the repository in question has missed a delivery. The webhook is then reported as
+    The webhook counts as confirmed once a request from GitHub (a "delivery") has reached the masters. GitHub's own log
+    of deliveries can lag by minutes, so it is read only to explain why no delivery has arrived.
+
+    Pass `has_missed` when asking on behalf of a repository that has missed a delivery. The webhook is then reported as
     unconfirmed, even if it delivers for other repositories.
     """
     from pistage.master.repositories.forges.github import GitHubApi  # noqa: PLC0415 - imported on first use

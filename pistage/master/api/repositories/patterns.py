@@ -1,4 +1,8 @@
-"""API routes that list a Git provider's repositories and follow patterns, and the loop that adds new ones."""
+"""API routes that list the repositories of a Git provider ("forge"), and that follow patterns of repositories.
+
+To "follow" a pattern such as `shop/*` means that the leader adds each matching repository to the project as it appears.
+`PatternFollower` is the loop that does so.
+"""
 
 from __future__ import annotations
 
@@ -80,38 +84,38 @@ class PatternHandlers(ClientHandlers, kw_only=False):
         if sent.forge != name or sent.move:
             raise PistageError(Code.INVALID, "expected this Git provider as forge, and no move")
         self.forge_store.refuse_unless_ready()
-        owner_id = next(
-            (one.owner_id for one in await self._fetch(project, name) if has_same_owner(one.path, pattern)), ""
-        )
+        listed = await self._fetch(project, name)
+        # Look up the provider's ID of the pattern's owner, such as `shop` in `shop/*`, from one of its repositories.
+        owner_id = next((one.owner_id for one in listed if has_same_owner(one.path, pattern)), "")
         if not owner_id:
             message = f"the Git provider {name} lists no repository of {pattern.rpartition('/')[0]}"
             raise PistageError(Code.NOT_FOUND, message, hint="check the name, and give the credentials access to one")
+        # These are Pistage users: the caller, and then any others who created the caller's API token.
         owners = (self.callers.owner_of(request), *self.callers.known_by_of(request, self.replica.command_version))
-        await self._replace(
-            request,
-            pattern,
-            FollowedPattern(pattern=pattern, owner_id=owner_id, owners=owners, request=sent.model_dump_json()),
-        )
+        followed = FollowedPattern(pattern=pattern, owner_id=owner_id, owners=owners, request=sent.model_dump_json())
+        await self._replace(request, pattern, followed)
         return web.Response(status=204)
 
     @Route("DELETE", _FOLLOWED, Permission.OPERATOR, By.LEADER, query="project pattern", answers={204: None})
     @summary("Stop following ?pattern= in ?project=. Its repositories remain.")
     async def unfollow(self, request: web.Request) -> web.Response:
-        await self._replace(request, request.query.get("pattern", "").lower())
+        await self._replace(request, request.query.get("pattern", "").lower(), new=None)
         return web.Response(status=204)
 
-    async def _replace(self, request: web.Request, pattern: str, *new: FollowedPattern) -> None:
-        """Replace the provider's entry for `pattern` with `new`. Without `new`, stop following the pattern."""
+    async def _replace(self, request: web.Request, pattern: str, new: FollowedPattern | None) -> None:
+        """Replace the provider's entry for `pattern` with `new`. If `new` is None, stop following the pattern."""
         project = self.callers.project_of(request)
         name = request.match_info["name"]
         async with self.forge_store.locks.forges:
             forge = (await self.remotes.load_forge(project, name)).settings
             is_followed = any(one.pattern == pattern for one in forge.followed)
-            if new and is_create_only(request) and is_followed:
-                raise already_exists("pattern", pattern)
-            # The new pattern goes first, because a repository gets the settings of the first pattern that matches it.
-            followed = (*new, *(one for one in forge.followed if one.pattern != pattern))
-            if not new and followed == forge.followed:
+            followed = tuple(one for one in forge.followed if one.pattern != pattern)
+            if new is not None:
+                if is_create_only(request) and is_followed:
+                    raise already_exists("pattern", pattern)
+                # The new pattern goes first, because a repository gets the settings of the first pattern that matches.
+                followed = (new, *followed)
+            elif not is_followed:
                 raise PistageError(Code.NOT_FOUND, f"{pattern[:100]!r} is not followed", hint="see pistage forge ls")
             if len(followed) > limits.FILTER_PATTERNS_MAX:
                 message = f"a Git provider has at most {limits.FILTER_PATTERNS_MAX} followed patterns"
@@ -141,7 +145,7 @@ class PatternFollower(Frozen, kw_only=False):
             async with self.setup.replica.reader.single() as snapshot:
                 forges = await forge_queries.with_patterns(snapshot)
             for project, name in forges:
-                with Requester(RequestPriority.POLL).acting():
+                with Requester(RequestPriority.POLL).acting():  # sets the priority of the requests to the provider
                     if problem := await problem_of(self._follow(project, name)):
                         log.warning("project=%s provider=%s cannot list repositories: %s", project, name, problem)
 
@@ -150,13 +154,12 @@ class PatternFollower(Frozen, kw_only=False):
         forge = await self.setup.remotes.load_forge(project, name)
         listed = await forge.api.fetch_repositories()
         for followed in forge.settings.followed:
-            if not any(
-                one.owner_id == followed.owner_id and has_same_owner(one.path, followed.pattern) for one in listed
-            ):
+            if not _is_owner_listed(followed, listed):
                 reason = "its owner was renamed, or has no repository that the credentials can access"
                 log.warning("project=%s provider=%s %s adds nothing: %s", project, name, followed.pattern, reason)
         found = [one for one in listed if _pattern_of(forge.settings, one)]
-        for location, item in (await _compare(self.setup.replica, project, name, found)).items():
+        compared = await _compare(self.setup.replica, project, name, found)
+        for location, item in compared.items():
             if item["name"]:  # the project already has it
                 continue
             problem = item["problem"] or await problem_of(self._add(project, name, location))
@@ -169,7 +172,7 @@ class PatternFollower(Frozen, kw_only=False):
         async with self.setup.alone_with(project, location.path) as known:
             async with self.setup.replica.reader.snapshot() as snapshot:
                 row = await forge_queries.named(snapshot, project, name)
-                if known or row is None:
+                if known or row is None:  # in the meantime, the repository was added or the provider was deleted
                     return
                 followed = _pattern_of(codec.from_json(Forge, row["spec"]), location)
                 if not followed:
@@ -177,17 +180,24 @@ class PatternFollower(Frozen, kw_only=False):
                 if reason := await why_not_followed(snapshot, followed):
                     raise PistageError(Code.FORBIDDEN, reason)
             sent = replace(RepositoryBody.model_validate_json(followed.request), path=location.path)
+            token_creators = followed.owners[1:]
             addition = RepositoryAddition(
                 project=project,
                 name=sent.path,
-                owner=followed.owners[0],
-                known_by=followed.owners[1:],
+                owner=followed.owners[0],  # the user who follows the pattern
+                known_by=token_creators,
                 sent=sent,
                 known=None,
             )
             entry = AuditEntry(user=addition.owner, project=project, action="repositories.follow", target=addition.name)
+            # There is no HTTP request from which to build the audit log entry, so supply this fixed entry.
             with self.audit.witnessed_by(RequestAuditEntry(lambda _: entry)):
                 await self.setup.add_at_forge(addition)
+
+
+def _is_owner_listed(followed: FollowedPattern, listed: Sequence[ForgeLocation]) -> bool:
+    """Return whether a listed repository belongs to the pattern's owner, both by the owner's ID and by its name."""
+    return any(one.owner_id == followed.owner_id and has_same_owner(one.path, followed.pattern) for one in listed)
 
 
 def _pattern_of(forge: Forge, location: ForgeLocation) -> FollowedPattern | None:

@@ -96,18 +96,18 @@ def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
     for file, name in pipeline_names(commit).items():
         of_file = replace(commit, git=replace(commit.git, file=file))
         try:
-            schema = form_schema(commit.files[file])
+            schema = form_schema(commit.files[file])  # the JSON Schema of the pipeline's inputs
             problem = ""
         except PistageError as refusal:
             schema = {}
             problem = refusal.message
+        # Only declared inputs can be passed in `with`, so other pipelines get an empty schema.
+        declares_inputs = schema.get("additionalProperties") is False
         yield {
             "name": run_name(commit.git, name),
             "file": file,
             "is_manual": reason_for_no_run(of_file) is None,
             "definition": with_masked_passwords(submission_of(of_file).text),
-            # If the pipeline does not declare its inputs, return an empty schema, because they cannot be passed in
-            # `with`.
-            "schema": schema if schema.get("additionalProperties") is False else {},
+            "schema": schema if declares_inputs else {},
             "problem": problem,
         }

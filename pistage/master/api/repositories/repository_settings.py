@@ -54,7 +54,8 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
             if not known.settings.forge:  # only a cluster administrator may add or change one without a Git provider
                 self.callers.require(request, Permission.OPERATOR)
             settings = _changed(known.settings, sent)
-            # A refusal after the webhook has been replaced would leave it with a secret that no master knows.
+            # Check first that the change would be accepted. If it were refused after the webhook has been replaced, the
+            # new webhook would have a secret that no master knows.
             self.replica.refuse_unless_possible(
                 ChangeRepository(project=project, name=name, fence=known.fence, repository=settings)
             )
@@ -111,8 +112,10 @@ def _changed(known: Repository, sent: RepositorySettingsBody) -> Repository:
         raise PistageError(Code.INVALID, "expected either poll_s or webhook, got both")
     if sent.webhook and not known.forge:
         raise PistageError(Code.INVALID, "webhook: only a Git provider has webhooks", hint="change poll_s instead")
-    # Reuse the code for adding a repository. Its "marks" are the lists and flags, such as `untrusted_branches`.
-    marks = RepositoryBody(forge=known.forge, **{key: one for key, one in asdict(sent).items() if key != "webhook"})
+    # Convert the request to one that adds a repository, to reuse the code that validates and applies its "marks". These
+    # are the lists and flags among the settings, such as `untrusted_branches`.
+    fields = {key: value for key, value in asdict(sent).items() if key != "webhook"}
+    marks = RepositoryBody(forge=known.forge, **fields)
     refuse_bad_marks(marks)
     settings = replace(known, forks=ForkRule(sent.forks or known.forks), hook_state=None)
     return with_requested_marks(settings, known, marks)

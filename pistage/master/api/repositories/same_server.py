@@ -1,6 +1,7 @@
 """Refuses to move a Git provider unless its new URL shows the same repositories and accounts.
 
-Small servers give out the same IDs in the same order, so one equal ID proves little, and one that differs is decisive.
+Servers number their repositories and accounts from 1, so two different small servers can easily agree on one ID.
+Several IDs are therefore compared. A single ID that differs is enough to refuse the move.
 """
 
 from __future__ import annotations
@@ -33,13 +34,13 @@ async def refuse_other_repositories(api: ForgeApi, url: str, repositories: Seque
     if repositories and not compared:
         message = f"no repository has a confirmed ID, so {url} cannot be recognized as the same server"
         raise PistageError(Code.CONFLICT, message, hint="add another provider and move each repository")
-    found = {}
+    found = {}  # the ID at the new server, by Pistage's own ID of the repository
     for one in compared:
         with suppress(ForgeRefusalError):
             found[one.id] = (await api.repository(one.settings.path).fetch_location()).id
-    differing = compared  # if the server has none of them
-    if found:
-        differing = [one for one in compared if one.id in found and found[one.id] != one.forge_id]
+    with_other_id = [one for one in compared if one.id in found and found[one.id] != one.forge_id]
+    has_none_of_them = not found
+    differing = compared if has_none_of_them else with_other_id
     if differing:
         message = f"{url} does not have the same repositories, such as {differing[0].settings.path}"
         raise PistageError(Code.CONFLICT, message, hint=f"check the URL and the credentials; {_OTHER_SERVER}")
@@ -48,7 +49,11 @@ async def refuse_other_repositories(api: ForgeApi, url: str, repositories: Seque
 async def refuse_other_accounts(
     api: ForgeApi, url: str, former_url: str, accounts: Mapping[str, Sequence[str]]
 ) -> None:
-    """Raise `conflict` unless enough `accounts` (lowercase logins by ID) are the same at `url`, and none differs."""
+    """Raise `conflict` unless the server at `url` has the accounts that users have linked at `former_url`.
+
+    `accounts` maps each account's ID to its known logins in lowercase, such as `{"7": ["alice"]}`. Every account that
+    the server has must have one of its known logins there, and the server must have at least a few of the accounts.
+    """
     if not accounts:
         return
     compared = [account_id for account_id, logins in accounts.items() if logins]

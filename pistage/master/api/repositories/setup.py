@@ -30,7 +30,7 @@ from pistage.core.repositories.addresses import check_name, checked_path, checke
 from pistage.core.repositories.app_permissions import permission_warnings
 from pistage.core.repositories.hook_states import POLL_S, poll_interval_s
 from pistage.core.repositories.ref_rules import REF_PATTERNS, is_ref_pattern
-from pistage.core.repositories.settings import ForkRule, HookState, Repository
+from pistage.core.repositories.settings import Forge, ForgeKind, ForkRule, HookState, Repository
 from pistage.core.repositories.statuses import in_scope
 from pistage.core.repositories.submodule_urls import is_same_server
 from pistage.errors import Code, PistageError
@@ -56,7 +56,7 @@ from pistage.master.repositories.forge_monitor import expiry_warnings
 from pistage.master.repositories.forges.http import forge_ssl_context
 from pistage.master.repositories.forges.interface import ForgeAccess, ForgeRepository
 from pistage.master.repositories.push_attribution import replaced_error
-from pistage.master.repositories.remotes import Remotes, RepositoryCredentials
+from pistage.master.repositories.remotes import RegisteredForge, Remotes, RepositoryCredentials
 from pistage.master.repositories.watcher import Watcher
 from pistage.master.secrets.store import SecretStore
 from pistage.master.state.queries.access import strictness_queries
@@ -176,9 +176,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         if sent.url:
             self.callers.require(request, Permission.OPERATOR)
         deadline = asyncio.get_running_loop().time() + _ANSWER_S
-        known = await self._load(project, name)
-        if known is not None and not sent.move:
-            await self.watcher.refresh(known.id)  # checks whether it is gone from its old URL
+        existing = await self._load(project, name)
+        if existing is not None and not sent.move:
+            await self.watcher.refresh(existing.id)  # checks whether it is gone from its old URL
         async with self.alone_with(project, name) as known:
             addition = RepositoryAddition(
                 project=project,
@@ -194,8 +194,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         if repository is None:
             raise PistageError(Code.NOT_FOUND, "the repository was removed with its project just now")
         settings = repository.settings
+        moved_from = known.settings.url if known and known.settings.url != settings.url else ""
         added |= {"name": name, "url": settings.url, "is_new": known is None, "forks": settings.forks}
-        added |= {"moved_from": known.settings.url if known and known.settings.url != settings.url else ""}
+        added |= {"moved_from": moved_from}
         added["warnings"] += _status_name_warnings(repository)
         added |= {"poll_s": poll_interval_s(settings), **await self._poll_and_lint(repository, deadline)}
         added["warnings"] += await self._checkout_warnings(repository, deadline)
@@ -274,24 +275,19 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         forge = await self.remotes.load_forge(addition.project, sent.forge)
         path = checked_path(sent.path, forge.settings.kind)
         at_forge = forge.api.repository(path)
+        poll_s = _poll_s_at(forge.settings, sent.poll_s)
         settings = Repository(
-            url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=sent.poll_s, forks=addition.forks
+            url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=poll_s, forks=addition.forks
         )
-        if forge.settings.install_url and not forge.settings.hook_url:
-            # This App has no webhook of its own, and no permission to create one for a repository, so poll instead.
-            settings = replace(settings, poll_s=sent.poll_s or POLL_S)
         is_move = addition.is_move_to(settings)
         if not self.secrets.is_shared:
             raise key_not_shared_error()
-        # A rejection after the webhook has been replaced would leave it with a secret that no master knows.
+        # Check first that the command would be accepted. If it were rejected after the webhook has been replaced, the
+        # new webhook would have a secret that no master knows.
         self.replica.refuse_unless_possible(addition.command_for(settings))
         async with _calling_provider(at_forge):
             access = await at_forge.fetch_access()
-        if access.path and not has_same_owner(access.path, path):  # the provider redirects after a transfer
-            moved = checked_path(access.path, forge.settings.kind)
-            command = f"pistage repo add {sent.forge}/{moved} --name {addition.name}"
-            hint = f"if the new owner may have its secrets, accept the transfer with `{command}`"
-            raise PistageError(Code.CONFLICT, f"{path} has another owner at its Git provider", hint=hint)
+        _refuse_if_transferred(addition, path, access, forge.settings.kind)
         warnings = access_warnings(access, addition.with_marks(settings))
         warnings += expiry_warnings(sent.forge, forge.settings, self.replica.now_ms())
         addition = replace(addition, forge_id=access.id)
@@ -299,21 +295,29 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             warnings += await self._delete_replaced(known, is_asked_for=bool(sent.move), has_new_url=is_move)
             addition = replace(addition, known=None)
             known = None
-        uses_app_hook = sent.poll_s is None and bool(forge.settings.hook_url)
-        needs_own_hook = not uses_app_hook and settings.poll_s is None
+
+        needs_own_hook = poll_s is None and not forge.settings.hook_url
         if needs_own_hook:
             if known is not None and is_move and not known.is_lost:  # remove the webhook at the old URL
                 warnings += await self._hooks.remove(known)
             own_hook = await self._add_with_hook(addition, settings, at_forge, can_test=access.can_test)
             return {"hook": own_hook, "warnings": warnings}
-        hook = None  # stays None for a polled repository
-        if uses_app_hook:
-            settings = self._hooks.with_app_hook(settings, forge.settings, known)
-            hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
-        await self._store(addition, settings, RepositoryCredentials())
+        app_hook = await self._add_without_own_hook(addition, settings, forge)
         if known is not None:  # a webhook of its own is no longer needed
             warnings += await self._hooks.remove(known)
-        return {"hook": hook, "warnings": warnings}
+        return {"hook": app_hook, "warnings": warnings}
+
+    async def _add_without_own_hook(
+        self, addition: RepositoryAddition, settings: Repository, forge: RegisteredForge
+    ) -> AddedHook | None:
+        """Store a repository that is polled or uses its App's webhook. Return that webhook's status, if it is used."""
+        hook = None
+        uses_app_hook = settings.poll_s is None
+        if uses_app_hook:
+            settings = self._hooks.with_app_hook(settings, forge.settings, addition.known)
+            hook = await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
+        await self._store(addition, settings, RepositoryCredentials())
+        return hook
 
     async def _delete_replaced(self, known: StoredRepository, *, is_asked_for: bool, has_new_url: bool) -> list[str]:
         """Delete the stored repository `known`, so that a different repository can be added under its name.
@@ -448,6 +452,24 @@ def access_warnings(access: ForgeAccess, settings: Repository) -> list[str]:
 async def _calling_provider(at_forge: ForgeRepository) -> AsyncIterator[None]:
     async with provider_errors_as_conflict(), asking(at_forge.url, _FORGE_S):
         yield
+
+
+def _poll_s_at(forge: Forge, requested_s: float | None) -> float | None:
+    """Return how often to poll a repository of `forge`, or None if a webhook will report its changes."""
+    # A GitHub App that Pistage created without a webhook has no permission to create one for a repository either.
+    is_app_without_hook = bool(forge.install_url) and not forge.hook_url
+    if is_app_without_hook:
+        return requested_s or POLL_S
+    return requested_s
+
+
+def _refuse_if_transferred(addition: RepositoryAddition, path: str, access: ForgeAccess, kind: ForgeKind) -> None:
+    """Raise PistageError `conflict` if the Git provider has redirected `path` to a repository of another owner."""
+    if access.path and not has_same_owner(access.path, path):
+        moved = checked_path(access.path, kind)
+        command = f"pistage repo add {addition.sent.forge}/{moved} --name {addition.name}"
+        hint = f"if the new owner may have its secrets, accept the transfer with `{command}`"
+        raise PistageError(Code.CONFLICT, f"{path} has another owner at its Git provider", hint=hint)
 
 
 def _status_name_warnings(repository: StoredRepository) -> list[str]:

@@ -60,9 +60,9 @@ class _StoredWebhook(Frozen, kw_only=False):
     id: str
     project: str
     name: str
-    fence: int
-    action: str | None
-    source: str
+    fence: int  # the Raft log index of its last change; a delivery that was checked against an older one is rejected
+    action: str | None  # the registered action to run, or None if the webhook has its own pipeline file
+    source: str  # the text of that pipeline file
     webhook: Webhook
 
 
@@ -91,13 +91,13 @@ class DeliveryRuns(Frozen, kw_only=False):
         if earlier is not None:
             return _run_answer(earlier["run_id"], earlier["number"], earlier["name"], is_new=False)
         stored = _StoredWebhook(
-            row["id"],
-            row["project"],
-            row["name"],
-            row["fence"],
-            row["action"],
-            row["source"],
-            codec.from_json(Webhook, row["spec"]),
+            id=row["id"],
+            project=row["project"],
+            name=row["name"],
+            fence=row["fence"],
+            action=row["action"],
+            source=row["source"],
+            webhook=codec.from_json(Webhook, row["spec"]),
         )
         try:
             return await self._propose_run(stored, accepted)
@@ -113,10 +113,9 @@ class DeliveryRuns(Frozen, kw_only=False):
         url = await leader_url(self.masters)
         if url is None:  # this master is the leader
             return await self.make_run(accepted)
-        if original is not None:
-            answer = DeliveryResponse(
-                *await post_to_leader(self.masters, url, original.path, original.body, original.headers)
-            )
+        if original is not None:  # a leader of the first release understands only the sender's raw request
+            status, body = await post_to_leader(self.masters, url, original.path, original.body, original.headers)
+            answer = DeliveryResponse(status, body)
         else:
             status, body = await post_to_leader(self.masters, url, DELIVERY_PATH, pack_accepted(accepted))
             if status != 200:
@@ -142,10 +141,14 @@ class DeliveryRuns(Frozen, kw_only=False):
             return DeliveryResponse(202, {"skipped": reason.encode("utf-8", "replace").decode()})
         self.refuse_unless_space()
         inputs = inputs_from(stored.webhook, payload)
-        names = tuple(stored.webhook.inputs)
         is_external = is_untrusted(stored.webhook, payload, accepted.event)
         submission = Submission(
-            stored.source, stored.action, inputs, is_stored=True, from_payload=names, has_untrusted_trigger=is_external
+            text=stored.source,
+            action=stored.action,
+            parameters=inputs,
+            is_stored=True,
+            from_payload=tuple(stored.webhook.inputs),
+            has_untrusted_trigger=is_external,
         )
         planned = await self.planner.plan_unattended(submission, stored.project)
         if isinstance(planned, PistageError):
@@ -187,7 +190,8 @@ class DeliveryRuns(Frozen, kw_only=False):
             replica=self.replica,
         )
         if plan is not None:
-            # The prefix keeps this failed run from counting as the delivery's real run.
+            # A redelivery is recognized by its keys. The failed run is stored under keys with a prefix, so that a
+            # redelivery does not find it, and can still start the real run.
             keys = tuple(f"refused {key}" for key in accepted.keys)
             # Pass on `is_untrusted` even for this failed run. It can trigger downstream runs, and the rejected delivery
             # may be from an external contributor.

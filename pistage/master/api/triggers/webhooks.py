@@ -104,7 +104,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         if (problem := problem_of_name(name)) is not None:
             raise PistageError(Code.INVALID, f"the name of the webhook {problem}", hint="give it another name")
         sent = await bodies.read(request, WebhookBody, expected=_EXPECTED)
-        sent.refuse_unless_one()
+        sent.refuse_unless_one()  # the request must have either `action` or `definition`
         webhook = parse_webhook(
             inputs=sent.inputs,
             parameters=sent.parameters,
@@ -193,19 +193,7 @@ class WebhookHandlers(ClientHandlers, kw_only=False):
         declared = await asyncio.to_thread(declared_inputs, text or "")  # None if the pipeline declares no `inputs`
         if declared is not None:
             _refuse_secret(declared, webhook.parameters)
-            faults = check_inputs(declared, webhook.parameters, pending=tuple(webhook.inputs)).faults
-            if faults:
-                findings: list[Finding] = [
-                    {
-                        "severity": "error",
-                        "code": one.code,
-                        "message": one.message,
-                        "hint": one.hint,
-                        "path": ".".join(str(part) for part in one.at),
-                    }
-                    for one in faults
-                ]
-                raise _refusal(faults[0].message, faults[0].hint, findings)
+            _refuse_invalid_inputs(declared, webhook)
         elif lacking := sorted(set(found.parameters_needed) - given.keys()):
             raise _refusal(f"the parameter {lacking[0]!r} has no value", "map it in 'inputs', or give it in 'with'", [])
         _, notify = await asyncio.to_thread(name_and_notify, text or "")
@@ -240,6 +228,24 @@ def _refuse_secret(declared: Inputs, parameters: Mapping[str, Any]) -> None:
         if name in declared.entries and declared.entries[name].is_secret:
             message = f"the input {name!r} is secret, but a webhook's 'with' values are stored unencrypted"
             raise _refusal(message, "give the input a stored secret as its default: {from_secret: NAME}", [])
+
+
+def _refuse_invalid_inputs(declared: Inputs, webhook: Webhook) -> None:
+    """Raise PistageError unless the webhook's fixed values and its inputs from the payload fit the declared inputs."""
+    faults = check_inputs(declared, webhook.parameters, pending=tuple(webhook.inputs)).faults
+    if not faults:
+        return
+    findings: list[Finding] = [
+        {
+            "severity": "error",
+            "code": one.code,
+            "message": one.message,
+            "hint": one.hint,
+            "path": ".".join(str(part) for part in one.at),
+        }
+        for one in faults
+    ]
+    raise _refusal(faults[0].message, faults[0].hint, findings)
 
 
 def _refusal(message: str, hint: str | None, findings: Iterable[Finding]) -> PistageError:

@@ -24,7 +24,8 @@ async def unknown_approvers(snapshot: Snapshot, project: str, by: Iterable[str],
     if not named:
         return []
     pool = await approval_queries.pool(snapshot, project, ())
-    # While there are no people to approve, the cluster token does so, whichever approvers the file names.
+    # A cluster without personal accounts approves tasks with the cluster token. The approvers in a pipeline file then
+    # have no effect, so they need no warning.
     if path == IN_PIPELINE and not pool.has_people:
         return []
     people = [who for who in pool.users if who.is_person and who.has(Role.RUNNER)]
@@ -38,7 +39,11 @@ async def unknown_approvers(snapshot: Snapshot, project: str, by: Iterable[str],
 
 
 def _warning(approver: str, known: set[str], owner: str | None, project: str, path: str) -> Finding:
-    """Word the warning. `owner` is the user who is linked to an account with the login `approver`, if any."""
+    """Build the warning about one unknown approver.
+
+    `approver` may be a login at a Git provider instead of a Pistage user name. `owner` is then the user whose linked
+    account has that login. Otherwise `owner` is None.
+    """
     if approver.startswith(GROUP):
         why = "no runner of the project is in that group"
         hint = "its members become known when they log in"
@@ -47,7 +52,8 @@ def _warning(approver: str, known: set[str], owner: str | None, project: str, pa
         hint = f"if the name is right: pistage member add {approver} --role runner --project {project}"
     near = closest_match(approver, known)
     message = f"unknown approver {approver!r}: {why}"
-    hint = f"did you mean {near!r}?" if near else hint
     if owner is not None:
         hint = f"did you mean {owner!r}, the user who is linked to the account {approver}?"
+    elif near:
+        hint = f"did you mean {near!r}?"
     return Finding(severity="warning", code="no-approver", message=message, hint=hint, path=path)

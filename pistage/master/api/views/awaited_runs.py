@@ -1,7 +1,8 @@
 """Converts the runs that tasks waited for to their API form, and warns about those that were replaced afterwards.
 
-A task can wait for scheduled runs of other pipelines. The runs that ended its wait are its "accepted" runs. Such a run
-is "replaced" if its scheduled time has a newer run, or if a backfill is still going to run that time.
+A task can wait for scheduled runs of other pipelines. For example, a report may wait for the run of `import` for May 1.
+When that run lets the task start, it becomes one of the task's "accepted" runs. It is "replaced" if `import` is later
+run again for May 1, or if a backfill (a series of runs for past dates) is going to do so.
 """
 
 from __future__ import annotations
@@ -19,7 +20,8 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import retry_queries, wait_queries
 from pistage.master.triggers.accepted_runs import AcceptedRun, load_ended_waits
 
-_SHOWN_MAX: Final = 5_000  # for all tasks of a response together, unless it has only one wait
+#: If several tasks in a response have accepted runs, they share this limit equally. A single task shows all its runs.
+_SHOWN_MAX: Final = 5_000
 _NAMED_MAX: Final = 3
 
 

@@ -29,6 +29,7 @@ def still_awaited(task: Task, states: Mapping[str, State]) -> list[str]:
 
 
 def _steps(block: Block, *, is_async: bool = False) -> Iterator[tuple[Step, bool]]:
+    """Yield each step with whether it is `async`, either itself or because a block around it is."""
     for child in block.children:
         if isinstance(child, Block):
             yield from _steps(child, is_async=is_async or child.is_async)

@@ -17,7 +17,12 @@ from pistage.master.state.queries.repositories import repository_queries
 async def branch_warnings(
     replica: Replica, watcher: Watcher | None, project: str, repositories: Sequence[str], branches: Sequence[str]
 ) -> list[FindingAnswer]:
-    """Poll the repositories of a rule that was just stored, and return a warning for each unprotected branch."""
+    """Return a warning for each branch in a rule that its Git provider does not protect.
+
+    A rule, such as an environment's deployment rule, gives a right to the runs of certain `branches` of certain
+    `repositories`. Anyone who can push to an unprotected branch gets that right. The repositories are polled first, so
+    that the result is current.
+    """
     async with replica.reader.single() as snapshot:
         # A rule that names no branches needs no repository to be polled.
         named = [await repository_queries.named(snapshot, project, name) for name in repositories if branches]

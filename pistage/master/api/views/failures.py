@@ -58,18 +58,7 @@ async def add_failures(snapshot: Snapshot, head: Row, tasks: Sequence[ExplainedT
         step_rows = steps.get(attempt["id"], {})
         step = first_failed_step_of(spec, attempt, step_rows)
         problems, omitted = await _problems(snapshot, head["id"], task["name"], summaries, baseline)
-        # `only` is what the command that reproduces the failure selects with `--only`. `declared` is the task of the
-        # plan that this belongs to. For the matrix job `test:linux`, they are `test:linux` and `test`.
-        declared = row["leg_of"] or task["name"]
-        # A split task is selected as a whole: without the cluster's timings, one job would get other test files.
-        only = declared if spec.split else task["name"]
-        # A call with a matrix has one item per combination. The tasks inside an item are created during the run, so
-        # they cannot be selected. Select the whole item instead, and the outermost one if items are nested.
-        for enclosing in calls_around(declared, callers):
-            is_item = callers.get(enclosing) in matrices
-            if is_item:
-                declared = callers[enclosing]
-                only = enclosing
+        only, declared = _selection_for(task["name"], row["leg_of"], spec, callers, matrices)
         # A local run would not repeat a failure that came before the first step, such as that of the checkout.
         has_run = bool(step) or any(one["started_at"] is not None for one in step_rows.values())
         task["failure"] = TaskFailure(
@@ -104,7 +93,7 @@ class _Baseline(Frozen):
         # Find the newest run of the branch that has summaries of the same tests.
         compared_title = None  # stays None if there is no such run
         branch_summaries = {}  # by task name
-        is_complete = False  # whether a test that these summaries do not list as failed is known not to have failed
+        is_complete = False  # True if these summaries list every test that failed
         for run in self.compared:
             branch_summaries = counterparts(run.summaries, task, summary)
             if branch_summaries:
@@ -173,6 +162,31 @@ async def _problems(
         one["message"] = shortened(one["message"], _TEXT_CHARS_MAX)
     total = len(items) + found["omitted"]
     return shown, total - len(shown)
+
+
+def _selection_for(
+    name: str, matrix_task: str | None, spec: Task, callers: Mapping[str, str], matrices: set[str]
+) -> tuple[str, str]:
+    """Choose what `pistage run --only` must select in order to repeat the failed task `name`.
+
+    Return the name to select, and the name of the plan's task to which it belongs. For the job `test:linux` of the
+    `matrix_task` `test`, these are `test:linux` and `test`.
+
+    A call is a task that runs the tasks of another pipeline. `callers` maps each of those tasks to its call, and
+    `matrices` has the names of the plan's tasks that have a matrix.
+    """
+    declared = matrix_task or name
+    # A task that splits its tests over several jobs is selected as a whole. A local run lacks the cluster's timings,
+    # so a single job would get other test files than those that failed.
+    only = declared if spec.split else name
+    # A call with a matrix has one item per combination. The tasks inside an item are created during the run, so they
+    # cannot be selected. Select the whole item instead, and the outermost one if items are nested.
+    for enclosing in calls_around(declared, callers):
+        is_item = callers.get(enclosing) in matrices
+        if is_item:
+            declared = callers[enclosing]
+            only = enclosing
+    return only, declared
 
 
 def _deploys(plan: Plan, name: str) -> bool:

@@ -65,7 +65,7 @@ class RepositoryView(Frozen, kw_only=False):
         row = self.row
         settings: Repository = codec.from_json(Repository, row["spec"])
         forge_spec = row["forge_spec"]  # None if the repository has no Git provider
-        forge: Forge | None = forge_spec and codec.from_json(Forge, forge_spec)
+        forge: Forge | None = None if forge_spec is None else codec.from_json(Forge, forge_spec)
         head = await head_queries.head(self.snapshot, row["id"], BRANCHES + (branch or row["default_branch"]))
         unposted = await head_queries.unposted_statuses(self.snapshot, row["id"], _UNPOSTED_MAX)
         comments = await comment_queries.unposted_comments(self.snapshot, row["id"], _UNPOSTED_MAX)
@@ -121,7 +121,10 @@ class RepositoryView(Frozen, kw_only=False):
         return views
 
     async def _refer_to_pull_request(self, branch: RepositoryHead) -> None:
-        """Make the summary of a branch without runs name a pull request that has run its commit, if there is one."""
+        """Point the summary of a branch without runs to a pull request that has run the same commit, if any.
+
+        The summary becomes, for example, "failed in pull request #12" or "see pull request #12".
+        """
         rows = await head_queries.pull_request_runs(self.snapshot, self.row, branch["commit"])
         # Set only the summary, because a pull request's run does not determine the state of a branch.
         failed = [row for row in rows if row["state"] in {State.FAILED, State.LOST}]
@@ -179,6 +182,7 @@ def badge_key(repository_id: str, branch: str) -> str:
 
 
 def _unposted(status: Row, scope: str) -> UnpostedStatus:
+    """Describe a commit status that could not be posted to the Git provider."""
     return {
         "commit": status["commit_id"],
         "context": in_scope(status["context"], scope),

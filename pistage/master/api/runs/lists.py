@@ -58,7 +58,8 @@ def _git_filter_in(request: web.Request) -> GitFilter | None:
         pull_request=http.number_in(request, "pull_request", 0) if "pull_request" in query else None,
         events=_choices_in(request, "event", list(GitEvent)),
     )
-    return None if wanted == GitFilter() else wanted
+    is_empty = wanted == GitFilter()
+    return None if is_empty else wanted
 
 
 def _choices_in(request: web.Request, key: str, known: Sequence[str]) -> tuple[str, ...]:
@@ -72,6 +73,7 @@ def _choices_in(request: web.Request, key: str, known: Sequence[str]) -> tuple[s
 
 async def list_runs(snapshot: Snapshot, wanted: RunFilter, *, limit: int, cursor: str | None) -> Page:
     """Return a page of runs, newest first."""
+    # One extra row tells whether there is another page. That page starts after the last run of this one.
     rows = await run_list_queries.newest_runs(snapshot, wanted, limit + 1, cursor)
     return {
         "items": [views.run_head(row) for row in rows[:limit]],

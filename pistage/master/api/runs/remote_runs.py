@@ -1,4 +1,9 @@
-"""Plans remote runs: untrusted runs of a working tree that a user has uploaded."""
+"""Plans remote runs: untrusted runs of a working tree that a user has uploaded.
+
+The tree is treated like a commit of the repository. Two keys of a pipeline file can therefore skip tasks, as they do
+for a push. `changed` skips a task if none of its files have changed. `paths` skips a task that has already passed with
+the same files.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,7 @@ from pistage.master.state.queries import placement_queries, secret_queries
 from pistage.master.state.queries.repositories import head_queries, repository_queries
 from pistage.value import Frozen, replace
 
-#: `paths` and `changed` apply to a remote run only if its templates see one of these events.
+#: `paths` and `changed` apply only with these events. A remote run can simulate an event, such as a push of a tag.
 _PATH_FILTERED_EVENTS: Final = frozenset({GitEvent.LOCAL, GitEvent.PUSH, GitEvent.PULL_REQUEST})
 
 
@@ -52,7 +57,7 @@ class RemotePlanner:
         self._user = user
 
     async def preview(self, submission: Submission) -> PlanningResult:
-        """Plan a run whose tree is not uploaded yet, so that `paths` and `changed` skip nothing."""
+        """Plan a run whose tree is not uploaded yet. Without the tree, `paths` and `changed` skip nothing."""
         _, commit = await self._resolve(submission)
         planned, _ = await self._planner.plan(replace(submission, commit=commit), self._project)
         return await self._restricted(planned)
@@ -65,7 +70,7 @@ class RemotePlanner:
             raise PistageError(Code.INVALID, "working_tree.remote has no bundle", hint="upload the tree first")
         count, size = await files.trees.refuse_unless_own(self._project, self._user, bundle)
         tree = UploadedCommit(await read_listing(files.reader, bundle), watcher.history_of(repository), commit.git)
-        is_filtered = commit.git.as_seen.event in _PATH_FILTERED_EVENTS and not (submission.only or submission.is_fresh)
+        is_filtered = _may_skip_unchanged_tasks(submission, commit)
         if is_filtered:
             commit = await self._with_changes(commit, repository, tree)
         submission = replace(submission, commit=commit)
@@ -114,8 +119,11 @@ class RemotePlanner:
         """Apply `paths`: skip the tasks that passed on the default branch and whose files are unchanged."""
         on_default_branch = replace(commit, git=replace(commit.git, branch=repository.default_branch))
         path_filter = PathFilter(self._replica, repository.id, tree)
-        filtered, reason = await path_filter.apply(FileRun(run_id="", plan=plan, source=""), on_default_branch, ())
-        return filtered.plan if isinstance(filtered, FileRun) else _all_unchanged(plan, filtered.fingerprint, reason)
+        run = FileRun(run_id="", plan=plan, source="")  # the filter takes a run, but only its plan matters here
+        filtered, reason = await path_filter.apply(run, on_default_branch, stands_for=())
+        if isinstance(filtered, FileRun):
+            return filtered.plan
+        return _all_unchanged(plan, filtered.fingerprint, reason)  # the filter skips the whole pipeline file
 
     async def _restricted(self, planned: PlanningResult) -> PlanningResult:
         """Adapt a plan to a remote run, which may use only secrets that allow untrusted runs and need no repository."""
@@ -129,10 +137,18 @@ class RemotePlanner:
         return await asyncio.to_thread(for_remote_run, planned, secrets, agents)
 
 
+def _may_skip_unchanged_tasks(submission: Submission, commit: Commit) -> bool:
+    """Return whether `paths` and `changed` apply. They do not if the user selected tasks or asked for a fresh run."""
+    if submission.only or submission.is_fresh:
+        return False
+    return commit.git.as_seen.event in _PATH_FILTERED_EVENTS  # `as_seen` has the simulated event, if there is one
+
+
 def _all_unchanged(plan: Plan, file_fingerprint: Fingerprint | None, reason: str) -> Plan:
     """Skip every task, because a push of this tree would start no run: `on.paths` skips the whole pipeline file.
 
-    Each task that was not already skipped gets a copy of the file's fingerprint, which names the run that it relies on.
+    A fingerprint records why something can be skipped, including the earlier run that passed with the same files. Each
+    task that is skipped here gets a copy of the file's fingerprint, so that the task names that earlier run.
     """
     assert file_fingerprint is not None, "a path filter skips a file only with its fingerprint"
     tasks = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in plan.tasks)

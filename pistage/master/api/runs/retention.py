@@ -42,7 +42,8 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         async with self.replica.reader.snapshot() as snapshot:
             settings = await retention_queries.retention_settings(snapshot)
-            with_policy = {name for owner, name in settings.bounds if owner == project} - {ALL_PIPELINES}
+            # `bounds` has an entry for each (project, pipeline name) with settings. The list always starts with "*".
+            with_policy = {name for its_project, name in settings.bounds if its_project == project} - {ALL_PIPELINES}
             pipelines = [(project, name) for name in (ALL_PIPELINES, *sorted(with_policy))]
             items = [
                 _view(settings, pipeline, await retention_queries.usage(snapshot, pipeline)) for pipeline in pipelines
@@ -97,14 +98,14 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
     async def remove_run(self, request: web.Request) -> web.Response:
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot)
-            with_titles = await run_queries.run_titles(snapshot, [run_id])
+            title_of = await run_queries.run_titles(snapshot, [run_id])  # turns the id into a title such as `ci#42`
         owner = self.callers.owner_of(request)
         removal = Drop(run_id=run_id, reason=f"it was removed by {owner}")
         outcome = await self.replica.propose(RemoveRuns(removals=(removal,), owner=owner))
         refused = cast("dict[str, tuple[str, str]]", outcome.value["refused"])
         if refused:
             reason, hint = (displayed(text) for text in refused[run_id])
-            raise PistageError(Code.CONFLICT, f"{with_titles(run_id)} cannot be removed: {reason}", hint=hint)
+            raise PistageError(Code.CONFLICT, f"{title_of(run_id)} cannot be removed: {reason}", hint=hint)
         return web.Response(status=204)
 
     @Route("POST", "/api/v1/runs/{id}/pin", Permission.EDITOR, By.LEADER, answers={200: Run})

@@ -2,9 +2,10 @@
 
 A retry uses the plan of the original run, but three things may have changed since:
 
-- A run that one of its wait tasks accepted has been replaced by another run. The wait task is marked as outdated.
+- A task waited for a run of another pipeline, say `extract#7`, and `extract#8` has since replaced that run. The task is
+  marked, so that the retry repeats it.
 - A newer run exists for the same scheduled time. The retry gets a warning.
-- One of its actions has a newer version. The retry gets a warning.
+- An action that the run uses has a newer version. The retry gets a warning.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ _NAMED_MAX: Final = 5
 
 
 async def load_run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
-    """Load a run's tasks, and mark the waits whose runs have been replaced. A rollback keeps its inputs."""
+    """Load a run's tasks, and mark each task that waited for a run which has since been replaced.
+
+    No task of a rollback is marked, because a rollback must deploy with its original inputs.
+    """
     ended = await run_queries.run_to_retry(snapshot, run_id)
     if ended.rollback_task:
         return ended
@@ -37,10 +41,11 @@ async def load_run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
 
 async def retry_warnings(snapshot: Snapshot, run_id: str) -> tuple[PlanWarning, ...]:
     """Return the warnings for a retry of a run."""
-    # The run may itself be a retry that was warned about a newer run. It has since replaced that run, so the query
-    # below does not find it. The plan is still the older one, so the stored warning is carried over.
+    # Start with the run's own warning about a newer run. Suppose that #3 is a retry of #1, and was warned that #2 is
+    # newer. #3 is now the latest run, so the query below finds nothing. But a retry of #3 still has the old plan of #1.
     warnings = [one for one in await stored_retry_warnings(snapshot, run_id) if one.code == _NEWER_RUN]
     if newer := await retry_queries.newer_run(snapshot, run_id):
+        # The columns of a run or schedule that has been removed are None.
         title = newer["run_id"] if newer["name"] is None else f"{newer['name']}#{newer['number']}"
         message = f"{title} is a newer run for the same scheduled time, and this retry uses an older plan and results"
         command = f"pistage schedule run {shlex.quote(newer['schedule'] or 'NAME')} --at {newer['at'] or 'DATE'}"

@@ -1,4 +1,8 @@
-"""API routes for runs: submitting, retrying, listing, showing and cancelling them, and changing their priority."""
+"""API routes for runs: submitting, retrying, listing, showing and cancelling them, and changing their priority.
+
+`replica.command_version` is the newest version of Raft commands that all masters support. During an upgrade, a field
+that older masters do not know is left at its default, which is what the comparisons with `versions` decide.
+"""
 
 from __future__ import annotations
 
@@ -135,7 +139,7 @@ class RunHandlers(Mutable, kw_only=False):
             submission = parse_submission(body, request.content_type)
             return submission if self.callers.may(request, Permission.EDITOR) else submission.of_runner()
 
-        return await self._submit(sent, parse, by=request)
+        return await self._submit(sent, parse, pipeline_request=request)
 
     @Route(
         "POST",
@@ -237,8 +241,8 @@ class RunHandlers(Mutable, kw_only=False):
     async def _for_working_tree(self, planned: PlanningResult, submission: Submission, project: str) -> PlanningResult:
         """Adapt a plan to a run of a user's working tree: skip the steps whose secrets are missing.
 
-        If steps are skipped for that reason or because of the Git context, the run could pass without doing anything.
-        `must_run_steps` makes it fail instead.
+        Missing secrets or the Git context may skip steps (`has_external_skips`). If they skip every step, the run would
+        pass without doing anything. `must_run_steps` makes that run fail instead.
         """
         planned = await without_missing_secrets(self.replica, planned, project)
         do_masters_know_field = self.replica.command_version >= versions.WARNINGS_SINCE
@@ -250,15 +254,15 @@ class RunHandlers(Mutable, kw_only=False):
         sent: _RunRequest,
         parse: Callable[[bytes], Submission],
         *,
-        by: web.Request | None = None,
+        pipeline_request: web.Request | None = None,
         view: Callable[[Finding], FindingAnswer] = finding_view,
         schedule: str = "",
         repository_id: str = "",
     ) -> web.Response:
         """Handle a request to start a run: plan the run, create it, and build the HTTP response.
 
-        If the body is a pipeline file, pass the HTTP request as `by`. If that file declares triggers such as schedules,
-        the triggers are set up and no run is created, unless the request has ?now.
+        If the body is a pipeline file, pass the HTTP request as `pipeline_request`. If that file declares triggers such
+        as schedules, the triggers are set up and no run is created, unless the request asks for a run.
 
         `parse` turns the body into a submission, and `view` formats a warning for the response. `schedule` is set for a
         manual run of that schedule, and `repository_id` for a manual run of that repository's pipeline.
@@ -271,9 +275,8 @@ class RunHandlers(Mutable, kw_only=False):
         text = await self.given_values.take_passwords(submission.text, sent.project, sent.owner)
         if text is not submission.text:  # passwords were taken out
             submission = replace(submission, text=text)
-        runs_now = by is None or http.is_set(by, "now") or submission.is_for_one_run or submission.is_of_working_tree
-        if not runs_now and may_have_triggers(submission):
-            may_replace = by is not None and not http.is_set(by, "create_only")
+        if pipeline_request is not None and _should_try_triggers(pipeline_request, submission):
+            may_replace = not http.is_set(pipeline_request, "create_only")
             triggers = await self._set_up_triggers(submission, sent, may_replace=may_replace)
             if triggers is not None:
                 return http.answer(triggers, status=201)
@@ -605,7 +608,10 @@ def parse_retry(body: bytes) -> RetryBody:
 async def tasks_to_keep(
     snapshot: Snapshot, run_id: str, sent: RetryBody, *, keeps_failures: bool = False
 ) -> tuple[str, ...]:
-    """Return the tasks whose results the retry reuses. `keeps_failures` is as in `kept_when_rolling_back`.
+    """Return the tasks whose results the retry reuses.
+
+    `keeps_failures` matters only if the run is a rollback. It also keeps the failed tasks that the deployment depends
+    on, so that the deployment gets exactly its earlier inputs.
 
     Raises PistageError if the run has not finished, or if there is nothing to run again.
     """
@@ -627,3 +633,13 @@ async def tasks_to_keep(
     return kept_when_repeating_rollback(
         ended.tasks, kept, ended.rollback_task, ended.title, keeps_failures=keeps_failures
     )
+
+
+def _should_try_triggers(request: web.Request, submission: Submission) -> bool:
+    """Return whether to set up the triggers of a submitted pipeline file, if it has any, instead of starting a run."""
+    if http.is_set(request, "now"):
+        return False
+    # Options such as "fresh", and a user's working tree, make sense only for a run that starts at once.
+    if submission.is_for_one_run or submission.is_of_working_tree:
+        return False
+    return may_have_triggers(submission)

@@ -93,7 +93,7 @@ class _Baseline(Frozen):
         # Find the newest run of the branch that has summaries of the same tests.
         compared_title = None  # stays None if there is no such run
         branch_summaries = {}  # by task name
-        is_complete = False  # True if these summaries list every test that failed
+        is_complete = False  # True if these summaries prove that none of the tests failed on the branch
         for run in self.compared:
             branch_summaries = counterparts(run.summaries, task, summary)
             if branch_summaries:

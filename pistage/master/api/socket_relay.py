@@ -72,9 +72,12 @@ async def relay_socket(context: Masters, request: web.Request, url: str) -> web.
 
 def _needs_relay(context: Masters, request: web.Request, url: str) -> bool:
     """Return whether the agent cannot reach the leader at `url`, or came through a proxy that masters share."""
-    # An agent names the origin that it cannot reach in `RELAY_HEADER`.
-    if request.headers.get(RELAY_HEADER) == str(URL(url).origin()) or leader_proxy.FORWARDED in request.headers:
+    unreachable_origin = request.headers.get(RELAY_HEADER)  # set by an agent that failed to connect there
+    if unreachable_origin == str(URL(url).origin()):
         return True
+    if leader_proxy.FORWARDED in request.headers:  # the request comes from another master that is relaying it
+        return True
+    # A shared proxy, such as a load balancer, adds X-Forwarded-For and has another host name than this master.
     own_host = URL(context.peers.hello().url).host_port_subcomponent
     return hdrs.X_FORWARDED_FOR in request.headers and csrf.host_of(request).lower() != own_host
 

@@ -46,7 +46,7 @@ _EXPECTED: Final = '{"task": name, "step": id or name, "command": [words], "term
 # Time for a client to read the frame that rejects its shell. Other final frames get more time, because they may be
 # queued behind output that a pager has not read.
 _REFUSAL_S: Final = 10.0
-_NAMED_MAX: Final = 10
+_NAMED_MAX: Final = 10  # steps that an error's hint lists
 
 
 class ShellHandlers(Mutable, kw_only=False):
@@ -110,6 +110,10 @@ class ShellHandlers(Mutable, kw_only=False):
         if attempt is None:
             hint = hint_without_hold(*await shell_queries.title_and_state(snapshot, run_id, task))
             raise PistageError(Code.CONFLICT, f"the task {task!r} is neither paused nor running", hint=hint)
+        self._check_agent_can_open_shell(attempt)
+        return attempt
+
+    def _check_agent_can_open_shell(self, attempt: Row) -> None:
         features = json.loads(attempt["info"]).get("features", ())
         if Feature.SHELLS not in features:
             message = f"the agent {attempt['agent_name']} does not allow shells"
@@ -121,13 +125,14 @@ class ShellHandlers(Mutable, kw_only=False):
         if not self.sessions.is_connected(attempt["agent_id"]):
             message = f"the agent {attempt['agent_name']} is not connected"
             raise PistageError(Code.UNAVAILABLE, message, hint="try again when it is back")
-        return attempt
 
     async def _mark_debugged(self, shell: RequestedShell, attempt: Row, known_by: tuple[str, ...]) -> None:
         """Record that a debug shell was opened in a run, then check again that the shell is allowed.
 
         Between the first check and the recording, another task may have started and received secrets that the shell
         must not access.
+
+        `known_by` lists the other users who have seen the caller's API token, and so could have sent the request.
         """
         await self.replica.propose(
             MarkDebugged(
@@ -160,7 +165,8 @@ class ShellHandlers(Mutable, kw_only=False):
         )
         try:
             async with running(_raise_when_withdrawn(withdrawn)):
-                await client.finish(await self._carry(request, client), limits.SHELL_IDLE_S)
+                final_frame = await self._carry(request, client)
+                await client.finish(final_frame, limits.SHELL_IDLE_S)
         except PistageError as error:
             is_refused = error.code in {Code.FORBIDDEN, Code.NOT_FOUND, Code.INVALID}
             await client.finish(error_frame(error), _REFUSAL_S if is_refused else limits.SHELL_IDLE_S)

@@ -56,15 +56,10 @@ class SourceHandlers(ClientHandlers, kw_only=False):
             name, text, is_untrusted = await run_queries.source_of(snapshot, run_id)
             plan = await run_queries.plan_of(snapshot, run_id)
         action = None
-        try:
-            if plan.git is None:
-                registered = await self.planner.find_action(name, self.callers.project_of(request))
-                if registered.text == text:
-                    action = name
-        except PistageError as refusal:
-            if refusal.code is not Code.NOT_FOUND:
-                raise
-        if plan.git is not None:  # a file from a repository is stored as committed, including passwords
+        if plan.git is None:
+            if await self._is_unchanged_action(request, name, text):
+                action = name
+        else:  # a file from a repository is stored as committed, including passwords
             text = await asyncio.to_thread(with_masked_passwords, text)
         given = supplied_parameters(plan_for_display(plan).tasks)
         source = _source_view(text, action, plan.start_node, given) | {"untrusted": is_untrusted}
@@ -84,6 +79,16 @@ class SourceHandlers(ClientHandlers, kw_only=False):
             with suppress(PistageError):
                 source["inputs"] = await self.planner.form_schema(Submission(row["source"], row["action"]), project)
         return http.answer(source)
+
+    async def _is_unchanged_action(self, request: web.Request, name: str, text: str) -> bool:
+        """Return whether the request's project has a registered action `name` whose current source is `text`."""
+        try:
+            registered = await self.planner.find_action(name, self.callers.project_of(request))
+        except PistageError as refusal:
+            if refusal.code is not Code.NOT_FOUND:
+                raise
+            return False
+        return registered.text == text
 
 
 def _source_view(definition: str | None, action: str | None, start_node: str | None, given: dict[str, Any]) -> Source:

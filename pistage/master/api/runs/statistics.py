@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from sqlite3 import Row
 
 from aiohttp import web
@@ -52,14 +52,12 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         only_existing = http.is_set(request, "existing")
         async with self.replica.reader.snapshot() as snapshot:
             waiting = await waiting_by_pipeline(snapshot, project)
-            among = request.query.getall("name", None)
-            if http.is_set(request, "waiting"):
-                among = [name for name in among if name in waiting] if among else list(waiting)
+            among = _selected_names(request, waiting)
             rows = await queries.pipelines(
                 snapshot,
                 project,
                 after,
-                limit + 1,
+                limit + 1,  # the extra row shows whether there is a next page
                 name_part=part,
                 among=among,
                 is_by_activity=http.is_set(request, "by_activity"),
@@ -71,10 +69,10 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             found = []
             for name, row in by_name.items():
                 branch = await queries.default_branch(snapshot, project, name)
-                # Skip a pipeline if every one of its runs was for only a subset of its tasks, since `last_runs` omits
-                # such runs. A pipeline that has never run has no `active_at`, and stays.
+                # `last_runs` omits partial runs, which run only some tasks. A pipeline with only those is not listed.
                 runs = await queries.last_runs(snapshot, project, name, branch, last)
-                if runs or row["active_at"] is None:
+                has_never_run = row["active_at"] is None
+                if runs or has_never_run:
                     found.append((name, branch, runs))
             applied_index = await snapshot.applied_index()
 
@@ -101,11 +99,11 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
     slowest steps, the flaky tests, and the hits, misses and saved time of `reuse`; &last=.""")
     async def show(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
-        name = request.match_info["name"]
+        requested_name = request.match_info["name"]  # may be short: `CI` for `shop/CI`
         async with self.replica.reader.snapshot() as snapshot:
-            name = await name_last_run(snapshot, project, name)
+            name = await name_last_run(snapshot, project, requested_name)
             branch = request.query.get("branch") or await queries.default_branch(snapshot, project, name)
-            pipelines = await queries.pipelines(snapshot, project, "", 1, name_part="", among=[name])
+            pipelines = await queries.pipelines(snapshot, project, after="", count=1, name_part="", among=[name])
             last = _last_in(request)
             runs = await queries.last_runs(snapshot, project, name, branch, last) if pipelines else []
             if not runs:
@@ -116,11 +114,13 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
             run_ids = [run["id"] for run in runs if not run["is_debugged"]]
             schedules = await self._schedules(request, snapshot, [name])
             tasks = await queries.tasks_of(snapshot, run_ids)
-            specs = await queries.specs_of(snapshot, run_ids)
+            specs = await queries.specs_of(snapshot, run_ids)  # the definitions of the tasks that were executed
+            # The steps of old runs are stored compressed. `of_runs` returns a snapshot in which they can be queried.
             with_steps = await snapshot.of_runs({task["run_id"] for task in specs})
             steps = await queries.steps_of(with_steps, [task["attempt_id"] for task in specs])
             executed = [(task["run_id"], task["name"]) for task in specs]
-            times = {run_id: await load_times(snapshot, run_id) for run_id in dict(executed)}
+            distinct_run_ids = dict.fromkeys(run_id for run_id, _ in executed)
+            times = {run_id: await load_times(snapshot, run_id) for run_id in distinct_run_ids}
             reports = await queries.reports_of(snapshot, run_ids)
             waiting = await waiting_by_pipeline(snapshot, project)
             applied_index = await snapshot.applied_index()
@@ -144,6 +144,19 @@ class StatisticsHandlers(ClientHandlers, kw_only=False):
         if self.callers.is_visitor(request):
             return ()
         return await queries.schedules_of(snapshot, self.callers.project_of(request), names)
+
+
+def _selected_names(request: web.Request, waiting: Mapping[str, int]) -> list[str] | None:
+    """Return the pipelines that ?name= and ?waiting= select, or None if the request has neither filter.
+
+    `waiting` has the pipelines with a run that waits for an approval or has a paused step.
+    """
+    named = request.query.getall("name", None)
+    if not http.is_set(request, "waiting"):
+        return named
+    if not named:
+        return list(waiting)
+    return [name for name in named if name in waiting]
 
 
 def _last_in(request: web.Request) -> int:

@@ -1,9 +1,11 @@
 """The API route behind `pistage why`, which explains each task's state, what it waits for, and its earlier attempts.
 
-Tasks refer to each other by position. A matrix job ("leg") names its matrix in `leg_of`. A call is a task that adds
-another pipeline's tasks to the run, and each of these members names the call in `call_of`. For a matrix, or a call with
-items, `legs_max` is how many may run at once. An item is one copy of the called pipeline, in a call that has a matrix.
-`legs_open` counts the unfinished jobs of a matrix.
+A task's row refers to another task by its position in the run. Two kinds of task contain other tasks:
+
+- A *matrix* has jobs, which the columns call "legs". Each job has the matrix's position in `leg_of`. In the matrix's
+  row, `legs_open` counts the unfinished jobs, and `legs_max` is how many may run at once.
+- A *call* adds another pipeline's tasks to the run. Each of these *members* has the call's position in `call_of`. A
+  call with a matrix runs several copies of the pipeline, called *items*, and `legs_max` is how many may run at once.
 
 `late_state` tracks what the leader must resolve before a task starts, such as runtime expressions. It goes from
 "waiting" through "due" to "known". `reuse_state` goes from "waiting" through "due" to "hit" or "miss". Each is NULL for
@@ -97,9 +99,7 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         is_assigned = row["state"] == State.RUNNING and attempts
         explanation = self.dispatcher.explain((row["run_id"], row["position"])) if state == "queued" else None
         call = facts.callers[row["name"]]
-        # Show only the needed tasks in the same call as this task. `call` is None outside of any call. A need that
-        # names no task gets "", which equals no `call`, so it is omitted.
-        needs = [need for need in json.loads(row["needs"]) if facts.callers.get(need, "") == call]
+        needs = _needs_within(call, row, facts)
         return {
             "name": row["name"],
             "called_by": call,
@@ -130,6 +130,12 @@ class WhyHandlers(ClientHandlers, kw_only=False):
         }
 
 
+def _needs_within(call: str | None, row: Row, facts: _RunFacts) -> list[str]:
+    """Return the task's needs that are members of `call`. If `call` is None, return the needs outside of all calls."""
+    existing = (need for need in json.loads(row["needs"]) if need in facts.callers)
+    return [need for need in existing if facts.callers[need] == call]
+
+
 def _pending_reason(row: Row, facts: _RunFacts) -> str:
     """Explain why a pending task has not started, if the cause is reuse, a matrix or a call. Return "" otherwise.
 
@@ -141,11 +147,17 @@ def _pending_reason(row: Row, facts: _RunFacts) -> str:
     if row["reuse_state"] == "due":
         return "waits for its concurrency group" if row["is_held"] else "the leader is checking for an earlier result"
     if _is_open_call(row):
-        count = facts.unfinished[row["position"]]
-        most = row["legs_max"]
-        limit = f"; at most {most} run at one time" if row["call_kind"] == CallKind.ITEMS and count > most else ""
-        return f"{count} of its {row['call_kind']} {'has' if count == 1 else 'have'} not finished{limit}"
+        return _wait_for_members(row, facts)
     return _wait_in_matrix(row, facts) or _wait_in_call(row, facts)
+
+
+def _wait_for_members(call: Row, facts: _RunFacts) -> str:
+    """Say how many members of a started call are unfinished, as in "3 of its items have not finished"."""
+    count = facts.unfinished[call["position"]]
+    most = call["legs_max"]
+    is_limited = call["call_kind"] == CallKind.ITEMS and count > most
+    limit = f"; at most {most} run at one time" if is_limited else ""
+    return f"{count} of its {call['call_kind']} {'has' if count == 1 else 'have'} not finished{limit}"
 
 
 def _wait_in_matrix(row: Row, facts: _RunFacts) -> str:
@@ -201,6 +213,7 @@ def _chosen(facts: _RunFacts, requested: str | None) -> tuple[list[Row], int]:
 def _paths_to_explain(rows: Mapping[str, Row], facts: _RunFacts, requested: str | None) -> dict[str, list[str]]:
     """Map the name of each task to explain to its path: its own name, then the calls around it from the inside out.
 
+    If the call `release` contains the call `deploy`, which contains `upload`, the path is [upload, deploy, release].
     With `requested`, only that task and the tasks within it are considered, and each path ends at `requested`.
     """
     paths = {}
@@ -227,8 +240,11 @@ def _needs_explanation(row: Row, facts: _RunFacts) -> bool:
 
 
 def _relevance(task: Row) -> tuple[bool, ...]:
-    """Return a sort key that puts failed tasks first, and reused tasks last."""
-    return task["state"] != State.FAILED, task["state"] == State.SUCCEEDED, task["reuse_state"] == "hit"
+    """Return a sort key for this order: failed tasks, other tasks, succeeded tasks, and reused tasks."""
+    is_failed = task["state"] == State.FAILED
+    is_succeeded = task["state"] == State.SUCCEEDED
+    is_reused = task["reuse_state"] == "hit"
+    return not is_failed, is_succeeded, is_reused  # False sorts first
 
 
 def _waiting(row: Row, explanation: Explanation, sessions: Sessions) -> Waiting:

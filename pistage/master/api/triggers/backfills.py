@@ -1,6 +1,7 @@
 """API routes for backfills, which run a schedule for past dates.
 
-They start and cancel a backfill, and list a schedule's past results by day.
+They start and cancel a backfill, and list a schedule's past results by day. A `Period` is one occurrence of a schedule.
+Its `nominal` is the scheduled time in milliseconds UTC, and its `run_id` is "" if it has no run.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from pistage.master.web.permissions import Permission
 from pistage.value import replace
 
 _EXPECTED: Final = '{"from": "2026-03-01", "to": "2026-03-31", "only": "missing" or "failed", "parallel": 1}'
-_DAYS = 91
+_DAYS = 91  # the default size of a page
 _DAYS_MAX = 1_000
 
 
@@ -81,9 +82,10 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         else:
             record = _record_of(sent, row, schedule, owner, backfill_id)
         record, periods = await load_backfill(self.replica, record, schedule)
-        if periods:  # reject the backfill up front if it cannot be planned
-            submission = replace(submission, scheduled=past_time(self.replica, row["id"], periods[0]))
-            plan_for_manual_run(self.replica, submission, (await self.planner.plan(submission, project))[0].plan)
+        if periods:  # plan the first run and discard the plan, so that an invalid pipeline raises an error now
+            first_run = replace(submission, scheduled=past_time(self.replica, row["id"], periods[0]))
+            planned, _ = await self.planner.plan(first_run, project)
+            plan_for_manual_run(self.replica, first_run, planned.plan)
         if sent.dry_run:
             times = [days.local_time(one.nominal, one.recurrence.timezone) for one in periods]
             return http.answer(backfill_view(record) | {"times": times})
@@ -146,7 +148,7 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         first = max(days.FIRST_DAY, last - timedelta(days=count - 1))
         async with self.replica.reader.single() as snapshot:
             timeline = await schedule_queries.load_dates(snapshot, row["id"], schedule, first, last)
-        since = row["created_at"] if http.is_set(request, "since_creation") else BEGINNING
+        since = row["created_at"] if http.is_set(request, "since_creation") else BEGINNING  # before every time
         items, next_day = await asyncio.to_thread(_page_of_days, timeline, first, last, since, until)
         if next_day is not None and since != BEGINNING and next_day < days.day_of(schedule, since):
             # Before the schedule's creation only days with runs are shown, so skip to the next such day.
@@ -184,16 +186,16 @@ def _page_of_days(
 ) -> tuple[list[ScheduleDay], date | None]:
     """Build one page of a schedule's results by day, going back from the date `last` to `first`.
 
-    Return the days, and the date at which the next page starts.
+    Return the days, and the date at which the next page starts, or None if there is no next page.
 
     The page ends early if it would exceed the limit on the number of occurrences. Occurrences up to the time `since`
-    are shown only if they have a run.
+    are shown only if they have a run, and occurrences after the time `until` are never shown.
     """
     items: list[ScheduleDay] = []
     day = last
     room = limits.BACKFILL_TIMES_MAX
     while day >= first:
-        periods = list(islice(timeline.periods(day, day, until=until), room + 1))
+        periods = list(islice(timeline.periods(day, day, until=until), room + 1))  # one more, to detect an overflow
         room -= len(periods)
         if room < 0:
             # If even the first day exceeds the limit, a next page would make no progress.
@@ -206,11 +208,15 @@ def _page_of_days(
 
 
 def _day_view(periods: list[Period], shown: list[Period]) -> ScheduleDay:
+    """Summarize all `periods` of one day. Only the `shown` periods are counted by result."""
+    # Only the formatted times are used, so the schedule's id is left empty.
+    first = periods[0].scheduled_time(schedule_id="")
+    last = periods[-1].scheduled_time(schedule_id="")
     return {
         "date": periods[0].day.isoformat(),
         "counts": Counter(one.state for one in shown),
         "occurrences": len(periods),
         "run": max(one.run_id for one in periods) or None,
-        "previous": periods[0].scheduled_time("").previous,
-        "at": periods[-1].scheduled_time("").at,
+        "previous": first.previous,  # the start of the interval that the day's runs cover
+        "at": last.at,  # the end of that interval
     }

@@ -111,8 +111,9 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
     async def _format_at(self, url: str, project: str, name: str) -> NoticeFormat:
         """Choose the default message format for a notification channel, based on the channel's `url`.
 
-        An existing channel that uses JSON stays with JSON as long as its host is unchanged. Setting up the same channel
-        again therefore does not change its messages.
+        Some URLs may expect either a chat service's format or plain JSON. A new channel with such a URL gets the chat
+        format. An existing channel that uses plain JSON keeps it as long as its host is unchanged, so that setting up
+        the same channel again does not change its messages.
         """
         async with self.replica.reader.snapshot() as snapshot:
             rows = [row for row in await notice_queries.receivers(snapshot, project) if row["name"] == name]
@@ -123,15 +124,16 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         return format_at(url, is_new=not has_same_host)
 
     def _refuse_invalid(self, receiver: Receiver) -> None:
-        url = problem_of_url(receiver.url)
-        address = self.outbound_http.problem_of(receiver.url) if url is None else None
-        body = problem_of_body(receiver.body) if receiver.body else None
+        """Raise one error that lists all problems in a channel's settings. A `problem_of…` is None if there is none."""
+        url_problem = problem_of_url(receiver.url)
+        address_problem = self.outbound_http.problem_of(receiver.url) if url_problem is None else None
+        body_problem = problem_of_body(receiver.body) if receiver.body else None
         name_problems = [problem_of_name(name) for name in receiver.pipelines or ()]
         has_format_and_body = receiver.body and receiver.format != "json"
         problems = {  # each key is the start of a message, which its problem completes
-            "url: it": url,
-            "url:": address,
-            "body: it": body,
+            "url: it": url_problem,
+            "url:": address_problem,
+            "body: it": body_problem,
             "format:": "cannot be combined with a body template" if has_format_and_body else None,
             "headers:": problem_of_headers(receiver.headers),
             "secret:": problem_of_secret(receiver.secret),
@@ -139,7 +141,7 @@ class NoticeHandlers(ClientHandlers, kw_only=False):
         }
         found = [f"{where} {problem}" for where, problem in problems.items() if problem is not None]
         if found:
-            hint = "use a webhook URL; for email, use the URL of an email delivery service" if url else None
+            hint = "use a webhook URL; for email, use the URL of an email delivery service" if url_problem else None
             raise PistageError(Code.INVALID, "; ".join(found), hint=hint)
 
     @Route(

@@ -100,15 +100,24 @@ def _rule(rule: AfterRule, owner: str, source: str) -> _Trigger:
 
 def _differences(old: _Trigger | None, new: _Trigger | None, owner: str) -> Iterator[tuple[str, str]]:
     """Yield the field and description of each change. `old` is None for an added trigger, `new` for a removed one."""
-    if old is not None and old.owner != owner:
-        are_equivalent = old.owner in {CLUSTER, LOCAL} and owner in {CLUSTER, LOCAL}
-        if not are_equivalent:
-            yield "owner", f"{old.owner} -> {_UNSET if new is None else owner}"
-    if old is None or new is None:
-        only = old or new
-        assert only is not None, "a trigger is stored or submitted"
-        yield "added" if old is None else "removed", only.when
-        return
+    if old is not None and not _is_same_owner(old.owner, owner):
+        yield "owner", f"{old.owner} -> {_UNSET if new is None else owner}"
+    if old is None:
+        assert new is not None, "a trigger is stored or submitted"
+        yield "added", new.when
+    elif new is None:
+        yield "removed", old.when
+    else:
+        yield from _changed_fields(old, new)
+
+
+def _is_same_owner(old: str, new: str) -> bool:
+    """Compare two owners. `CLUSTER` and `LOCAL` count as the same, because both stand for a caller who is no user."""
+    return old == new or (old in {CLUSTER, LOCAL} and new in {CLUSTER, LOCAL})
+
+
+def _changed_fields(old: _Trigger, new: _Trigger) -> Iterator[tuple[str, str]]:
+    """Yield the field and description of each change to a trigger's pipeline file, settings and parameters."""
     if old.source != new.source:  # show only counts, because the lines may contain a password
         lines = Counter(old.source.splitlines())
         new_lines = Counter(new.source.splitlines())
@@ -117,9 +126,10 @@ def _differences(old: _Trigger | None, new: _Trigger | None, owner: str) -> Iter
         if old.settings[field] != value:
             yield field, f"{old.settings[field]} -> {value}"
     for name in sorted({*old.parameters, *new.parameters}):
-        values = [_text_of(one.parameters, name) for one in (old, new)]
-        if values[0] != values[1]:
-            yield f"with.{name}", " -> ".join(_without_secrets(values))
+        old_text = _text_of(old.parameters, name)
+        new_text = _text_of(new.parameters, name)
+        if old_text != new_text:
+            yield f"with.{name}", " -> ".join(_without_secrets([old_text, new_text]))
 
 
 def _text_of(parameters: Mapping[str, Any], name: str) -> str:
@@ -132,7 +142,7 @@ def _without_secrets(values: list[str]) -> Iterator[str]:
     If one value is a reference to a secret and the other is a literal, the literal is replaced with "(hidden)". The
     literal may be the secret's value, which the user has just moved into the secret.
     """
-    reference = f'{{"{FROM_SECRET}": '
+    reference = f'{{"{FROM_SECRET}": '  # how a reference to a secret starts in JSON
     is_secret = any(reference in value for value in values)
     for value in values:
         is_hidden = is_secret and value != _UNSET and not value.startswith(reference)

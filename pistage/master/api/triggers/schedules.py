@@ -1,4 +1,8 @@
-"""API routes for cron schedules: setting, listing, pausing and resuming them, and listing past occurrences."""
+"""API routes for cron schedules: setting, listing, pausing and resuming them, and listing past occurrences.
+
+A "fire" is one occurrence of a schedule, and its `nominal` time is the time for which it was scheduled. Lists of fires
+use that time as their cursor, and load one extra row to see whether there is another page.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ from pistage.master.state.queries import schedule_queries
 from pistage.master.web import bodies, http
 from pistage.master.web.permissions import Permission
 
-_RUNS = 25
+_RUNS_DEFAULT = 25
 _RUNS_MAX = 50
 _NEXT_MAX: Final = 100
 _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": "0 2 * * *", …}}'
@@ -108,13 +112,14 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     @summary("""List the latest run for each past time of a schedule, including backfills and retries, with the states
     of its first 100 tasks. The latest time comes first, and removed runs are omitted; ?limit= (up to 50) &cursor=.""")
     async def runs(self, request: web.Request) -> web.Response:
-        limit = http.number_in(request, "limit", _RUNS, least=1, most=_RUNS_MAX)
+        limit = http.number_in(request, "limit", _RUNS_DEFAULT, least=1, most=_RUNS_MAX)
         before = http.number_in(request, "cursor", schedule_queries.END_OF_TIME, least=0)
         async with self.replica.reader.snapshot() as snapshot:
             row = await schedule_queries.schedule(
                 snapshot, self.callers.project_of(request), request.match_info["name"]
             )
             rows = await schedule_queries.latest_runs(snapshot, row["id"], limit + 1, before=before)
+            # A run that has been removed has no name.
             items = [await scheduled_run_view(snapshot, one) for one in rows[:limit] if one["name"] is not None]
         return http.answer({"items": items, "next": str(rows[limit - 1]["nominal"]) if len(rows) > limit else None})
 
@@ -131,7 +136,8 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
     async def times(self, request: web.Request) -> web.Response:
         count = http.number_in(request, "next", 10, least=1, most=_NEXT_MAX)
         schedule = parse_schedule({key: request.query.get(key, "") for key in ("cron", "timezone")})
-        found = await asyncio.to_thread(next_times, schedule, wire.now_ms() - 1, count)
+        just_before_now = wire.now_ms() - 1  # `next_times` returns only later times, and the present should count
+        found = await asyncio.to_thread(next_times, schedule, just_before_now, count)
         return http.answer(CrontabTimes(next=found, warnings=_odd_steps(schedule)))
 
     @Route(
@@ -173,13 +179,13 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
             known_by=self.callers.known_by_of(request, self.replica.command_version),
             since=wire.now_ms(),
             definition=f"{name}{STANDALONE_SCHEDULE_SUFFIX}",
-            schedules=(new_schedule(self.replica, name, schedule, {}),),
+            schedules=(new_schedule(self.replica, name, schedule, given={}),),
             source=await self.given_values.take_passwords(sent.definition or "", project, owner),
             action=sent.action,
             start_node=sent.start_node,
             create_key=create_key_of(request),
         )
-        changes = await load_trigger_changes(self.replica, command, None)
+        changes = await load_trigger_changes(self.replica, command, put_after=None)
         await self.replica.propose(command)
         warnings = _odd_steps(schedule) + [finding_view(finding) for finding in planned.findings]
         if (dropped := dropped_times(schedule, planned.plan.concurrency)) is not None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from pistage import wire
 from pistage.api_types.common import Finding as FindingAnswer
-from pistage.api_types.triggers import TriggersSet
+from pistage.api_types.triggers import TriggerChange, TriggersSet
 from pistage.core.commands import DeleteAfter, NewSchedule, PutAfter, PutSchedules, versions
 from pistage.core.cron import Schedule
 from pistage.core.definition import Finding, Lint
@@ -47,7 +47,7 @@ async def set_up_triggers(
         return None
     warnings = await _check(replica, planner, submission, lint, project)
     async with replica.reader.single() as snapshot:
-        has_rule = await after_queries.rule(snapshot, project, lint.name) is not None
+        has_stored_rule = await after_queries.rule(snapshot, project, lint.name) is not None
         has_schedules = bool(lint.schedules) or await schedule_queries.has_schedules(snapshot, project, lint.name)
     put = PutSchedules(
         since=wire.now_ms(),
@@ -63,8 +63,7 @@ async def set_up_triggers(
     )
     put_after = None
     if lint.afters:
-        # Masters of the first release cannot store the exact spelling of a number such as 3.10.
-        stored = to_stored(submission.parameters, is_exact=replica.command_version > versions.FIRST)
+        stored = to_stored(submission.parameters, is_exact=_stores_exact_numbers(replica))
         rule = AfterRule(afters=tuple(lint.afters), **stored)
         put_after = PutAfter(
             id=wire.new_id(),
@@ -77,13 +76,13 @@ async def set_up_triggers(
         )
     changes = await load_trigger_changes(replica, put, put_after)
     if changes and not may_replace:
-        message = f"this would change the triggers of {lint.name!r}; nothing was changed"
-        hint = "omit ?create_only= to replace them, or add ?now=1 to run it"
-        raise PistageError(Code.CONFLICT, message, hint=hint, details={"changes": changes})
-    if put_after is not None or has_rule:
-        # If the file no longer declares `after`, the stored rule is deleted.
-        await replica.propose(put_after or DeleteAfter(project=project, definition=lint.name))
-    after = None if put_after is None else await show_rule(replica, project, lint.name)
+        raise _would_change(lint.name, changes)
+    after = None
+    if put_after is not None:
+        await replica.propose(put_after)
+        after = await show_rule(replica, project, lint.name)
+    elif has_stored_rule:  # the file no longer declares `after`
+        await replica.propose(DeleteAfter(project=project, definition=lint.name))
     if has_schedules:  # in the file, or stored ones that must now be removed
         await replica.propose(put)
     shown = [await show_schedule(replica, project, name) for name in lint.schedules]
@@ -96,8 +95,19 @@ def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping
     The parameters are the values submitted with the request (`given`). Values in the schedule's own definition take
     precedence.
     """
-    stored = to_stored({**given, **schedule.parameters}, is_exact=replica.command_version > versions.FIRST)
+    stored = to_stored({**given, **schedule.parameters}, is_exact=_stores_exact_numbers(replica))
     return NewSchedule(id=wire.new_id(), name=name, schedule=replace(schedule, **stored))
+
+
+def _would_change(pipeline: str, changes: list[TriggerChange]) -> PistageError:
+    message = f"this would change the triggers of {pipeline!r}; nothing was changed"
+    hint = "omit ?create_only= to replace them, or add ?now=1 to run it"
+    return PistageError(Code.CONFLICT, message, hint=hint, details={"changes": changes})
+
+
+def _stores_exact_numbers(replica: Replica) -> bool:
+    """Return whether all masters can store the spelling of a number such as 3.10. The first release cannot."""
+    return replica.command_version > versions.FIRST
 
 
 async def _check(
@@ -115,9 +125,10 @@ async def _check(
         )
     if (problem := problem_of_stored(submission.parameters)) is not None:
         raise PistageError(Code.INVALID, f"among the parameters, {problem}", hint="put it in quotes")
+    # Plan one run for each schedule, and one for the `after` rule.
     of_schedules = [submission.parameters | dict(schedule.parameters) for schedule in lint.schedules.values()]
-    plans = []
     parameter_sets = [*of_schedules, submission.parameters] if lint.afters else of_schedules
+    plans = []
     for parameters in parameter_sets:
         planned, _ = await planner.plan(replace(submission, parameters=parameters, keeps_parameters=True), project)
         plans.append(planned.plan)

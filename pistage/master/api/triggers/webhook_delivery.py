@@ -97,8 +97,9 @@ class Delivery(Frozen):
     def keys(self) -> tuple[str, ...]:
         """Return the deduplication keys that prevent a resent webhook request from starting a second run.
 
-        If the sender gave the request an id, a digest of that id is a key. A digest of the body and the signed
-        timestamp is another key, except for requests that have an id but no signed timestamp.
+        There are two kinds of key: a digest of the delivery id, and a digest of the signed timestamp and the body. A
+        request without an id has only the second. A request with an id has both if its timestamp is signed, and
+        otherwise only the first.
         """
         id_key = hashlib.sha256(b"named\0" + _bytes_of(self.name)).hexdigest()
         if self.name and not self.signed_at:
@@ -250,13 +251,16 @@ def _cause_of(error: json.JSONDecodeError) -> str:
 
 
 def _form_payload(body: bytes) -> bytes:
-    # Require the body to start with `payload=`. Otherwise an attacker could replay a signed timestamp and body together
-    # as one form body, and so avoid the check of the timestamp.
+    """Return the decoded value of the form field `payload`, or no bytes if the body does not start with that field."""
+    # The field must come first. Pistage's signature covers `TIMESTAMP.BODY`, and GitHub's covers only the body. An
+    # attacker could therefore resend `TIMESTAMP.BODY` as a form with the same signature in GitHub's header, for which
+    # no timestamp is checked. Such a form starts with digits, so it is rejected here.
     if not body.startswith(b"payload="):
         return b""
-    value = _LONE_PERCENT.sub(b"%25", body.removeprefix(b"payload=").partition(b"&")[0])
+    encoded, _, _ = body.removeprefix(b"payload=").partition(b"&")
+    value = _LONE_PERCENT.sub(b"%25", encoded)
     # Decode the percent-encoding as quoted-printable, which differs only in its escape character. This decoder is 30
-    # times as fast as urllib's.
+    # times as fast as urllib's. Each literal `=` is escaped first, and then `%20` is rewritten as `=20`.
     return binascii.a2b_qp(value.replace(b"+", b" ").replace(b"=", b"=3D").replace(b"%", b"="))
 
 

@@ -120,11 +120,16 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             is_fresh = await self._is_fresh()
             accepted = await self._check_signature(request, delivery, is_fresh=is_fresh)
             original = None
-            if self.replica.command_version == versions.FIRST and len(body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
+            may_leader_be_older = self.replica.command_version == versions.FIRST
+            if may_leader_be_older and len(body) <= limits.WEBHOOK_SMALL_BYTES_MAX:
                 original = OriginalDelivery(request.path_qs, dict(request.headers), body)
-            stale_wait_s = 0.0 if self._has_no_leader_for_long() else _LEADER_WAIT_S
-            wait_s = limits.WEBHOOK_ANSWER_S if is_fresh else stale_wait_s
-            return accepted, original, wait_s
+            return accepted, original, self._wait_for_leader_s(is_fresh=is_fresh)
+
+    def _wait_for_leader_s(self, *, is_fresh: bool) -> float:
+        """Return how long to wait for the leader to create the run, before the delivery goes into the inbox."""
+        if is_fresh:
+            return limits.WEBHOOK_ANSWER_S
+        return 0.0 if self._has_no_leader_for_long() else _LEADER_WAIT_S
 
     async def _is_fresh(self) -> bool:
         """Wait briefly for this master's state to catch up with the leader, and return whether it has.
@@ -161,6 +166,7 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         if row is None or stored_secret is None or not is_signed or project not in self.directory.projects:
             if is_fresh:
                 raise wrong_signature()
+            # This master's state may be outdated, so the webhook or its secret may be newer than the state.
             raise no_leader("the signature cannot be checked without a leader")
         webhook = codec.from_json(Webhook, row["spec"])
         delivery.refuse_unless_recent(self.replica.now_ms(), webhook.window_ms)
@@ -190,15 +196,9 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
         inbox = self.inbox
         try:
             async with asyncio.timeout(wait_s):
-                while True:
-                    try:
-                        return await self.delivery_runs.make_run_on_leader(accepted, original)
-                    except PistageError as refusal:
-                        if refusal.code not in TRANSIENT_CODES:
-                            raise
-                        if refusal.code is Code.STORAGE:
-                            break
-                    await asyncio.sleep(_RETRY_S)
+                answer = await self._ask_leader(accepted, original)
+                if answer is not None:
+                    return answer
         except TimeoutError:
             pass
         except asyncio.CancelledError:  # the sender disconnected, and may not retry
@@ -206,6 +206,20 @@ class WebhookDeliveryHandlers(Mutable, kw_only=False, dict=True):
             raise
         await inbox.keep(accepted, project)
         return DeliveryResponse(202, {"kept": accepted.id})
+
+    async def _ask_leader(
+        self, accepted: AcceptedDelivery, original: OriginalDelivery | None
+    ) -> DeliveryResponse | None:
+        """Ask the leader to create the run, and retry after transient errors. Give up with None on a storage error."""
+        while True:
+            try:
+                return await self.delivery_runs.make_run_on_leader(accepted, original)
+            except PistageError as refusal:
+                if refusal.code not in TRANSIENT_CODES:
+                    raise
+                if refusal.code is Code.STORAGE:
+                    return None
+            await asyncio.sleep(_RETRY_S)
 
 
 def _project_in(request: web.Request) -> str:

@@ -23,21 +23,29 @@ def changes_in(details: Mapping[str, str | int | bool]) -> list[AuditChange]:
     changes: list[AuditChange] = []
     setting_names = {key.partition(".")[2] for key in details if key.startswith((BEFORE, AFTER))}
     for name in sorted(setting_names):
-        values = details.get(BEFORE + name), details.get(AFTER + name)
-        old, new = (dict(_fields(name, _decoded(name, value))) for value in values)
-        if old == new:
-            # Decoding hid the difference, so compare the raw values. For example, both null and [] decode to no
-            # fields, but they can have different meanings.
-            old, new = (dict(_fields(name, value)) for value in values)
-        text = old.get(name, "")
-        if old == new and text.endswith("…"):  # the difference is in the truncated part
-            changes.append({"field": name, "before": text, "after": text})
-        changes += [
-            {"field": field, "before": old.get(field), "after": new.get(field)}
-            for field in old | new
-            if old.get(field) != new.get(field)
-        ]
+        changes += _changes_of_setting(name, details.get(BEFORE + name), details.get(AFTER + name))
     return changes
+
+
+def _changes_of_setting(
+    name: str, before: str | int | bool | None, after: str | int | bool | None
+) -> list[AuditChange]:
+    """Compare the stored old and new value of one setting. A value is None if the details lack it."""
+    old = dict(_fields(name, _decoded(name, before)))
+    new = dict(_fields(name, _decoded(name, after)))
+    if old == new:
+        # Decoding hid the difference, so compare the raw values. For example, both null and [] decode to no fields, but
+        # they can have different meanings.
+        old = dict(_fields(name, before))
+        new = dict(_fields(name, after))
+    text = old.get(name, "")
+    if old == new and text.endswith("…"):  # the difference is in the truncated part
+        return [{"field": name, "before": text, "after": text}]
+    return [
+        {"field": field, "before": old.get(field), "after": new.get(field)}
+        for field in old | new
+        if old.get(field) != new.get(field)
+    ]
 
 
 def _decoded(name: str, value: str | int | bool | None) -> Any:
@@ -52,7 +60,11 @@ def _decoded(name: str, value: str | int | bool | None) -> Any:
 
 
 def _fields(name: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Yield the path and the text of each field of a value that is not empty. Items of a list count from 1."""
+    """Yield the path and the text of each non-empty field of a value.
+
+    For example, the setting "rule" with the value [{"ref": "main"}] gives ("rule.1.ref", "main"). The objects in a list
+    are numbered from 1. A list without objects is a single field.
+    """
     if isinstance(value, list) and any(isinstance(one, dict) for one in value):
         value = dict(enumerate(value, 1))
     if isinstance(value, dict):

@@ -41,7 +41,8 @@ async def add_deployment_facts(snapshot: Snapshot, head: Row, run: Run) -> None:
 
 
 def _problem_of(task: Task, cause: dict[str, Any], deployment: Row) -> AdvisedFact:
-    kinds = cause.get("pauses", [PauseKind.FREEZE])
+    """Explain why a task's environment is paused, with the remedy that lets this run deploy anyway."""
+    kinds = cause.get("pauses", [PauseKind.FREEZE])  # the cause `ENVIRONMENT_FROZEN` has no list of pauses
     is_frozen = cause["code"] == ReasonCode.ENVIRONMENT_FROZEN
     detail = task["reason"] if is_frozen else pause_sentence(deployment["environment"], kinds)
     if PauseKind.LOST in kinds:

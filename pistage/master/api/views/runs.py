@@ -145,7 +145,7 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     if head["finished_at"] is None:
         snapshot.note_unfinished(run_id)
 
-    # Build the tasks. Here and below, a query is skipped if the rows at hand show that it is not needed.
+    # Here and in the helpers, a query is skipped if the rows at hand show that it is not needed.
     attempts = await task_queries.attempts_by_position(snapshot, run_id)
     steps = await task_queries.steps_by_attempt(snapshot, run_id) if attempts else {}
     task_rows = await task_queries.tasks_to_show(snapshot, run_id, task_name)
@@ -153,12 +153,44 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     waiting = await _waiting_reasons(queued[:_EXPLAINED_MAX], why_waiting)
     tasks = [_task(row, attempts.get(row["position"], []), steps, waiting) for row in task_rows]
 
-    # Add what other tables know about each task.
     await _add_holds(snapshot, run_id, tasks)
-    in_background = await background_steps(snapshot, run_id) if attempts else {}
-    tests = await counts_of_tests(snapshot, run_id) if attempts else {}
-    has_late_tasks = any(row["is_late"] for row in task_rows)
-    approvals = await approvals_of(snapshot, run_id) if has_late_tasks else {}
+    approvals, times = await _add_task_details(
+        snapshot, run_id, tasks, task_rows, task_name=task_name, has_attempts=bool(attempts)
+    )
+    await _insert_run_titles(snapshot, tasks, head["project"])
+
+    notices = await notices_of(snapshot, run_id) if approvals or State(head["state"]).is_terminal else []
+    # Only a late task can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
+    may_need_approval = task_name is not None or _has_late_tasks(task_rows)
+    warnings = await warnings_of(snapshot, head) if may_need_approval else warnings_view(head)
+    if any(row["has_awaited_runs"] for row in task_rows):
+        awaited_run_warnings = await add_awaited_runs(snapshot, head, tasks)
+        warnings += map(plan_warning_view, awaited_run_warnings)
+    body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=head["applied_index"])
+    await _add_optional_fields(snapshot, head, task_rows, body)
+    await add_deployment_facts(snapshot, head, body)
+    body["critical_path"] = times.graph.critical_path()
+    fallback_caption = _former_caption(task_rows) if head["caption"] is None else None
+    caption = run_queries.caption_view(head, fallback_caption)
+    return {**run_head(head), **caption, "git": git_view(head["git"], with_message=True), **body}
+
+
+async def _add_task_details(
+    snapshot: Snapshot,
+    run_id: str,
+    tasks: Sequence[TaskAnswer],
+    task_rows: Sequence[Row],
+    *,
+    task_name: str | None,
+    has_attempts: bool,
+) -> tuple[dict[int, Approval], phase_queries.RunTimes]:
+    """Add to each task, in place, its phases, reuse, approval, background steps and test counts.
+
+    Return the run's approvals by task position, and its times, which the view of the run needs too.
+    """
+    in_background = await background_steps(snapshot, run_id) if has_attempts else {}
+    tests = await counts_of_tests(snapshot, run_id) if has_attempts else {}
+    approvals = await approvals_of(snapshot, run_id) if _has_late_tasks(task_rows) else {}
     has_reuse = any(row["reuse_state"] for row in task_rows)
     reuses = await reuse_queries.of_run(snapshot, run_id) if has_reuse else {}
     if any(row["finished_at"] for row in task_rows):
@@ -172,25 +204,18 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
         task["reason"] = approval_queries.with_shortage(task["reason"], task["approval"])
         task["background_steps"] = in_background.get(row["position"], [])
         task["tests"] = tests.get(task["name"])
-    with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), head["project"])
+    return approvals, times
+
+
+def _has_late_tasks(task_rows: Sequence[Row]) -> bool:
+    return any(row["is_late"] for row in task_rows)
+
+
+async def _insert_run_titles(snapshot: Snapshot, tasks: Sequence[TaskAnswer], project: str) -> None:
+    """Replace the run ids in each task's reason for waiting with titles such as "CI#12", in place."""
+    with_titles = await run_queries.run_titles(snapshot, (task["waiting"] for task in tasks), project)
     for task in tasks:
         task["waiting"] = with_titles(task["waiting"])
-
-    # Build the run around its tasks.
-    notices = await notices_of(snapshot, run_id) if approvals or State(head["state"]).is_terminal else []
-    # Only a late task can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
-    may_need_approval = task_name is not None or has_late_tasks
-    warnings = await warnings_of(snapshot, head) if may_need_approval else warnings_view(head)
-    if any(row["has_awaited_runs"] for row in task_rows):
-        awaited_run_warnings = await add_awaited_runs(snapshot, head, tasks)
-        warnings += map(plan_warning_view, awaited_run_warnings)
-    body = Run(tasks=tasks, notices=notices, warnings=warnings, applied_index=head["applied_index"])
-    await _add_optional_fields(snapshot, head, task_rows, body)
-    await add_deployment_facts(snapshot, head, body)
-    body["critical_path"] = times.graph.critical_path()
-    fallback_caption = _former_caption(task_rows) if head["caption"] is None else None
-    caption = run_queries.caption_view(head, fallback_caption)
-    return {**run_head(head), **caption, "git": git_view(head["git"], with_message=True), **body}
 
 
 async def _add_optional_fields(snapshot: Snapshot, head: Row, task_rows: list[Row], body: Run) -> None:
@@ -250,6 +275,7 @@ def _former_caption(tasks: Sequence[Row]) -> Caption | None:
 
 async def _add_holds(snapshot: Snapshot, run_id: str, tasks: Sequence[TaskAnswer]) -> None:
     """Add the pauses for debugging, in place. An attempt gets all of its pauses, and a task only its current ones."""
+    # A task that a retry has kept from an earlier run (`kept_from`) may have been paused in that run.
     may_have_any = any(task["hold_s"] or task["kept_from"] for task in tasks)
     holds = await hold_queries.holds_by_attempt(snapshot, run_id) if may_have_any else {}
     for task in tasks:
@@ -288,7 +314,8 @@ async def notices_of(snapshot: Snapshot, run_id: str) -> list[NoticeOfRun]:
     """Return the notifications of a run with their delivery state. URLs are reduced to their host."""
     found: list[NoticeOfRun] = []
     for row in await notice_queries.of_run(snapshot, run_id):
-        # A notification goes to a channel (`receiver`), or else to a URL in the plan's `notify` list.
+        # A notification goes to a channel (`receiver`), or else to a URL in the plan's `notify` list. The column
+        # `notifies` is that list, and `notify` is the index of the notification's entry.
         notify_list: tuple[Notify, ...] = codec.from_json(tuple[Notify, ...], row["notifies"] or "[]")
         index = row["notify"]
         has_url_in_plan = row["receiver"] is None and index < len(notify_list)
@@ -382,7 +409,8 @@ def _cleanup_until(row: Row, spec: Task) -> int | None:
 
     Return None if the task has already finished or has nothing to clean up.
     """
-    # A task with a deadline but no cancel reason is a cleanup task of a cancelled run.
+    # A cancelled run gives its cleanup tasks a deadline without cancelling them. A task that was cancelled itself
+    # cleans up only if it has cleanup steps.
     is_cleaning = row["cancel_reason"] is None or spec.body.cleans_up
     is_finished = State(row["state"]).is_terminal
     return row["cleanup_until"] if is_cleaning and not is_finished else None

@@ -1,4 +1,4 @@
-"""Describes what is wrong with the connection to a Git provider or with a webhook, and the remedy."""
+"""Describes what is wrong with the connection to a Git provider ("forge") or with a webhook, and the remedy."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def forge_problems(name: str, forge: Forge, public_url: str, now_ms: int) -> lis
 
 
 def address_problem(name: str, forge: Forge, public_url: str) -> SetupProblem | None:
-    """Return a problem if a Git provider was given another address of the masters than their `public_url`."""
+    """Return a problem if the masters' `public_url` has changed since the Git provider was told their address."""
     known = public_url_known_to(forge)
     if not known or not public_url or known == public_url:
         return None

@@ -111,9 +111,10 @@ def next_by_pipeline(schedules: Sequence[Row], now: int) -> dict[str, str]:
         schedule = codec.from_json_or_none(Schedule, row["spec"])
         if not schedule:
             continue
-        after = max(row["decided_until"], now - 1)  # occurrences up to `decided_until` have been processed
+        # Occurrences up to `decided_until` have been processed. Subtracting 1 ms includes one that is due right now.
+        after = max(row["decided_until"], now - 1)
         for at in filter(None, next_times(schedule, after, count=1)):
-            found[row["pipeline"]] = min(at, found.get(row["pipeline"], at))
+            found[row["pipeline"]] = min(at, found.get(row["pipeline"], at))  # a pipeline may have several schedules
     return found
 
 
@@ -208,7 +209,10 @@ def flaky_tests(runs: Sequence[Row], reports: Sequence[Row]) -> list[FlakyTest]:
 
 
 def flaky_runs(runs: Sequence[Row], reports: Sequence[Row]) -> dict[str, list[str]]:
-    """Map each flaky test to the ids of the `runs` in which it passed after a failure, oldest first."""
+    """Map each flaky test to the ids of the `runs` in which it passed after a failure, oldest first.
+
+    `runs` starts with the newest run. `reports` has the summary of the test report of each attempt.
+    """
     # Runs with the same subject tested the same code. The subject is the run's commit. Without a commit, it is the id
     # of the original run, which its retries inherit.
     subject_of: dict[str, str] = {}
@@ -265,9 +269,10 @@ def _timing_of_run(run: Row) -> Timing:
 def _timing(row: Row, idle_ms: int = 0) -> Timing:
     """Extract the state and duration from a database row, such as a task's, for statistics.
 
-    The duration is omitted if a failed step was paused for debugging.
+    The duration is omitted if a failed step was paused for debugging (`was_held`).
     """
-    return Timing.between(row["state"], row["started_at"], None if row["was_held"] else row["finished_at"], idle_ms)
+    finished_at = None if row["was_held"] else row["finished_at"]
+    return Timing.between(row["state"], row["started_at"], finished_at, idle_ms)
 
 
 def _step_keys(spec: str) -> dict[str, _StepKey]:

@@ -39,7 +39,7 @@ def stop_view(stop: OwnerStop) -> OwnedStop:
     must_be_replaced = stop.kind in {DependentKind.RECEIVER, DependentKind.TOKEN}
     code = RemedyCode.SET_UP_AGAIN if must_be_replaced else RemedyCode.TAKE_OVER
     remedy = code.of(kind=stop.kind.value, name=stop.name)
-    if stop.is_outside:  # the repository belongs to no organization whose members can log in
+    if stop.is_outside:  # the repository is outside all organizations whose members can log in to Pistage
         remedy = RemedyCode.TAKE_OVER_OR_REMOVE.of(repository=stop.name, user=stop.user)
     return {
         "cause": "role",
@@ -57,18 +57,20 @@ def expiry_view(expiry: ExpiryNotice, now: int) -> OwnedStop:
     """Convert an expiry to the API form of a stop."""
     is_ahead = expiry.ends_at > now
     ends_at = rfc3339(expiry.ends_at)
+    end_date = ends_at[: len("YYYY-MM-DD")]
     return {
         "cause": "expiry",
         "kind": expiry.kind,
         "name": expiry.name,
         "stops_at": ends_at if is_ahead else None,
-        "message": f"{expiry.what} {'expires' if is_ahead else 'expired'} on {ends_at[:10]} (UTC)",
+        "message": f"{expiry.what} {'expires' if is_ahead else 'expired'} on {end_date} (UTC)",
         "hint": expiry.remedy.hint,
         "remedy": expiry.remedy.as_json(),
     }
 
 
 def _why(stop: OwnerStop) -> str:
-    if stop.at is not None:
+    """Return the end of the sentence "it was set up by USER, …"."""
+    if stop.at is not None:  # the stop still lies ahead
         return "whose role lapses then unless they log in again"
     return "who was removed" if stop.is_removed else "who is no longer an editor of the project"

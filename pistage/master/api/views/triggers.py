@@ -74,10 +74,11 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
     since = max(row["decided_until"], wire.now_ms() - 1)
     backfill = await schedule_queries.backfill_progress(snapshot, row["id"])
     limit, window_ms = schedule.catch_up_bounds
-    # `stopped` is the reason why the schedule is stopped, if it is, and `stop` has the details. For a schedule of a
-    # repository, the stop is looked up at the repository.
+    # A schedule stops if the user who set it up loses their role. `stopped` is then the reason, and `stop` has the
+    # details. A schedule from a repository's file stops together with that repository.
     stopped = await dependent_queries.stop_reason_of_schedule(snapshot, row)
     owned_kind = DependentKind.REPOSITORY if row["repository"] else DependentKind.SCHEDULE
+    owned_name = row["repository"] or row["name"]
     is_standalone = row["definition"].endswith(STANDALONE_SCHEDULE_SUFFIX)
     return {
         "id": row["id"],
@@ -90,7 +91,7 @@ async def schedule_view(snapshot: Snapshot, row: Row, *, count: int = 1) -> Sche
         "start_node": row["start_node"],
         "owner": row["owner"],
         "stopped": stopped,
-        "stop": await load_stop(snapshot, owned_kind, row["project"], row["repository"] or row["name"]),
+        "stop": await load_stop(snapshot, owned_kind, row["project"], owned_name),
         "cron": schedule.cron,
         "timezone": schedule.timezone,
         "overlap": schedule.overlap,
@@ -145,6 +146,7 @@ def next_times(schedule: Schedule, since: int, count: int) -> list[str]:
 
 
 def fire_view(row: Row) -> Fire:
+    """Convert the record of a schedule's occurrence ("fire") to its API form. `nominal` is its scheduled time."""
     return {
         "nominal": rfc3339(row["nominal"]),
         "until": rfc3339(row["until"]),
@@ -157,6 +159,7 @@ def fire_view(row: Row) -> Fire:
 
 
 async def scheduled_run_view(snapshot: Snapshot, row: Row) -> ScheduledRun:
+    """Describe a scheduled run with the states of its first tasks. One extra task shows whether there are more."""
     tasks = await schedule_queries.task_states(snapshot, row["run_id"], _TASKS_SHOWN + 1)
     return {
         "nominal": rfc3339(row["nominal"]),

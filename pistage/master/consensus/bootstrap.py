@@ -3,6 +3,9 @@
 A master with an empty data directory is a founder only if none of its configured peers belongs to a cluster yet. A
 voter that lost its data could vote twice in a term (§4.4 of Ongaro's dissertation), so it must join under a new id
 instead.
+
+A master introduces itself with a handshake message, its "hello". The hello's `group_id` identifies the Raft group, and
+is empty while the master belongs to no cluster.
 """
 
 from __future__ import annotations
@@ -167,9 +170,10 @@ def _refuse_data_without_state(data_dir: Path) -> None:
     blocks = MasterPath.BLOCKS.within(data_dir)
     found = next(output.glob("*/index"), None) or next(blocks.glob("??/*"), None)
     if found is not None:
+        directory = found.parent.parent  # `output` or `blocks`
         raise PistageError(
             Code.CONFLICT,
-            f"{data_dir} has no master state, but has a cluster's {found.parents[1].name}/ directory",
+            f"{data_dir} has no master state, but has a cluster's {directory.name}/ directory",
             hint="run `pistage cluster restore` or `pistage cluster join` first; for a new cluster, move logs/ and"
             " files/ away",
         )
@@ -214,6 +218,7 @@ def _candidate_id(path: Path) -> str:
 
 
 async def _agree_on_founders(founder: Founder, hello: PeerHello, session: aiohttp.ClientSession) -> Identity:
+    """Poll the peers until one of them reports a cluster, or until all have responded and so can form one."""
     others = [url for url in founder.peers if url != founder.url]
     rounds = 0
     while True:
@@ -265,15 +270,16 @@ def _group_of_another_founder(founder: Founder, hello: PeerHello, known: Mapping
             hint="list the masters of only one cluster in peers",
         )
     for url, one in known.items():
-        if one.group_id and (founder.may_join or hello.node_id in one.founders):
+        if not one.group_id:  # this peer has not formed a cluster yet
+            continue
+        if founder.may_join or hello.node_id in one.founders:
             return Identity(node_id=hello.node_id, group_id=one.group_id, founders=one.founders)
-        if one.group_id:
-            raise PistageError(
-                Code.CONFLICT,
-                f"{founder.data_dir} has no master state, but {url} already belongs to a cluster",
-                hint="to add a new master, or one that lost its data, run `pistage cluster join` with its"
-                " configuration; then start it again",
-            )
+        raise PistageError(
+            Code.CONFLICT,
+            f"{founder.data_dir} has no master state, but {url} already belongs to a cluster",
+            hint="to add a new master, or one that lost its data, run `pistage cluster join` with its"
+            " configuration; then start it again",
+        )
     return None
 
 
@@ -298,6 +304,7 @@ def _group_of_all_founders(founder: Founder, hello: PeerHello, known: Mapping[st
         )
     # Derive the group's id from its members, so that all founders compute the same id without another exchange.
     listed = "\n".join(f"{node_id} {url}" for node_id, url in sorted(founders.items()))
+    # An id normally consists of a timestamp and ten random bytes. Here these are 0 and the start of a hash.
     group_id = ids.make_id(0, hashlib.sha256(listed.encode()).digest()[:10])
     return Identity(node_id=hello.node_id, group_id=group_id, founders=founders)
 

@@ -73,7 +73,8 @@ class MasterClock:
         self._file = file
         self._saved_base_ms = self._load()
         self._agreement = ClockAgreement(self._saved_base_ms)
-        # The base that the Raft log's newest timestamp implies. It breaks a tie between clocks that disagree.
+        # The Raft log's newest timestamp serves as one more clock, the "witness", which breaks a tie between clocks
+        # that disagree. This is the base of that clock, or None if the log has no timestamp yet.
         self._witness = replica.newest_ms - machine.boottime_ms() if replica.newest_ms else None
         # The base of `earliest_ms`, which lags behind forward jumps.
         self._conservative = ConservativeBase(machine.own_base_ms() if self._witness is None else self._witness)
@@ -102,17 +103,21 @@ class MasterClock:
         self._conservative.follow(self._base_ms, now)
         if self._saved_base_ms is None or abs(self._base_ms - self._saved_base_ms) > limits.CLOCK_OFF_MS:
             self._save()
+        self._warn_if_clock_is_off(has_others=bool(others))
+        if self._is_log_wrong():
+            self._log_is_wrong.set()
+
+    def _warn_if_clock_is_off(self, *, has_others: bool) -> None:
+        """Log one warning each time that this machine's clock starts to differ from the agreed time."""
         is_off = abs(self.offset_ms) > limits.CLOCK_OFF_MS
         if is_off and not self._is_warned:
             why = (
                 "the other masters agree on another time; correct it with NTP"
-                if others
+                if has_others
                 else "the jump may be temporary"
             )
             log.warning("the clock of this machine is %.1f s off and ignored: %s", self.offset_ms / 1000, why)
         self._is_warned = is_off
-        if self._is_log_wrong():
-            self._log_is_wrong.set()
 
     def _load(self) -> int | None:
         """Return the machine's boot time in agreed cluster time (ms UTC), as saved by the previous master process.
@@ -137,6 +142,7 @@ class MasterClock:
             self._file.write_text(json.dumps({"boot_id": self._machine.boot_id(), "base_ms": self._saved_base_ms}))
 
     def _others(self) -> dict[str, ClockReading]:
+        """Return the recent clock readings of the other members, by node id."""
         members = self._replica.membership.members
         since = self._machine.boottime_ms() - READING_MS
         return {node: one for node, one in self._readings().items() if node in members and one.at_ms > since}

@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 
 _LATE_TICKS = 4  # a tick delayed by more than this is logged: the event loop was blocked, not just busy
 _ELECTION_TICKS = 16
+_LAG_KEPT_S = 10  # how long `lag_s` reports a delay
 
 
 class RaftTiming(Frozen):
@@ -99,7 +100,7 @@ class Driver:
             transport=transport,
             observer=observer,
         )
-        self._led_at_s = -math.inf
+        self._led_at_s = -math.inf  # the monotonic time at which this master last led; -inf if it never has
         self._wants_ticks = asyncio.Event()
         self.is_closed = False
         self._lag_s = 0.0  # the longest recent delay of a tick
@@ -198,16 +199,19 @@ class Driver:
             await asyncio.sleep(due - time.monotonic())
             late_s = time.monotonic() - due
             if late_s > _LATE_TICKS * self._timing.tick_s:
-                log.log(
-                    logging.INFO if self._is_alone else logging.WARNING, "the event loop was blocked for %.2f s", late_s
-                )
-                # Responses that arrived meanwhile are still in the sockets. Read them before treating a peer as silent.
-                for _ in range(3):
-                    await asyncio.sleep(0)
+                await self._recover_from_blocked_loop(late_s)
             if late_s >= self.lag_s:
                 self._lag_s = late_s
-                self._lag_until = time.monotonic() + 10
+                self._lag_until = time.monotonic() + _LAG_KEPT_S
             self.step(raft.Tick())
+
+    async def _recover_from_blocked_loop(self, late_s: float) -> None:
+        level = logging.INFO if self._is_alone else logging.WARNING
+        log.log(level, "the event loop was blocked for %.2f s", late_s)
+        # Responses that arrived meanwhile are still in the sockets. Give the event loop a few iterations to read them,
+        # before the next tick treats a peer as silent.
+        for _ in range(3):
+            await asyncio.sleep(0)
 
     async def _watch_for_failure(self) -> None:
         await self._failed
@@ -233,7 +237,8 @@ class Driver:
         """Return the seconds since the last message from a leader, or None if there was none since startup."""
         if self.node.leadership is not None:
             return 0.0
-        if self.node.heard_tick < 0:
+        has_never_heard_a_leader = self.node.heard_tick < 0
+        if has_never_heard_a_leader:
             return None
         return (self.node.now - self.node.heard_tick) * self.tick_s
 
@@ -302,7 +307,7 @@ class Driver:
         self.retention.compact(batch)
         self.upkeep.note_change()
 
-    # Members of release 0.5.0 that have moved to the driver's parts.
+    # Kept for compatibility with release 0.5.0. Each of these delegates to the component that now does the work.
 
     @property
     def apply_s(self) -> float:

@@ -47,9 +47,9 @@ class KeptLog:
         return self._starts[0] if self._starts else live.base.index
 
     def keep(self, live: Log, through: int, *, bytes_max: int) -> None:
-        """Save the entries that are about to be trimmed from `live`, if there are receivers.
+        """If there are receivers, save the entries up to `through`, which are about to be trimmed from `live`.
 
-        Above `bytes_max`, a new snapshot is cheaper than the saved entries, so they are deleted.
+        If the entries saved so far exceed `bytes_max`, they are deleted first, because a new snapshot is cheaper.
         """
         after = live.base.index
         if self._size_bytes > bytes_max:
@@ -68,7 +68,8 @@ class KeptLog:
         Raise PistageError `not_found` if they have been deleted.
         """
         entries: list[raft.Entry] = []
-        # The receiver takes a small batch to be the last one. Keep adding until it is large, or really is the last.
+        # The receiver stops asking for entries when it gets a small batch (see `is_last_batch`). So keep adding entries
+        # until the batch is no longer small, or until no applied entries are left.
         while after < applied() and is_last_batch(entries):
             if after >= live.base.index:
                 entries += _batch(live, after, applied())
@@ -122,12 +123,18 @@ class KeptLog:
 
 
 def is_last_batch(entries: Sequence[raft.Entry]) -> bool:
-    """Return whether a result of `KeptLog.load` is so small that no applied entries were left out."""
+    """Return whether a batch is small: under a quarter of the limits, both in entries and in bytes.
+
+    `KeptLog.load` returns a small batch only if it has no more applied entries, so such a batch is the last one.
+    """
     return len(entries) < _BATCH_ENTRIES // 4 and sum(len(entry.payload) for entry in entries) < _BATCH_BYTES // 4
 
 
 def pack_entries(entries: Sequence[raft.Entry]) -> bytes:
-    """Encode entries in the format in which the leader replicates them."""
+    """Encode entries in the format in which the leader replicates them.
+
+    The `Append` message only serves as a container, so its other fields have placeholder values.
+    """
     after, term = (entries[0].index - 1, entries[-1].term) if entries else (0, 0)
     return pack_peer_message(
         raft.Append(src="", dst="", term=term, prev_index=after, prev_term=0, entries=tuple(entries), commit=0)

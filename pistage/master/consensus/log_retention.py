@@ -1,4 +1,8 @@
-"""Compacts the Raft log, and serves the older entries that receivers of a snapshot still need."""
+"""Compacts the Raft log, and serves the older entries that receivers of a snapshot still need.
+
+A receiver is a master that is downloading a snapshot. Afterwards, it needs the entries that were written since that
+snapshot. Entries that are removed from the log in the meantime are therefore saved in temporary files, the `KeptLog`.
+"""
 
 from __future__ import annotations
 
@@ -53,10 +57,12 @@ class RaftLogRetention:
         self._log.forgotten_to = forgotten
         live = self._driver.node.log
         kept = self.kept_log
+        # The index of the last entry to delete, or None if the log is not to be trimmed now.
         through = self._trimming.cut(
             live, applied, durable=durable, forgotten=forgotten, is_awaited=bool(kept.receivers)
         )
-        if forgotten > kept.oldest_index(live):  # these entries may hold secrets
+        may_have_kept_secrets = forgotten > kept.oldest_index(live)
+        if may_have_kept_secrets:
             kept.clear()
         if through is not None:
             may_trim_secrets = forgotten > live.base.index
@@ -66,10 +72,12 @@ class RaftLogRetention:
 
     def is_waiting_for_snapshot(self, node_id: str) -> bool:
         """Return whether this master leads, and that follower needs a snapshot and has responded recently."""
-        progress = self._driver.node.leadership.followers.get(node_id) if self._driver.node.leadership else None
+        node = self._driver.node
+        progress = node.leadership.followers.get(node_id) if node.leadership else None
         if progress is None or progress.feed is not FeedMode.SNAPSHOT:
             return False
-        return (self._driver.node.now - progress.heard_tick) * self._tick_s < snapshots.UNUSED_S
+        silent_s = (node.now - progress.heard_tick) * self._tick_s
+        return silent_s < snapshots.UNUSED_S
 
     async def load_entries(self, after: int) -> Sequence[raft.Entry]:
         """Return a batch of the applied entries after an index. Raise PistageError `not_found` if they are gone."""

@@ -92,8 +92,9 @@ class Archiver:
         self._dropped: deque[str] = deque(maxlen=_INHERITED_MAX)
         self._is_leading = False
         self._unreachable: dict[str, PistageError] = {}  # archives in which a deletion failed in this round, by URL
-        # Each scan passes batches of run ids to its callback: recent runs, runs that were marked for another check,
-        # and eventually all runs. The callback returns how many needed work, from which the scan detects a backlog.
+        # Each of the four jobs has a scan, which passes batches of run ids to the job's callback. `check_recent` passes
+        # the recent runs and those given to `mark`. `check_all` eventually passes all runs. The callback returns how
+        # many runs needed work, from which the scan detects a backlog.
         self._evictions = RunScan(directory, "log-eviction", lambda: replica.reader, self._replace_old_files)
         self._uploads = RunScan(directory, "log-upload", lambda: replica.reader, self._upload_sealed)
         self._downloads = RunScan(directory, "log-download", lambda: replica.reader, self._restore_indexes)
@@ -173,6 +174,7 @@ class Archiver:
         self.last_error = last_error
 
     async def _ended_among(self, run_ids: Sequence[str]) -> list[ArchivableRun]:
+        """Return the finished runs among `run_ids`, or none if no archive is configured or still holds logs."""
         async with self._replica.reader.single() as snapshot:
             if not self._url and not await log_queries.has_archived(snapshot):
                 return []
@@ -261,9 +263,9 @@ class Archiver:
             raise next(iter(self._unreachable.values()))
 
     async def _mark_forgotten(self) -> None:
-        """Mark dropped logs that are still archived for deletion.
+        """Find dropped logs that are still in the archive, and mark them for the deletion scan.
 
-        The scan alone would miss those of runs that were removed too long ago to be listed among the drops.
+        The scan by itself reads the state's list of drops, and runs that were removed long ago are not in that list.
         """
         async with self._replica.reader.single() as snapshot:
             rows = await log_queries.archived(snapshot, "", _INHERITED_MAX, is_dropped=True)
@@ -303,6 +305,7 @@ class Archiver:
         A run that finished too recently, or whose archive is unreachable, is marked for a later check. Return the
         number of runs whose files were replaced, plus the number that were newly postponed in this way.
         """
+        # Run ids sort by creation time, so this comparison selects the archived runs that were created long enough ago.
         archived = [run for run in await self._ended_among(run_ids) if run.url and run.run_id < self._first_recent_id()]
         local = await asyncio.to_thread(
             lambda: [run for run in archived if _sealed_files_in(self._directory / run.run_id)]
@@ -310,7 +313,7 @@ class Archiver:
         unreachable: set[str] = set()
         count = 0
         for run in local:
-            if run.url in unreachable or run.finished_at + self._after_ms > self._replica.now_ms():
+            if run.url in unreachable or self._has_finished_recently(run):
                 if not self._evictions.is_marked(run.run_id):
                     count += 1
                 self._evictions.mark((run.run_id,))
@@ -325,7 +328,11 @@ class Archiver:
                     unreachable.add(run.url)
         return count
 
+    def _has_finished_recently(self, run: ArchivableRun) -> bool:
+        return run.finished_at + self._after_ms > self._replica.now_ms()
+
     async def _replace_files(self, run: ArchivableRun) -> bool:
+        """Replace each compacted file of a run that the archive also has with a stub. Return whether any was."""
         async with self._replica.reader.single() as snapshot:
             cluster_id = await cluster_queries.cluster_id(snapshot)
         directory = self._directory / run.run_id
@@ -353,6 +360,7 @@ def fetch_stubs(url: str, name: str, into: Path) -> None:
     index = archive_at(url).get(f"{name}/index")
     if index is None:
         raise PistageError(Code.STORAGE, f"the archive {url} has lost {name}/index")
+    # Only the attempts with an intact index record for at least one stored byte have a compacted file.
     attempt_ids = {record.attempt_id for record in run_index.unpacked(index) if record.kept and record.is_sound}
     stubs: dict[str, bytes] = {}
     for attempt_id in attempt_ids:
@@ -413,8 +421,8 @@ def _upload_files(url: str, name: str, paths: Sequence[Path]) -> bool:
     except (FileNotFoundError, PistageError) as error:
         with contextlib.suppress(PistageError):
             archive.delete_below(name)  # this pass's own directory, which has no readers
-        # Raise only if the archive failed although all files exist. A missing file gives False instead. If that file
-        # has reappeared, the next pass uploads it.
+        # The archive reports a file that vanishes during its upload as a PistageError too. So the error counts as a
+        # failure of the archive only if all files still exist. Otherwise, a later pass tries again.
         if isinstance(error, PistageError) and all(path.exists() for path in paths):
             raise
         return False

@@ -131,8 +131,9 @@ class _Writer:
         blocks = bytearray()
         with source.path.open("rb", buffering=0) as file:
             for at in range(0, source.length, BLOCK_BYTES):
-                data = os.pread(file.fileno(), min(BLOCK_BYTES, source.length - at), at)
-                if len(data) < min(BLOCK_BYTES, source.length - at):
+                block_length = min(BLOCK_BYTES, source.length - at)
+                data = os.pread(file.fileno(), block_length, at)
+                if len(data) < block_length:
                     raise PistageError(
                         Code.STORAGE, f"{source.path} holds {at + len(data):,} bytes of {source.length:,}"
                     )
@@ -220,9 +221,10 @@ class CompactedFile:
             number, start = divmod(offset, BLOCK_BYTES)
             stop = min(BLOCK_BYTES, start + end - offset)
             # A block that is read completely is unlikely to be needed again soon, so it is not cached.
-            is_whole = start == 0 and stop == BLOCK_BYTES
-            block = self._block(part, found, number) if is_whole else self._cached_block(part, found, number)
-            pieces.append(block if is_whole else block[start:stop])
+            if start == 0 and stop == BLOCK_BYTES:
+                pieces.append(self._block(part, found, number))
+            else:
+                pieces.append(self._cached_block(part, found, number)[start:stop])
             offset += stop - start
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
@@ -289,6 +291,7 @@ class _BlockCache:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
+        # A key has the number of the reader, the step and stream, and the number of the block in that stream.
         self._blocks: OrderedDict[tuple[int, StepStream, int], bytes] = OrderedDict()
 
     def get(self, key: tuple[int, StepStream, int]) -> bytes | None:
@@ -333,6 +336,11 @@ def _read_directory(path: Path, fd: int, size: int) -> tuple[_ArchiveLocation | 
         raise _damaged(path, "the checksum of its directory is wrong")
     if magic == _MAGIC:
         return None, body
+    return _parse_stub(path, body)
+
+
+def _parse_stub(path: Path, body: bytes) -> tuple[_ArchiveLocation, bytes]:
+    """Split the body of a stub into the location of the archived file, and that file's directory."""
     try:
         url_length, name_length = _NAMES.unpack_from(body)
         name_at = _NAMES.size + url_length
@@ -414,13 +422,8 @@ def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, CompactedSt
     Raises PistageError `storage` if the archived file is missing or damaged, or `unavailable` if the archive does not
     respond.
     """
-    archive = archive_at(url)
-    tail_at = (archive.size(name) or 0) - _TAIL.size
-    # For an object that is missing or too short, use a tail of zeros, which fails the check of the magic below.
-    tail = archive.read(name, tail_at, _TAIL.size) if tail_at >= 0 else bytes(_TAIL.size)
-    checksum, length, magic = _TAIL.unpack(tail)
-    directory = archive.read(name, tail_at - length, length) if magic == _MAGIC and length <= tail_at else b""
-    if magic != _MAGIC or zlib.crc32(directory) != checksum:
+    directory = _fetch_directory(url, name)
+    if directory is None:
         raise _damaged(Path(name), f"it is incomplete in the archive {url}")
     encoded_url = url.encode()
     encoded_name = name.encode()
@@ -430,6 +433,20 @@ def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, CompactedSt
         for part, one in _parse_directory(Path(name), directory).items()
     }
     return _STUB_MAGIC + body + _TAIL.pack(zlib.crc32(body), len(body), _MAGIC), streams
+
+
+def _fetch_directory(url: str, name: str) -> bytes | None:
+    """Read the directory of an archived file. Return None if the file is missing or its end is damaged."""
+    archive = archive_at(url)
+    size = archive.size(name)
+    if size is None or size < _TAIL.size:
+        return None
+    tail_at = size - _TAIL.size
+    checksum, length, magic = _TAIL.unpack(archive.read(name, tail_at, _TAIL.size))
+    if magic != _MAGIC:
+        return None
+    directory = archive.read(name, tail_at - length, length) if length <= tail_at else b""
+    return directory if zlib.crc32(directory) == checksum else None
 
 
 class OpenFiles:

@@ -25,7 +25,7 @@ _RETRIES_MAX: Final = 3
 _RETRY_TIMEOUT: Final = timedelta(seconds=60)  # timeout of all retries together
 _PART_BYTES: Final = 5 * limits.MIB  # the smallest part that S3 accepts
 _PARTS_AT_ONCE: Final = 2
-_TRANSFER_TIMEOUT: Final = timedelta(minutes=10)  # timeout of the parts uploaded concurrently; enough at 150 kbit/s
+_PARTS: Final = timedelta(minutes=10)  # timeout of the parts uploaded concurrently; enough at 150 kbit/s
 #: Set this event to abort an upload in this context between two parts. It exists because threads cannot be cancelled.
 STOP_UPLOAD: Final[ContextVar[threading.Event | None]] = ContextVar("STOP_UPLOAD", default=None)
 #: The environment variables from which obstore takes its endpoint.
@@ -53,7 +53,7 @@ class Archive:
         self.url = url
         self._obstore = _package()
         self._store = self._open_store(_REQUEST_TIMEOUT)
-        self._transfer_store = self._open_store(_TRANSFER_TIMEOUT)  # for uploads, and downloads of whole objects
+        self._transfer_store = self._open_store(_PARTS)  # for uploads, and downloads of whole objects
 
     def _open_store(self, timeout: timedelta) -> Any:
         options: dict[str, Any] = {"timeout": timeout}

@@ -15,7 +15,7 @@ from pistage.core.plans.git import GitFacts
 from pistage.core.plans.plan import Plan
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.master.web.caller import TOKEN_PREFIX
-from pistage.value import default_of
+from pistage.value import Frozen, default_of
 
 Details = dict[str, str | int | bool]
 
@@ -121,8 +121,10 @@ def action_of(method: str, template: str) -> str:
     if named := NAMED_ACTIONS.get(f"{method} {template}"):
         return named
     parts = [part for part in template.split("/") if part not in {"", "api", "v1"} and not part.startswith("{")]
-    if method in _VERBS or len(parts) == 1:
-        parts.append(_VERBS.get(method, "create"))
+    if method in _VERBS:
+        parts.append(_VERBS[method])
+    elif len(parts) == 1:  # `POST /runs` is `runs.create`, whereas `POST /runs/{id}/cancel` already ends in a verb
+        parts.append("create")
     return ".".join(parts)
 
 
@@ -149,32 +151,44 @@ def details_of(command: c.Command) -> Details:
     """Return the fields of a command to record in the audit log, omitting empty and default values."""
     details: Details = {}
     kind: type = type(command)
-    for label, path, default in _shown_fields(kind):
-        value: Any = command
-        for name in path:
-            value = getattr(value, name)
-        if isinstance(value, Mapping):
-            value = tuple(f"{key}:{one}" for key, one in value.items())
-        if value in (default, None, "", ()):
+    for shown in _shown_fields(kind):
+        value = _value_at(command, shown.path)
+        if value in (shown.default, None, "", ()):
             continue
         if isinstance(value, int):
-            details[label] = value
+            details[shown.label] = value
         elif isinstance(value, str):
-            details[label] = printable(str(value))
+            details[shown.label] = printable(str(value))
         elif isinstance(value, tuple) and all(isinstance(one, str) for one in value):
-            details[label] = printable(",".join(value))
+            details[shown.label] = printable(",".join(value))
     return details | _details_of_kind(command)
 
 
 def printable(text: str) -> str:
     """Return the string with unprintable characters escaped, truncated to `TEXT_CHARS_MAX`."""
     if not text.isprintable():
-        text = "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text[: TEXT_CHARS_MAX + 1])
+        start = text[: TEXT_CHARS_MAX + 1]  # the extra character lets the length check below notice a longer text
+        text = "".join(one if one.isprintable() else _escaped(one) for one in start)
     return text if len(text) <= TEXT_CHARS_MAX else text[: TEXT_CHARS_MAX - 1] + "…"
+
+
+def _escaped(character: str) -> str:
+    return ascii(character)[1:-1]  # without the quotes that `ascii` adds
+
+
+def _value_at(command: c.Command, path: tuple[str, ...]) -> object:
+    """Return a possibly nested field of a command. A mapping is returned as a tuple of "key:value" strings."""
+    value: Any = command
+    for name in path:
+        value = getattr(value, name)
+    if isinstance(value, Mapping):
+        return tuple(f"{key}:{one}" for key, one in value.items())
+    return value
 
 
 def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one branch per kind
     """Return the details that are specific to a kind of command, and that `_SHOWN` cannot express."""
+    # A task's `hold_s` is how long it pauses for debugging after a step fails.
     match command:
         case c.SubmitRuns(runs=[first, *_]):
             return {"run": first.run_id, "runs": len(command.runs)}
@@ -201,16 +215,23 @@ def _details_of_kind(command: c.Command) -> Details:  # noqa: PLR0911 - one bran
             return {}
 
 
-@cache
-def _shown_fields(kind: type) -> list[tuple[str, tuple[str, ...], object]]:
-    """Return the fields of a Raft command class that are recorded in the audit log.
+class _ShownField(Frozen):
+    """A field of a Raft command that is recorded in the audit log."""
 
-    Each item holds the field's label in the audit log, its attribute path in the command, and its default value.
-    """
-    found: list[tuple[str, tuple[str, ...], object]] = []
+    label: str  # its name in the audit log
+    path: tuple[str, ...]  # the attributes that lead to it from the command, such as ("plan", "name")
+    default: object
+
+
+@cache
+def _shown_fields(kind: type) -> list[_ShownField]:
+    """Return the fields in `_SHOWN` that a Raft command class has."""
+    found: list[_ShownField] = []
     for dotted, label in _SHOWN.items():
         path = tuple(dotted.split("."))
+        name = path[-1]
+        # The class that would declare the field: the command's class for "task", the type of `plan` for "plan.name".
         owner = kind if len(path) == 1 else get_type_hints(kind).get(path[0])
-        if owner is not None and path[-1] in getattr(owner, "__struct_fields__", ()):
-            found.append((label, path, default_of(owner, path[-1])))
+        if owner is not None and name in getattr(owner, "__struct_fields__", ()):
+            found.append(_ShownField(label=label, path=path, default=default_of(owner, name)))
     return found

@@ -67,12 +67,11 @@ class RequestAuditEntry:
         return entry
 
     def applied(self, index: int) -> None:
-        """Note that this audit log entry is now stored, because the Raft command to which it was attached has been
-        applied at log index `index`.
-        """
+        """Note that the latest command, and therefore its audit log entry, was stored at the Raft log index `index`."""
         assert self._proposed is not None, "the entry must have been attached to a command"
         # Every version refers to the log index of the first one. `replaces` is 0 in the first version itself.
-        self.written = replace(self._proposed, replaces=self._proposed.replaces or index)
+        first_index = self._proposed.replaces or index
+        self.written = replace(self._proposed, replaces=first_index)
 
 
 class AuditRecorder:
@@ -107,10 +106,10 @@ class AuditRecorder:
         return contextlib.nullcontext() if row is None or self.is_trial else self._replica.witnessed_by(row)
 
     async def correct(self, written: AuditEntry, outcome: AuditOutcome) -> None:
-        """Change the outcome in a stored audit log entry, because its request failed after its change had already been
-        recorded.
+        """Change the outcome in a stored audit log entry.
 
-        If this master has lost leadership, the entry stays unchanged.
+        This is needed when a request fails after its change has been recorded. If this master has lost leadership, the
+        entry stays unchanged.
         """
         with contextlib.suppress(PistageError, TimeoutError):
             async with asyncio.timeout(_SHORT_WAIT_S):
@@ -128,6 +127,9 @@ class AuditRecorder:
         if self._replica.is_leading:
             await self._replica.propose(RecordAudit(entries=tuple(entries)))
             return
+        await self._send_to_leader(entries)
+
+    async def _send_to_leader(self, entries: Sequence[AuditEntry]) -> None:
         url = self._peers.url_of(self._replica.leader or "")
         if url is None:
             raise PistageError(Code.UNAVAILABLE, "the masters have no leader now", hint="try again")
@@ -157,9 +159,8 @@ class AuditRecorder:
     async def write_refused(self, secrets: Sequence[AuditEntry]) -> bool:
         """Write audit log entries for secrets that were denied to an attempt, at most once per attempt and secret.
 
-        Repeated requests therefore add no entries, and denials cannot fill the audit log faster than granted requests
-        could. Returns False if every entry had been written before; the caller should then only count the rejection.
-        Raises the same errors as `write`.
+        An attempt that repeats its request therefore cannot fill the audit log. Returns whether any entry was new. If
+        none was, the caller should only count the rejection. Raises the same errors as `write`.
         """
         by_key = {(one.details["attempt"], one.target): one for one in secrets}
         new = {key: one for key, one in by_key.items() if not self._refused.get(key)}
@@ -215,8 +216,10 @@ class AuditRecorder:
             refusals = self._refusals.due(now_ms, is_last=is_last)
             await self.write([*buffered, *refusals])
             self._refusals.written(refusals, now_ms)
+            # Remove the written entries from the buffer. During the write, it may have gained new entries at its end,
+            # and dropped some of the written ones from its start because it was full.
             for entry in buffered:
-                if self._buffered and self._buffered[0] is entry:  # otherwise it was evicted in the meantime
+                if self._buffered and self._buffered[0] is entry:
                     self._buffered.popleft()
 
     async def close(self) -> None:

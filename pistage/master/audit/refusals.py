@@ -1,12 +1,12 @@
 """Aggregates rejected requests for the audit log, with bounded memory and a bounded number of entries.
 
-The first rejection of each kind is written immediately. Repeats are counted, and the delay between their entries
-doubles each time. Each sender is limited to a few kinds, so a flood from one sender cannot crowd out the rejections of
-others.
+Two rejections are of the same "kind" if they have the same user, credential, address, project, action, target and
+details. Each kind has one counter, its "tally". The first rejection of a kind is written immediately. Repeats are
+counted, and the delay between their entries doubles each time.
 
-Two rejections are of the same kind if they have the same user, credential, address, project, action, target and
-details. Each kind has one counter, its tally. The sender is the user, or the address if there is no user, and belongs
-to one of three pools. Senders and pools both have a limit on their number of kinds.
+The "sender" of a request is its user, or its address if there is no user. Each sender belongs to one of three "pools"
+(see `_Pool`). Senders and pools both have a limit on their number of kinds, so a flood from one sender cannot crowd out
+the rejections of others.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from pistage.value import Mutable, replace
 OTHER: Final = "other"
 KINDS_OF_SENDER_MAX: Final = 10
 KINDS_OF_POOL_MAX: Final = 100
+_NO_PARTICULAR_SENDER: Final = ""
 _PAUSE_MIN_MS: Final = 1_000
 #: Longest delay between entries. A kind of rejection that does not recur for this long is discarded.
 PAUSE_MAX_MS: Final = 600_000
@@ -40,8 +41,8 @@ class _Pool(Enum):
     STRANGERS = auto()  # anonymous senders, by address
 
 
-_Sender = tuple[_Pool, str]
-_Kind = tuple[object, ...]
+_Sender = tuple[_Pool, str]  # the pool, and the user name or address
+_Kind = tuple[object, ...]  # see `_kind_of`
 
 
 class _Tally(Mutable, kw_only=False):
@@ -84,10 +85,19 @@ class RejectionCounter:
         sender = _sender_of(entry)
         pool, name = sender
         if self._kinds_per_sender[sender] >= KINDS_OF_SENDER_MAX:
-            entry = _other(address=name) if pool is _Pool.STRANGERS else _other(user=name)
-        if _kind_of(entry) not in self._tallies and self._kinds_per_pool[pool] >= KINDS_OF_POOL_MAX:
-            entry = _other()
-            sender = (pool, "")  # no particular sender
+            # Record only who sent the request.
+            recorded = _other(address=name) if pool is _Pool.STRANGERS else _other(user=name)
+        else:
+            recorded = entry
+        needs_new_tally = _kind_of(recorded) not in self._tallies
+        if needs_new_tally and self._kinds_per_pool[pool] >= KINDS_OF_POOL_MAX:
+            # Record only that some request was rejected.
+            return self._tally_for(_other(), sender=(pool, _NO_PARTICULAR_SENDER))
+        return self._tally_for(recorded, sender)
+
+    def _tally_for(self, entry: AuditEntry, sender: _Sender) -> _Tally:
+        """Return the tally for the kind of `entry`. If none exists, add one that counts against `sender`."""
+        pool, _ = sender
         kind = _kind_of(entry)
         if kind not in self._tallies:
             self._tallies[kind] = _Tally(sender, entry)

@@ -56,8 +56,8 @@ class AuditedRoute(Frozen):
     def is_witnessed(self) -> bool:
         """Return whether the Raft commands that this route proposes are stored together with an audit log entry.
 
-        That is not the case for commands from an agent session, nor for webhook deliveries, which write their entries
-        separately.
+        This is true for all routes that the leader must serve. Among the other routes, it is false for internal ones,
+        such as an agent's session, and for webhook deliveries. Those write their entries separately.
         """
         return self.is_by_leader or self.permission not in {*INTERNAL, Permission.WEBHOOK}
 
@@ -138,25 +138,37 @@ class _AuditedRequest(Mutable, kw_only=False):
         If the request has changed the state, its audit log entry `row` was stored with that change. That entry is then
         only corrected, if the HTTP `status` is an error.
         """
-        request = self.request
-        route = self.route
-        # CALLER is set by authentication, and CONFIRM once authorization has passed. A 404 between the two comes from
-        # authorization, which hides the projects that the caller may not see.
-        is_foreign_project = status == 404 and CALLER in request and CONFIRM not in request
-        is_refused = status in _REJECTION_STATUSES or is_foreign_project
+        is_refused = self._is_rejection(status)
         if row.written is not None:
             if status >= 400:
                 await self.trail.correct(row.written, AuditOutcome.REFUSED if is_refused else AuditOutcome.FAILED)
         elif is_refused:
-            if await self.trail.write_refused(request.get(REFUSED_SECRETS, ())):
-                return
-            entry = request.get(REFUSED_AS) or self._entry({})
-            details = {**entry.details, "status": status}
-            self.trail.count_refusal(replace(entry, details=details, outcome=AuditOutcome.REFUSED))
-        elif route.is_change and status < 400 and route.permission not in OPEN | INTERNAL:
-            is_repeat = route.can_create and status == 200  # a repeated request only returns what the first one created
-            if not is_repeat:
-                await self.trail.write_or_keep(self._entry({}))
+            await self._record_rejection(status)
+        elif self._is_successful_change(status):  # no Raft command has carried an entry for it
+            await self.trail.write_or_keep(self._entry({}))
+
+    def _is_rejection(self, status: int) -> bool:
+        # Authorization answers 404 for a project that the caller may not see. Such a request has been authenticated,
+        # which sets CALLER, but has not passed authorization, which sets CONFIRM.
+        is_foreign_project = status == 404 and CALLER in self.request and CONFIRM not in self.request
+        return status in _REJECTION_STATUSES or is_foreign_project
+
+    async def _record_rejection(self, status: int) -> None:
+        """Write an entry for each newly denied secret. If there is none, count the rejection."""
+        has_new_denials = await self.trail.write_refused(self.request.get(REFUSED_SECRETS, ()))
+        if has_new_denials:
+            return
+        entry = self.request.get(REFUSED_AS) or self._entry({})
+        details = {**entry.details, "status": status}
+        self.trail.count_refusal(replace(entry, details=details, outcome=AuditOutcome.REFUSED))
+
+    def _is_successful_change(self, status: int) -> bool:
+        """Return whether a client with a credential has changed something. Public and internal routes do not count."""
+        route = self.route
+        if not route.is_change or status >= 400 or route.permission in OPEN | INTERNAL:
+            return False
+        is_repeat = route.can_create and status == 200  # a repeated request only returns what the first one created
+        return not is_repeat
 
     def entry_for(self, command: c.Command) -> AuditEntry:
         """Build the audit log entry for a Raft command that this request proposes.
@@ -189,7 +201,9 @@ class _AuditedRequest(Mutable, kw_only=False):
         """Build the audit log entry for this HTTP request.
 
         `actor` is a user and a credential to record instead of the request's sender.
-        If the request is unauthenticated, the only names taken from it are those of a user, a project and a webhook.
+
+        An unknown sender could put any text into a request. Its entry therefore has a user name or a project only if
+        they exist, and has a target only if that is the name of a webhook.
         """
         request = self.request
         permission = self.route.permission

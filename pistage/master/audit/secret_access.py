@@ -20,10 +20,9 @@ from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest
 
 
 def handout_entries(request: web.Request, attempt: Row, names: Iterable[str]) -> list[AuditEntry]:
-    """Return one audit log entry for each secret in `names`, recording that it was sent to the agent that made the
-    request.
+    """Return one audit log entry for each secret in `names`, recording that it was sent to the requesting agent.
 
-    `attempt` is the database row of the attempt that uses the secrets, as returned by `requesting_attempt`.
+    An attempt is one execution of a task by an agent. `attempt` is its database row, from `requesting_attempt`.
     """
     entry = _entry_of_attempt(request, attempt)
     return [replace(entry, target=target_of_secret(name)) for name in names]

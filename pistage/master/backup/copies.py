@@ -27,6 +27,7 @@ STATE: Final = "state.backup"
 #: The suffix of an empty marker file for a run whose logs were deleted while the backup was being taken.
 DROPPED: Final = ".dropped"
 DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+_ANY_DIGEST: Final = ""
 
 
 class UnreadableItem(Frozen, kw_only=False):
@@ -42,7 +43,9 @@ class UnreadableItem(Frozen, kw_only=False):
 def verify_logs(directory: Path, run: RunWithOutput) -> str:
     """Verify a run's logs in `directory`, and return a description of the problem, or "" if they are complete.
 
-    This reads all local logs, but not the archive.
+    A "stream" is the stdout or stderr of one step. The directory's index says how many bytes of each stream are stored,
+    and `run.streams` has the length and digest that each stream should have. This reads all local logs, but not the
+    archive.
     """
     stored_bytes: Counter[StreamKey] = Counter()
     with_gaps: set[StreamKey] = set()
@@ -57,20 +60,25 @@ def verify_logs(directory: Path, run: RunWithOutput) -> str:
         if missing_bytes:
             return f"{missing_bytes:,} bytes are missing"
         for key, length in stored_bytes.items():
-            attempt_id, step, _ = key
+            attempt_id, step, _stream = key
             if length <= 0 or _is_archived(directory, attempt_id):
                 continue
-            # The recorded digest covers all that the step printed, so it cannot match a stream that has gaps.
-            sha256 = ""
-            if key in run.streams and key not in with_gaps:
-                _, sha256 = run.streams[key]
-            if not _is_whole(directory, key, length, sha256):
+            if not _is_whole(directory, key, length, _expected_digest(run, key, has_gaps=key in with_gaps)):
                 return f"step {step} of attempt {attempt_id} is damaged"
     except PistageError as error:
         return error.message
     except OSError as error:
         return f"{error.filename}: {error.strerror}"
     return ""
+
+
+def _expected_digest(run: RunWithOutput, key: StreamKey, *, has_gaps: bool) -> str:
+    """Return the SHA-256 that the stored bytes of a stream must have, or `_ANY_DIGEST` if it is unknown."""
+    # The recorded digest covers all that the step printed, so it cannot match a stream with gaps, which lacks some.
+    if key not in run.streams or has_gaps:
+        return _ANY_DIGEST
+    _length, sha256 = run.streams[key]
+    return sha256
 
 
 def _is_archived(directory: Path, attempt_id: str) -> bool:
@@ -80,7 +88,7 @@ def _is_archived(directory: Path, attempt_id: str) -> bool:
 
 
 def _is_whole(directory: Path, key: StreamKey, length: int, sha256: str) -> bool:
-    """Return whether a stream has `length` readable bytes with the digest `sha256`. "" accepts any digest."""
+    """Return whether a stream has `length` readable bytes with the digest `sha256`."""
     digest = hashlib.sha256()
     for place in range(0, length, BLOCK_BYTES):
         wanted = min(BLOCK_BYTES, length - place)
@@ -88,7 +96,7 @@ def _is_whole(directory: Path, key: StreamKey, length: int, sha256: str) -> bool
         if len(data) < wanted:
             return False
         digest.update(data)
-    return sha256 in {"", digest.hexdigest()}
+    return sha256 in {_ANY_DIGEST, digest.hexdigest()}
 
 
 def verify_archived_logs(directory: Path, *, reads_all: bool) -> None:
@@ -100,12 +108,20 @@ def verify_archived_logs(directory: Path, *, reads_all: bool) -> None:
     for path in directory.glob("*.stub"):
         if _is_archived(directory, path.stem):
             file = CompactedFile.open(path)
-            last_key = max(file.streams)  # each key is a step and a stream number
-            file.read(*last_key, offset=file.streams[last_key].length - 1, length=1)
+            _read_last_byte(file)
             if reads_all:
-                for step, stream in file.streams:
-                    for _ in file.blocks(step, stream):
-                        pass  # reading raises if the block is missing or damaged
+                _read_every_block(file)
+
+
+def _read_last_byte(file: CompactedFile) -> None:
+    step, stream = max(file.streams)
+    file.read(step, stream, offset=file.streams[step, stream].length - 1, length=1)
+
+
+def _read_every_block(file: CompactedFile) -> None:
+    for step, stream in file.streams:
+        for _ in file.blocks(step, stream):
+            pass  # reading raises if the block is missing or damaged
 
 
 def block_path(directory: Path, digest: bytes) -> Path:
@@ -138,6 +154,7 @@ def write_block(directory: Path, digest: bytes, data: bytes) -> None:
 def blocks_of(packed_root: bytes) -> list[bytes]:
     """Return the digests of the blocks listed in a bundle's root block.
 
+    A bundle is an artifact or a cache. It is stored as content blocks, and its root block lists the other blocks.
     Raise PistageError `invalid` if the data is not a root block.
     """
     root = unpack_root(packed_root)

@@ -20,7 +20,11 @@ _SPACE_RETRY_S = 0.5
 
 
 class RaftLogWriter:
-    """Queues the Raft node's writes, and reports to the node when each batch is durable."""
+    """Queues the Raft node's writes, and reports to the node when each batch is durable.
+
+    The driver, which owns the node, appends to `writes` and `sends_after_write`. Each write has a sequence number,
+    `seq`. A message in `sends_after_write` is held back until the write with its `after_seq` is durable.
+    """
 
     def __init__(self, driver: NodeOwner, durable_log: RaftLog, transport: PeerTransport) -> None:
         self._driver = driver
@@ -28,7 +32,7 @@ class RaftLogWriter:
         self._transport = transport
         self.writes: deque[raft.Persist] = deque()
         self.sends_after_write: deque[raft.Send] = deque()
-        self._writing = 0  # number of `writes` that the thread is writing
+        self._is_writing = False  # a batch is being written, or waits for a retry because the disk was full
         self._deferred_calls: list[Callable[[], None]] = []
         self._durable_seq = 0
         self._durable = asyncio.Event()  # set and replaced after each write
@@ -57,7 +61,7 @@ class RaftLogWriter:
         leader, `call` always runs at once.
         """
         self._deferred_calls.append(call)
-        if not self._writing or self._driver.node.leadership is None:
+        if not self._is_writing or self._driver.node.leadership is None:
             self.run_deferred_calls()
 
     def run_deferred_calls(self) -> None:
@@ -66,10 +70,11 @@ class RaftLogWriter:
             asyncio.get_running_loop().call_soon(call)
 
     def write_next(self) -> None:
-        if self._writing or not self.writes or self._driver.is_closed:
+        """Start to write all queued writes as one batch, unless a batch is already in progress."""
+        if self._is_writing or not self.writes or self._driver.is_closed:
             return
         batch = tuple(self.writes)
-        self._writing = len(batch)
+        self._is_writing = True
         writing = asyncio.get_running_loop().run_in_executor(self._thread, self._log.write, batch)
         writing.add_done_callback(lambda done: self._write_done(batch, done.exception()))
 
@@ -78,21 +83,27 @@ class RaftLogWriter:
             self._handle_write(batch, error)
 
     def _handle_write(self, batch: Sequence[raft.Persist], error: BaseException | None) -> None:
-        self._writing = 0
+        self._is_writing = False
         self.run_deferred_calls()
-        if isinstance(error, PistageError):  # the disk is full; any other error is fatal
-            # Retry the same write: the log in memory already holds it, so no other write may take its place.
-            if not self._driver.node.writes.is_disk_full:
-                log.error("the disk is full: raft.db cannot be written until space is freed")
-            self._writing = len(batch)  # blocks `write_next` until `_retry_write`
-            self._driver.step(raft.DiskFault(fault=raft.FaultKind.FULL))
-            asyncio.get_running_loop().call_later(_SPACE_RETRY_S, self._retry_write)
-            return
-        if error is not None:
+        if error is None:
+            self._report_durable(batch)
+        elif isinstance(error, PistageError):  # the log raises this type only for a full disk
+            self._wait_for_space()
+        else:
             log.critical("raft.db cannot be written: %s", error)
             self._driver.step(raft.DiskFault(fault=raft.FaultKind.FAILED))
             self._driver.fail(error)
-            return
+
+    def _wait_for_space(self) -> None:
+        """Retry the failed batch later. It stays in `writes`, because the node's log in memory already holds it."""
+        if not self._driver.node.writes.is_disk_full:  # log only the first failure
+            log.error("the disk is full: raft.db cannot be written until space is freed")
+        self._is_writing = True  # blocks `write_next` until `_retry_write`
+        self._driver.step(raft.DiskFault(fault=raft.FaultKind.FULL))
+        asyncio.get_running_loop().call_later(_SPACE_RETRY_S, self._retry_write)
+
+    def _report_durable(self, batch: Sequence[raft.Persist]) -> None:
+        """Dequeue a written batch, send the messages that waited for it, and tell the node."""
         for _ in batch:
             self.writes.popleft()
         newest = batch[-1]
@@ -104,5 +115,5 @@ class RaftLogWriter:
         self._driver.step(raft.Durable(seq=newest.seq, term=newest.term, last_index=newest.last_index))
 
     def _retry_write(self) -> None:
-        self._writing = 0
+        self._is_writing = False
         self.write_next()

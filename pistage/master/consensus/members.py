@@ -2,6 +2,9 @@
 
 A master joins as a learner, which receives the log but does not vote until it has caught up. A new master at the URL of
 an existing member replaces that member, which is assumed to be gone along with its data.
+
+A "hello" is the handshake message in which a master states its id, URL and versions. Section numbers refer to Diego
+Ongaro's dissertation on Raft.
 """
 
 from __future__ import annotations
@@ -64,7 +67,7 @@ class Members:
         self.registered: Mapping[str, Registration] = {}  # by node id
         self.is_removed = False  # whether this master knows that it was removed from the cluster
         self._moved_from = ""  # this master's URL before this start, or "" if it has not changed
-        # This file holds the URL of another process with this master's id.
+        # If `watch_for_duplicate` finds another process with this master's id, it writes that process's URL here.
         self._duplicate_path = MasterPath.DUPLICATE_URL.within(data_dir)
         peers.learn_urls(replica.identity.founders)
 
@@ -146,9 +149,11 @@ class Members:
         if not ours.cluster_keys:
             return None
         hellos = await asyncio.gather(*(fetch_hello(self._peers.http, url) for url in sorted(self._seeds - {ours.url})))
-        # The item for a peer that shares a key with this master is None.
         errors = [key_mismatch_error(ours, one) for one in hellos if isinstance(one, PeerHello) and one.cluster_keys]
-        return errors[0] if errors and all(errors) else None
+        some_peer_shares_a_key = any(error is None for error in errors)
+        if not errors or some_peer_shares_a_key:
+            return None
+        return errors[0]
 
     async def _request_to_join(self) -> None:
         ours = pack_hello(self._peers.hello())
@@ -170,18 +175,22 @@ class Members:
         """
         await self._refresh()
         ours = self._peers.hello()
-        registered = self.registered.get(self._replica.node_id)
-        if self._duplicate_path.exists():
-            # `watch_for_duplicate` found one before this start. By then the registration already had the new URL.
-            last_url = self._duplicate_path.read_text(encoding="utf-8")
-        elif registered is not None:
-            last_url = registered.url
-        else:
-            last_url = self._replica.identity.founders.get(ours.node_id, "")
+        last_url = self._previous_url(ours)
         self._moved_from = "" if last_url == ours.url else last_url
         if self._moved_from and await has_duplicate(self._peers.http, ours, self._moved_from):
             raise duplicate_id_error(self._moved_from)
         self._duplicate_path.unlink(missing_ok=True)
+
+    def _previous_url(self, ours: PeerHello) -> str:
+        """Return the URL that this master's node id had before this start, or "" if it is unknown."""
+        if self._duplicate_path.exists():
+            # `watch_for_duplicate` stopped this master last time. This master had already registered its new URL by
+            # then, so only the file still has the previous URL.
+            return self._duplicate_path.read_text(encoding="utf-8")
+        registered = self.registered.get(self._replica.node_id)
+        if registered is not None:
+            return registered.url
+        return self._replica.identity.founders.get(ours.node_id, "")
 
     async def watch_for_duplicate(self) -> None:
         """Detect that this master runs on a copy of another master's data directory, even if the original starts later.
@@ -260,7 +269,8 @@ class Members:
         This takes one election timeout, after which a master that has just died is detected as unreachable.
         """
         node = self._replica.node
-        one_timeout_ago = node.now - node.settings.election_ticks  # `elapsed_ms` converts the ticks since then
+        # The timeout is given in ticks. To convert it, ask how many milliseconds have passed since that many ticks ago.
+        one_timeout_ago = node.now - node.settings.election_ticks
         election_timeout_ms = self._replica.elapsed_ms(one_timeout_ago)
         await asyncio.sleep(election_timeout_ms / 1000)
 
@@ -347,14 +357,14 @@ class Members:
         Raise `PistageError`: `not_found` if no master matches, or `conflict` if several do.
         """
         members = self._replica.membership.members
-        place = reference.rstrip("/")
+        wanted_url = reference.rstrip("/")
         urls = {node_id: self._url_of(node_id) or node_id for node_id in members}
         found = []
         for node_id, url in urls.items():
-            address = url.split("://")[-1]
-            if node_id.startswith(reference.lower()) or place in {url, address}:
+            host_and_port = url.split("://")[-1]
+            if node_id.startswith(reference.lower()) or wanted_url in {url, host_and_port}:
                 found.append(node_id)
-        if reference in found:
+        if reference in found:  # a complete id wins over any other match
             return reference
         if not reference or not found:
             raise PistageError(Code.NOT_FOUND, f"no master {reference!r}", hint="see pistage cluster status")

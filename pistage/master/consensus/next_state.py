@@ -36,9 +36,10 @@ class NextState:
         return self.path.with_name(_MARKER).exists()
 
     async def open(self, write: Callable[[Path], Awaitable[None]], progress: ProgressLog) -> StateDatabase:
-        """Open the state. Unless an earlier call has completed the file, `write` must first create it and sync it.
+        """Open the state database, and create its file first if no earlier call has done so.
 
-        `write` may find the partial file of an earlier call.
+        To create the file, this calls `write` with a temporary path. `write` must fill that file and sync it. The file
+        may already hold partial content from an interrupted call.
         """
         if not self.is_started:
             await self.discard()
@@ -78,7 +79,8 @@ class NextState:
         """Close the state and delete its files."""
         await self.close()
         self.path.with_name(_MARKER).unlink(missing_ok=True)
-        await run_in_thread(shutil.rmtree, self.path.parent, True)
+        ignore_errors = True
+        await run_in_thread(shutil.rmtree, self.path.parent, ignore_errors)
 
     async def close(self) -> None:
         """Close the state, and keep its files."""
@@ -106,6 +108,7 @@ async def write_rebuilt(state: StateDatabase, to: Path, progress: ProgressLog) -
         total_bytes = page_copy.copy_bytes(state.path)
 
         def report(done_bytes: int) -> bool:
+            """Log the progress, and return True if the copy should be aborted."""
             progress.report(done_bytes, total_bytes)
             return is_cancelled.is_set()
 
@@ -117,6 +120,7 @@ async def write_rebuilt(state: StateDatabase, to: Path, progress: ProgressLog) -
     try:
         await asyncio.shield(writing)
     except asyncio.CancelledError:
+        # Tell the thread to stop, and wait for it. Its error, which the interruption causes, is ignored.
         is_cancelled.set()
         await asyncio.gather(finish_even_if_cancelled(writing), return_exceptions=True)
         raise

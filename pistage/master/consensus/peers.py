@@ -2,6 +2,9 @@
 
 Raft tolerates lost, delayed, duplicated and reordered messages. A link that is down or too slow therefore drops them,
 and `send` never blocks.
+
+A link starts with an exchange of "hellos", in which each master states its id, URL and cluster. Masters also use the
+links to read each other's clocks.
 """
 
 from __future__ import annotations
@@ -192,25 +195,15 @@ class Peers:
         _enable_keepalive(stream.get_extra_info("socket"))
         try:
             theirs = unpack_hello(await stream.receive_bytes(timeout=_HELLO_S))
-            taken_by = await self._duplicate_of(theirs)
+            taken_by = await self._duplicate_of(theirs)  # the URL of another process with their id, or ""
+            # Answer before any refusal, so that the other master can see the reason too.
             await stream.send_bytes(pack_hello(replace(ours, clock_ms=clock.machine_ms(), taken_by=taken_by)))
             _refuse_foreign_master(ours, theirs)
             if taken_by:
                 raise duplicate_id_error(taken_by)
             self.hellos[theirs.node_id] = theirs
             self.learn_urls({theirs.node_id: theirs.url})
-            async for frame in stream:
-                if frame.type is not WSMsgType.BINARY:
-                    break
-                now_ms = clock.machine_ms()
-                answer = pack_clock_answer(frame.data, heard_ms=now_ms, answered_ms=now_ms)
-                if answer is not None:  # the frame asks for this master's time, and is not a Raft message
-                    await stream.send_bytes(answer)
-                    continue
-                message = unpack_peer_message(frame.data)
-                if message.src != theirs.node_id or message.dst != ours.node_id:
-                    raise PistageError(Code.INVALID, f"a message from {message.src} to {message.dst}")
-                self._receive(message)
+            await self._receive_frames(stream, ours, theirs)
         except _LINK_ERRORS as error:
             if not stream.closed:
                 log.warning("a link from %s was refused: %s", request.remote, error)
@@ -219,6 +212,21 @@ class Peers:
             await stream.close()
         return stream
 
+    async def _receive_frames(self, stream: web.WebSocketResponse, ours: PeerHello, theirs: PeerHello) -> None:
+        """Deliver the Raft messages of an incoming link and answer its clock queries, until the link closes."""
+        async for frame in stream:
+            if frame.type is not WSMsgType.BINARY:
+                break
+            now_ms = clock.machine_ms()
+            answer = pack_clock_answer(frame.data, heard_ms=now_ms, answered_ms=now_ms)
+            if answer is not None:  # the frame asks for this master's time, and is not a Raft message
+                await stream.send_bytes(answer)
+                continue
+            message = unpack_peer_message(frame.data)
+            if message.src != theirs.node_id or message.dst != ours.node_id:
+                raise PistageError(Code.INVALID, f"a message from {message.src} to {message.dst}")
+            self._receive(message)
+
     async def _duplicate_of(self, theirs: PeerHello) -> str:
         """Detect whether a connecting master has the same node id as another master process that is running.
 
@@ -226,7 +234,7 @@ class Peers:
         none, as when the master has only restarted or moved.
         """
         known = self.hellos.get(theirs.node_id)
-        if known is None or known.incarnation == theirs.incarnation:
+        if known is None or known.incarnation == theirs.incarnation:  # an incarnation identifies one process
             return ""
         return known.url if await has_duplicate(self.http, theirs, known.url) else ""
 
@@ -238,8 +246,9 @@ class Peers:
     async def fetch_snapshot(self, source: str, index: int, path: Path, progress: ProgressLog | None = None) -> None:
         """Download a snapshot from master `source` to `path`, verifying each part. Intact parts in `path` are kept.
 
-        The snapshot is at `index` or later, or `fetch_entries` can bring it there. Raise `PistageError`: `unavailable`
-        if that master is unreachable, or `storage` for a corrupt part.
+        `index` is the Raft log index that this master needs to reach. If the snapshot is older, `fetch_entries` can
+        supply the missing entries. Raise `PistageError`: `unavailable` if that master is unreachable, or `storage` for
+        a corrupt part.
         """
         progress = progress or ProgressLog("catching up from a snapshot")
         with self._reaching(source) as url:
@@ -369,8 +378,8 @@ class _Link:
             except _LINK_ERRORS as error:
                 self._warn_once(f"no link to master={self.node_id} at {self.url}: {why_unreachable(error)}")
                 if self._knows_tls and isinstance(error, aiohttp.WSServerHandshakeError) and error.status == 400:
-                    # A 400 may mean that the other master requires TLS, if both switched to it while disconnected.
-                    # Never downgrade from TLS.
+                    # The cluster may have enabled TLS while the link was down. The other master then answers plain HTTP
+                    # with 400, so try HTTPS next. The opposite switch is never made.
                     self.url = self.url.replace("http://", "https://", 1)
             finally:
                 self._is_up = False

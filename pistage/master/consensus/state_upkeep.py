@@ -70,7 +70,7 @@ class StateUpkeep:
         self.fetch_progress: ProgressLog | None = None
         self._next = NextState(state_path(data_dir, durable_log.generation + 1))
         self._next_used_s = time.monotonic()  # when the last fetch ended; a download that stays idle is discarded
-        self._rebuild_after_s = 0.0
+        self._rebuild_after_s = 0.0  # the monotonic time before which no further rebuild is tried
         self._needs_upkeep = asyncio.Event()
 
     def request_snapshot(self, wanted: raft.InstallSnap) -> None:
@@ -112,9 +112,10 @@ class StateUpkeep:
     async def _fetch(self, wanted: raft.InstallSnap) -> StateDatabase | None:
         """Download a snapshot, or resume an earlier download, and bring it up to date. Return None after a failure.
 
-        Installing the snapshot tells the source that this master's log matches its own up to the snapshot's index. An
-        earlier download may come from another leader, so the source must confirm, by answering `fetch_entries`, that it
-        has applied that index too.
+        The "source" is the master that sends the snapshot. Once the snapshot is installed, the source assumes that the
+        logs of both masters match up to the snapshot's index. A resumed download may have come from an earlier leader,
+        though. It is therefore used only if the source answers `fetch_entries`, which confirms that the source has
+        applied that index too.
         """
         log.info("fetching a snapshot at index=%d or later from master=%s", wanted.index, wanted.source)
         progress = self.fetch_progress = ProgressLog("catching up from a snapshot")
@@ -128,8 +129,9 @@ class StateUpkeep:
             except PistageError as error:
                 if error.code is not Code.NOT_FOUND:
                     raise
-                # The source no longer has the later entries. A new download that is recent enough needs none of them.
-                if is_resumed or state.position.index < wanted.index:
+                # The source no longer has the entries that follow the snapshot.
+                is_usable_alone = not is_resumed and state.position.index >= wanted.index
+                if not is_usable_alone:
                     await self._next.discard()
                     raise
             await self._next.make_durable()
@@ -158,8 +160,10 @@ class StateUpkeep:
             # The node accepts the snapshot by queueing a log write that records its installation.
             installs = [write.seq for write in self._writer.writes if write.install is not None and write.seq > before]
             if not installs:
-                # If the snapshot is still needed, the leader has changed, and the next request resumes the download.
-                if self._driver.node.commit >= base.index:
+                # The node has rejected the snapshot. Either it has caught up without it, and the download is useless,
+                # or the leader has changed, and the next request resumes the download.
+                has_caught_up = self._driver.node.commit >= base.index
+                if has_caught_up:
                     await self._next.discard()
                 return
             # Drop the queued entries. Each is either in the snapshot, or is queued again once the snapshot is durable.
@@ -183,7 +187,7 @@ class StateUpkeep:
             await asyncio.sleep(_VACUUM_PAUSE_S if result is VacuumResult.UNFINISHED else _UPKEEP_EVERY_S)
             self._retention.drop_idle_receivers()
             has_download = self._next.is_started
-            if self._driver.node.leadership is not None or time.monotonic() - self._next_used_s > snapshots.UNUSED_S:
+            if self._is_fetch_abandoned():
                 self.fetch_progress = None
                 if has_download:
                     await self._next.discard()
@@ -193,9 +197,15 @@ class StateUpkeep:
                 state = await self._rebuild()
                 if state:
                     return state
+            # While a snapshot is being sent or received, keep polling, to clean up if the transfer is abandoned.
             is_transferring = kept.receivers or has_download or self.fetch_progress
             if result is VacuumResult.DONE and not is_transferring:
                 await self._needs_upkeep.wait()
+
+    def _is_fetch_abandoned(self) -> bool:
+        """Return whether no download will be resumed: this master leads, or has not fetched for a long time."""
+        is_leader = self._driver.node.leadership is not None
+        return is_leader or time.monotonic() - self._next_used_s > snapshots.UNUSED_S
 
     async def _rebuild(self) -> StateDatabase | None:
         """Copy the state into a smaller file that supports incremental vacuum. Return None if that fails."""

@@ -44,8 +44,8 @@ class LogTrimming:
         kept = max(self._entries_kept, AWAITED_ENTRIES_MIN if is_awaited else 0)
         bytes_kept = kept * _ENTRY_BYTES
         self._grown_bytes += sum(len(entry.payload) for entry in applied)
-        base = log.base.index
-        through = durable - kept
+        base = log.base.index  # the entries up to this index are already deleted
+        through = durable - kept  # deleting through this index leaves `kept` durable entries
         is_large = self._grown_bytes >= bytes_kept // 2
         is_long = through - base >= kept // 2
         is_forced = forgotten > base
@@ -53,8 +53,10 @@ class LogTrimming:
             return None
         self._grown_bytes = 0
         # Go back from the newest durable entry, and keep fewer entries if the byte budget runs out.
+        first_kept = max(through, base) + 1
+        last_kept = max(durable, base)
         size = 0
-        for entry in reversed(log.entries(max(through, base) + 1, max(durable, base))):
+        for entry in reversed(log.entries(first_kept, last_kept)):
             size += len(entry.payload)
             if size > bytes_kept:
                 through = entry.index

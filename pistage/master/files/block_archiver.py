@@ -34,8 +34,9 @@ _EVERY_S: Final = 60.0
 _LOST_AGAIN_S: Final = 3_600.0  # retry delay for an artifact whose blocks are lost
 _CHECK_EVERY_S: Final = 7 * 86_400.0
 # Positions of the full check, which lists the archive and then checks the bundles in the order of their names. The
-# position goes from "" (not started) to `_LISTING`, to `_LISTED` (which sorts before every bundle name), to the name of
-# the last bundle checked, and back to "".
+# position goes from `_IDLE` to `_LISTING`, to `_LISTED` (which sorts before every bundle name), to the name of the last
+# bundle checked, and back to `_IDLE`.
+_IDLE: Final = ""
 _LISTING: Final = "listing"
 _LISTED: Final = "0"
 
@@ -102,13 +103,13 @@ class BlockArchiver:
         await self._tracker.catch_up()
         await self._tracker.compare_all()
         async with self._lock:
-            position = await self._step("")
-            while position:
+            position = await self._step(_IDLE)
+            while position != _IDLE:
                 position = await self._step(position)
         await self._delete_released()
 
     async def _sample(self) -> None:
-        """Restart the full check if the archive lacks one of a few artifacts, as a new archive does."""
+        """Spot-check a few artifacts. If the archive lacks any, it may be a new one, so restart the full check."""
         async with self._replica.reader.single() as snapshot:
             names = await file_queries.bundle_names(snapshot, "", SAMPLE)
         async with self._lock:
@@ -121,7 +122,7 @@ class BlockArchiver:
     async def _advance(self) -> float:
         """Run one step of the full check if it is due, and return the seconds until the next."""
         is_index_incomplete = self._index.compared_to is not None
-        if self._check.due_in_s or is_index_incomplete:
+        if self._check.due_in_s > 0 or is_index_incomplete:
             return _EVERY_S
         async with self._lock:
             uploads = self._uploads
@@ -130,12 +131,14 @@ class BlockArchiver:
 
     async def _step(self, after: str) -> str:
         """Run the step of the full check that follows the position `after`, and return the new position."""
-        if after in {"", _LISTING}:
-            return await self._list(None if after == "" else self._listing)
+        if after == _IDLE:
+            return await self._list(begun=None)
+        if after == _LISTING:
+            return await self._list(begun=self._listing)
         async with self._replica.reader.single() as snapshot:
             names = await file_queries.bundle_names(snapshot, after, PAGE)
         await self._store(await self._blocks.run(self._index.unlisted, names))
-        return names[-1] if len(names) == PAGE else ""
+        return names[-1] if len(names) == PAGE else _IDLE
 
     async def _list(self, begun: Iterator[tuple[bytes, float]] | None) -> str:
         """Record the next page of the archive's listing, and queue its unreferenced blocks for deletion.
@@ -145,8 +148,10 @@ class BlockArchiver:
         self._listing = None  # a listing cannot continue after an error or a cancellation
         listing = begun or (await archived_blocks(self._replica, self._url)).listed()
         page = await asyncio.to_thread(lambda: dict(itertools.islice(listing, PAGE)))
-        await self._blocks.run(self._index.note_listed, page, begun is None)
+        is_first_page = begun is None
+        await self._blocks.run(self._index.note_listed, page, is_first_page)
         unreferenced = await self._blocks.run(self._index.unreferenced, page)
+        # `page` has the time at which each block was stored. Its deletion is due `_kept_s` later.
         queued = {digest: page[digest] + self._kept_s for digest in unreferenced}
         await self._blocks.run(self._index.enqueue, BlockQueue.UNARCHIVE, queued)
         if len(page) < PAGE:

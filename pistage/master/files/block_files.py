@@ -67,21 +67,25 @@ class BlockFiles:
         path = self._path(digest)
         unfinished = self._directory / _UNFINISHED / str(next(self._numbers))
         try:
-            try:
-                with unfinished.open("xb", buffering=0) as file:
-                    _write_all(file.fileno(), data)
-                    platforms.sync_file(file.fileno())
-                self._create_directory(path.parent)
-                with self._removing:
-                    unfinished.replace(path)
-                    if len(self._written) < _WRITTEN_MAX:
-                        self._written.append(digest)
-            except BaseException:
-                unfinished.unlink(missing_ok=True)
-                raise
+            self._write_and_rename(digest, data, unfinished=unfinished, path=path)
             sync_directory(path.parent)
         except OSError as error:
             raise disk_full() if error.errno in _FULL else _failed(path, error) from None
+
+    def _write_and_rename(self, digest: bytes, data: bytes, *, unfinished: Path, path: Path) -> None:
+        """Write and sync the file `unfinished`, then rename it to `path`. Delete it if anything fails."""
+        try:
+            with unfinished.open("xb", buffering=0) as file:
+                _write_all(file.fileno(), data)
+                platforms.sync_file(file.fileno())
+            self._create_directory(path.parent)
+            with self._removing:
+                unfinished.replace(path)
+                if len(self._written) < _WRITTEN_MAX:
+                    self._written.append(digest)
+        except BaseException:
+            unfinished.unlink(missing_ok=True)
+            raise
 
     def read(self, digest: bytes, as_stored: bool = False) -> bytes | None:
         """Return the content of a block, or None if it is not on this disk. With `as_stored`, it may be compressed.
@@ -144,7 +148,8 @@ class BlockFiles:
     def listed(self, after: str, count: int) -> tuple[list[bytes], str]:
         """List the block directories that follow the one named `after`, until at least `count` blocks are found.
 
-        Returns their digests and the name of the last directory, which is "" if no more follow.
+        A block directory is named by the first two hex digits of its blocks, from "00" to "ff". Pass "" to start at the
+        first. Returns the digests and the name of the last directory, which is "" if no more follow.
         """
         found: list[bytes] = []
         for name in sorted(path.name for path in self._directory.glob("[0-9a-f][0-9a-f]") if path.name > after):

@@ -110,13 +110,13 @@ class BundleReader:
         `start` and `end` are offsets into the concatenated content of all its files. The caller must close the
         generator.
         """
-        ends = list(accumulate(block.length for block in root.contents))
-        number = bisect_right(ends, start)
+        ends = list(accumulate(block.length for block in root.contents))  # the offset at which each block ends
+        number = bisect_right(ends, start)  # the block with the first byte of the range
         while start < end:
             async with self._slots:
                 data = await self._blocks.get(root.contents[number].digest)
-                begin = ends[number] - len(data)
-                yield memoryview(data)[start - begin : end - begin]
+                block_start = ends[number] - len(data)
+                yield memoryview(data)[start - block_start : end - block_start]
             start = ends[number]
             number = number + 1
 

@@ -158,21 +158,25 @@ class BundleTracker:
             some = incomplete[begin : begin + _FETCHED_AT_ONCE]
             results = await asyncio.gather(*map(self._repair, some))
             for name, (digests, error) in zip(some, results, strict=True):
-                # Lost caches are ignored: the next step that uses one stores it again.
-                is_artifact = stored[name] is not None
-                if error is not None and (is_artifact or error.code in TRANSIENT_CODES):
+                is_cache = stored[name] is None
+                if error is not None and not _is_lost_cache(error, is_cache=is_cache):
                     errors[name] = error
-                # A lost cache stays out of the index, or a comparison would skip it after it has been stored again.
-                has_failed = name in errors
-                recorded = digests if digests or has_failed else None
-                await self._blocks.run(self.index.record, [(name, recorded)], has_failed)
+                await self._record_repair(name, digests, has_failed=name in errors)
         self.deferred += sum(error.code in TRANSIENT_CODES for error in errors.values())
         await self._report_errors(names, errors)
+
+    async def _record_repair(self, name: str, digests: list[bytes], *, has_failed: bool) -> None:
+        """Record a bundle in the index after a repair. `digests` is empty if its root could not be read."""
+        # An unreadable root that is not a failure belongs to a lost cache. A step may store that cache again under the
+        # same name. It is removed from the index, because a comparison skips the bundles that the index already has.
+        is_lost_cache = not digests and not has_failed
+        recorded = None if is_lost_cache else digests
+        await self._blocks.run(self.index.record, [(name, recorded)], has_failed)
 
     async def _queue_for_archive(self, stored: Mapping[str, int | None]) -> None:
         """Queue the bundles of recent artifacts for the archive. `stored` is as in `_update`."""
         since_ms = self._replica.now_ms() - ARCHIVE_WORK_KEPT_S * 1000
-        recent = [name for name, at in stored.items() if (at or 0) > since_ms]
+        recent = [name for name, at in stored.items() if (at or 0) > since_ms]  # a cache has no time, so it is left out
         valid = [name for name in recent if DIGEST.fullmatch(name)]
         queued = dict.fromkeys(map(bytes.fromhex, valid), time.time())
         await self._blocks.run(self.index.enqueue, BlockQueue.ARCHIVE, queued)
@@ -229,7 +233,7 @@ class BundleTracker:
         return packed
 
     async def _fetch(self, digest: bytes) -> PistageError | None:
-        """Read a block so that the store keeps a copy on this master. Return the error if no copy is here after."""
+        """Read a block, which makes the store keep a copy on this master. Return an error if that did not work."""
         try:
             await self._blocks.get(digest)
         except PistageError as error:
@@ -265,3 +269,8 @@ def blocks_in(root: bytes, packed: bytes) -> list[bytes]:
     """Return the distinct digests of a bundle's blocks, with the root last. `packed` is the content of the root."""
     unpacked = unpack_root(packed)
     return [*dict.fromkeys(block.digest for block in (*unpacked.contents, *unpacked.entries)), root]
+
+
+def _is_lost_cache(error: PistageError, *, is_cache: bool) -> bool:
+    """Return whether a cache is permanently lost. That is no failure: the next step that uses it stores it again."""
+    return is_cache and error.code not in TRANSIENT_CODES

@@ -105,10 +105,10 @@ class PendingRequests:
             for proposal in proposals:
                 fail_future(proposal.answer, refusal)
             return
-        for n, proposal in enumerate(proposals):
-            if before := self._logged.pop(reply.index + n, None):
-                fail_future(before.proposal.answer, _lost())  # a later term has overwritten that entry
-            self._logged[reply.index + n] = _LoggedProposal(reply.term, proposal)
+        for index, proposal in enumerate(proposals, start=reply.index):
+            if overwritten := self._logged.pop(index, None):  # an earlier term had another proposal at this index
+                fail_future(overwritten.proposal.answer, _lost())
+            self._logged[index] = _LoggedProposal(reply.term, proposal)
 
     def settle(self, entries: Sequence[raft.Entry], outcomes: Iterable[Outcome]) -> None:
         """Complete the proposals of applied entries, and wake everything that waits for those indexes."""
@@ -116,7 +116,7 @@ class PendingRequests:
             logged = self._logged.pop(entry.index, None)
             if logged is None:
                 continue
-            if logged.term != entry.term:
+            if logged.term != entry.term:  # another leader's entry has replaced the proposal
                 fail_future(logged.proposal.answer, _lost())
             elif not logged.proposal.answer.done():
                 logged.proposal.answer.set_result(outcome)

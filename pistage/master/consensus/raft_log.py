@@ -3,9 +3,11 @@
 The file `raft.mark` counts the durable writes. SQLite silently drops its write-ahead log from the first corrupt byte
 onward, and the count reveals whether a vote or an entry was lost that way.
 
-The base is the last entry that compaction or a snapshot has removed. Each entry's CRC also covers the previous CRC,
-starting from that of the base, so a missing or reordered entry is detected too. The generation is the number of the
-directory under `state/` that belongs to this log. It increases whenever the state is replaced.
+The *base* is the last entry that compaction or a snapshot has removed. Each entry's CRC also covers the previous CRC,
+starting from that of the base, so a missing or reordered entry is detected too.
+
+The *generation* is the number of the directory under `state/` that belongs to this log. It increases whenever the state
+is replaced.
 """
 
 from __future__ import annotations
@@ -54,13 +56,14 @@ CREATE TABLE IF NOT EXISTS entries (
   crc INTEGER NOT NULL -- of the previous entry's crc, and of all of this one
 );
 """
-# `PageChecksums` stores a progress mark with each checkpoint. This log has no use for it, because `raft.mark` counts
-# its writes.
+# `PageChecksums` requires a progress number for each checkpoint, which it also calls a "mark". This log passes a dummy
+# value, because it counts its writes in the separate file `raft.mark`.
 _NO_MARK = 0
 _PAGES_FILLED = 4_000  # pages to fill with zeros between checkpoints
 # Checkpoint when SQLite's write-ahead log reaches about this size. A frequently changed page is copied only once per
 # checkpoint.
 _CHECKPOINT_BYTES = 4 << 20
+_WRITE_OVERHEAD_BYTES = 16384  # an estimate of what a transaction adds to the write-ahead log besides its payloads
 
 
 class Identity(Frozen):
@@ -205,7 +208,7 @@ class RaftLog:
         self._write_mark()
         if self._must_erase_free_pages:
             self._overwrite_free_pages()
-        self._unmoved_bytes += size + 16384  # the payloads, plus an estimate for the other pages that changed
+        self._unmoved_bytes += size + _WRITE_OVERHEAD_BYTES
         if self._unmoved_bytes > _CHECKPOINT_BYTES:
             self._checkpoint()
 
@@ -265,39 +268,33 @@ class RaftLog:
         db = self._db
         if write.hard_state is not None:
             db.execute("UPDATE node SET term = ?, vote = ?", (write.hard_state.term, write.hard_state.vote))
-        if write.install is not None:
+        if write.install is not None:  # a snapshot replaces the whole log
             self._begin_secure_erase()  # the installed state may require these entries to be erased
             db.execute("DELETE FROM entries")
             self._set_base(write.install, crc=0)  # the chain of CRCs starts anew
             self.last_index = write.install.index
             self._last_crc = 0
             self.generation += 1
-        if write.base is not None:
+        if write.base is not None:  # compaction removes the start of the log
             (old_base_index,) = db.execute("SELECT base_index FROM node").fetchone()
             if old_base_index < self.forgotten_to:
                 self._begin_secure_erase()
-            row = db.execute("SELECT crc FROM entries WHERE idx = ?", (write.base.index,)).fetchone()
-            self._set_base(write.base, row[0])
+            (base_crc,) = db.execute("SELECT crc FROM entries WHERE idx = ?", (write.base.index,)).fetchone()
+            self._set_base(write.base, base_crc)
             db.execute("DELETE FROM entries WHERE idx <= ?", (write.base.index,))
-        if write.truncate_from is not None:
+        if write.truncate_from is not None:  # the end of the log conflicts with the leader's log
             db.execute("DELETE FROM entries WHERE idx >= ?", (write.truncate_from,))
             self.last_index = write.truncate_from - 1
             self._last_crc = self._crc_at(self.last_index)
-        crc = self._last_crc
-        rows = []
-        size = 0
-        for entry in write.entries:
-            crc = _chained_crc(crc, entry)
-            rows.append((entry.index, entry.term, entry.kind, entry.payload, crc))
-            size += len(entry.payload)
-        if rows:
+        if write.entries:
+            rows, last_crc = _rows_of(write.entries, previous_crc=self._last_crc)
             first_index = write.entries[0].index
             if first_index != self.last_index + 1:
                 raise AssertionError(f"entry {first_index} does not follow {self.last_index}")
             db.executemany("INSERT INTO entries (idx, term, kind, payload, crc) VALUES (?, ?, ?, ?, ?)", rows)
             self.last_index = write.entries[-1].index
-            self._last_crc = crc
-        return size
+            self._last_crc = last_crc
+        return sum(len(entry.payload) for entry in write.entries)
 
     def _set_base(self, base: raft.Base, crc: int) -> None:
         self._db.execute(
@@ -334,6 +331,16 @@ def _opened(sums: PageChecksums) -> ChecksummedConnection:
     db.execute("PRAGMA synchronous = FULL")
     db.execute("PRAGMA wal_autocheckpoint = 0")
     return db
+
+
+def _rows_of(entries: Sequence[raft.Entry], previous_crc: int) -> tuple[list[tuple[int, int, str, bytes, int]], int]:
+    """Return the rows of the table `entries` for these entries, and the CRC of the last one."""
+    crc = previous_crc
+    rows: list[tuple[int, int, str, bytes, int]] = []
+    for entry in entries:
+        crc = _chained_crc(crc, entry)
+        rows.append((entry.index, entry.term, entry.kind, entry.payload, crc))
+    return rows, crc
 
 
 def _chained_crc(previous: int, entry: raft.Entry) -> int:

@@ -46,6 +46,9 @@ _FAIL_PENDING_AFTER_S = 1.0  # how long pending proposals may still get an outco
 #: How far the log's newest timestamp may be ahead of the clock because of normal clock skew. More is an error.
 AHEAD_MAX_MS: Final = 10_000
 _HALF_PACE: Final = 500  # milliseconds per second
+_NO_LOWER_BOUND_MS: Final = 0
+_NOTHING_IGNORED: Final = math.inf
+_NO_TERM: Final = 0  # Raft's terms start at 1
 Listener = Callable[[Outcome], None]
 
 
@@ -54,19 +57,19 @@ class LogClock:
 
     If the log's newest timestamp is ahead of the clock, time advances at half speed until the clock has caught up.
 
-    A wrong clock can put a timestamp far in the future into the log, and a `TurnBack` command corrects that. Until the
-    command is applied, the log still reports the wrong timestamp, which must be ignored. If the log is turned back from
-    18:00 to 12:00, its timestamps from the midpoint, 15:00, onward are ignored until the wall clock reaches 15:00.
+    A wrong clock can put a timestamp far in the future into the log: for example 18:00, when it is really 12:00. A
+    `TurnBack` command corrects that, but until the command is applied, the log still reports 18:00. This clock
+    therefore ignores all timestamps of the log from the midpoint, 15:00, onward. It trusts them again when the wall
+    clock reaches 15:00.
     """
 
     def __init__(self, wall_ms: Callable[[], int], monotonic_s: Callable[[], float]) -> None:
         self._wall_ms = wall_ms
         self._monotonic_s = monotonic_s
-        self._last_result_ms = 0  # what `now_ms` last returned; 0 if it sets no lower bound
+        self._last_result_ms = _NO_LOWER_BOUND_MS  # what `now_ms` last returned
         self._last_result_at_s = monotonic_s()  # the monotonic time at which `_last_result_ms` was set
         self._last_log_ms = 0  # the log's newest timestamp at the previous call
-        # After `turn_back`, the log's timestamps from this value on are ignored. It is infinite while none is.
-        self._wrong_from_ms = math.inf
+        self._wrong_from_ms = _NOTHING_IGNORED  # after `turn_back`: the midpoint from which timestamps are ignored
 
     def now_ms(self, least_ms: int) -> int:
         """Return the timestamp for the next Raft command, in milliseconds UTC.
@@ -77,7 +80,7 @@ class LogClock:
         wall_ms = self._wall_ms()
         now_s = self._monotonic_s()
         if wall_ms >= self._wrong_from_ms:  # the wall clock has reached those timestamps, so they are valid again
-            self._wrong_from_ms = math.inf
+            self._wrong_from_ms = _NOTHING_IGNORED
         log_bound_ms = self._follow_log(least_ms)
         half_speed_ms = self._last_result_ms + int((now_s - self._last_result_at_s) * _HALF_PACE)
         result_ms = max(wall_ms, log_bound_ms, half_speed_ms)
@@ -88,12 +91,12 @@ class LogClock:
         return result_ms
 
     def _follow_log(self, log_ms: int) -> int:
-        """Note the log's newest timestamp. Return it as a lower bound for the next one, or 0 if it must be ignored."""
+        """Note the log's newest timestamp, and return the lower bound that it sets for the next timestamp."""
         if log_ms >= self._wrong_from_ms:  # the TurnBack command is not applied here yet
-            return 0
+            return _NO_LOWER_BOUND_MS
         if log_ms < self._last_log_ms - AHEAD_MAX_MS:
             # Another leader has turned the log back, so this clock's earlier results were wrong too.
-            self._last_result_ms = 0
+            self._last_result_ms = _NO_LOWER_BOUND_MS
         self._last_log_ms = log_ms
         return log_ms
 
@@ -164,7 +167,7 @@ class Replica:
         self._queued: list[Proposal] = []  # the next batch of proposals, which the Raft node has not received yet
         self._waiting_bytes = 0  # the total size of the proposals that have no outcome yet
         self._clock = LogClock(wire.now_ms, time.monotonic)
-        self._led_term = 0  # this master's latest term as leader; reset to 0 when it steps down
+        self._led_term = _NO_TERM  # the term in which this master is the leader
         self._listeners: list[Listener] = []
         self._snapshot_listeners: list[Callable[[], None]] = []
         self._witnesses: dict[object, AuditEntrySource] = {}  # keyed by asyncio task
@@ -313,8 +316,8 @@ class Replica:
     async def load_entries(self, after: int) -> Sequence[raft.Entry]:
         """Return a batch of the applied entries after an index.
 
-        Raise PistageError `not_found` if they are gone, or `unavailable` if this master has not applied that index: its
-        log may then differ from the state of the master that asks.
+        Raise PistageError `not_found` if the entries are gone. Raise `unavailable` if this master has not yet applied
+        the index `after`, because its unapplied entries may differ from those that the requesting master has applied.
         """
         if after > self.applied_index:
             raise PistageError(Code.UNAVAILABLE, f"this master is only at index {self.applied_index}", hint="try again")
@@ -372,18 +375,8 @@ class Replica:
         if witness and self.command_version >= versions.SINCE[RecordAudit]:
             audit_entry = witness.entry_for(command)
         payload = pack_command(command, audit_entry)
-        # The entry must fit into one message to a follower.
-        if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:
-            raise PistageError(Code.TOO_LARGE, f"a change of {len(payload) / limits.MIB:.0f} MiB is too large")
-        if self._waiting_bytes + len(payload) > limits.UNCOMMITTED_BYTES_MAX:
-            raise PistageError(Code.UNAVAILABLE, "too many changes are pending", hint="try again in a second")
-        proposal = Proposal(payload, asyncio.get_running_loop().create_future())
-        self._waiting_bytes += len(payload)
-        # Release the bytes when the proposal completes. It stays queued even if the proposer is cancelled.
-        proposal.answer.add_done_callback(lambda _: self._release_bytes(len(payload)))
-        if not self._queued:  # proposals that arrive while the log writer is busy are proposed as one batch
-            self._driver.writer.call_when_idle(self._propose_queued)
-        self._queued.append(proposal)
+        self._check_size(payload)
+        proposal = self._enqueue(payload)
         try:
             async with asyncio.timeout(OUTCOME_WAIT_S):
                 outcome = await asyncio.shield(proposal.answer)
@@ -437,6 +430,25 @@ class Replica:
             raise PistageError(
                 Code.UNAVAILABLE, "not every master supports this operation yet", hint="upgrade the others first"
             )
+
+    def _check_size(self, payload: bytes) -> None:
+        """Raise PistageError if an encoded command is too large, alone or together with the waiting proposals."""
+        # The entry must fit into one message to a follower, with 1 MiB to spare for the rest of that message.
+        if len(payload) > limits.PEER_MESSAGE_BYTES_MAX - limits.MIB:
+            raise PistageError(Code.TOO_LARGE, f"a change of {len(payload) / limits.MIB:.0f} MiB is too large")
+        if self._waiting_bytes + len(payload) > limits.UNCOMMITTED_BYTES_MAX:
+            raise PistageError(Code.UNAVAILABLE, "too many changes are pending", hint="try again in a second")
+
+    def _enqueue(self, payload: bytes) -> Proposal:
+        """Add an encoded command to the next batch of proposals."""
+        proposal = Proposal(payload, asyncio.get_running_loop().create_future())
+        self._waiting_bytes += len(payload)
+        # Release the bytes when the proposal completes. It stays queued even if the proposer is cancelled.
+        proposal.answer.add_done_callback(lambda _: self._release_bytes(len(payload)))
+        if not self._queued:  # proposals that arrive while the log writer is busy are proposed as one batch
+            self._driver.writer.call_when_idle(self._propose_queued)
+        self._queued.append(proposal)
+        return proposal
 
     def _release_bytes(self, size: int) -> None:
         self._waiting_bytes -= size
@@ -571,11 +583,11 @@ class Replica:
         """Wake all waiters for a change of role, term or leader."""
         if self.node.leadership is not None:
             self._led_term = self.node.term
-        elif self._led_term and not self._driver.is_closed:
+        elif self._led_term != _NO_TERM and not self._driver.is_closed:
             # This master has lost leadership. Wait briefly, because most pending proposals still get an outcome. Then
             # fail the rest, so that their callers can retry with the next leader.
             asyncio.get_running_loop().call_later(_FAIL_PENDING_AFTER_S, self._pending.fail_unapplied, self._led_term)
-            self._led_term = 0
+            self._led_term = _NO_TERM
         self._role_changed.set()
         self._role_changed = asyncio.Event()
 

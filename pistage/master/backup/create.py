@@ -1,8 +1,8 @@
 """Creates a backup over the API, as a new directory alongside earlier backups, which are never modified.
 
-The state is saved first, followed by the logs and content blocks that it refers to. Those that the previous backup
-holds are neither downloaded nor read: its packs are hard-linked. Each backup is therefore self-contained, but needs
-time and disk space only for new data.
+The state database is saved first, followed by the logs and content blocks that it refers to. These are stored in tar
+files ("packs"), which a catalog indexes. The previous backup's packs are hard-linked instead of being downloaded again.
+Each backup is therefore self-contained, but needs time and disk space only for new data.
 
 An artifact is stored as a bundle: a root block that lists its other blocks. The root's digest names the bundle.
 A flaw is a description of why a run's logs or a bundle are incomplete, or "" if they are complete.
@@ -116,13 +116,14 @@ async def _write(client: Client, path: Path, progress: ProgressCallback, *, veri
     taken = TakenBackup(path, fetched_bytes=await client.save_snapshot(path / STATE, progress=progress))
     progress("comparing with the previous backup", 0, 0)
     with closing(backup_queries.open_snapshot(path / STATE)) as db:
-        ended = _ended_earlier(previous, meta.get(db, "cluster_id"))
+        ended_earlier = _ended_earlier(previous, meta.get(db, "cluster_id"))
         with closing(PackWriter(path, previous, progress)) as packs:
             packs.catalog.follow_state(path / STATE)
             packs.inherit(verifies_all=verifies_all)
-            backup = _Backup(BackupCalls(client), db, packs, taken, previous, ended, progress)
+            backup = _Backup(BackupCalls(client), db, packs, taken, previous, ended_earlier, progress)
             await backup.save_pending()
-            if not packs.repack():  # repacking found damaged data, which is pending again
+            is_intact = packs.repack()
+            if not is_intact:  # the damaged data is pending again, so download it once more
                 await backup.save_pending()
             progress("finishing", 0, 0)
             packs.finish()
@@ -143,7 +144,9 @@ def _clear_leftovers(path: Path) -> None:
 
 
 def _ended_earlier(previous: Path | None, cluster_id: str | None) -> set[str]:
-    """Return the ids of the runs that were already finished in the previous backup, if it has unpacked logs.
+    """Return the ids of the finished runs whose logs may be copied from the previous backup's plain files.
+
+    The result is empty if that backup has its logs only in packs, which are linked instead.
 
     Raises PistageError `conflict` if that backup is of another cluster. Otherwise, backups of a newly created
     cluster could displace those of the cluster that it replaced.
@@ -157,7 +160,8 @@ def _ended_earlier(previous: Path | None, cluster_id: str | None) -> set[str]:
                 f"{previous} is a backup of another cluster",
                 hint="if the masters have lost their data, restore it; otherwise choose another directory",
             )
-        return backup_queries.ended_runs(db) if any(previous.glob("logs/*/index")) else set()
+        has_plain_logs = any(previous.glob("logs/*/index"))
+        return backup_queries.ended_runs(db) if has_plain_logs else set()
     return set()  # the previous snapshot is corrupt
 
 
@@ -177,9 +181,13 @@ class _Backup(Mutable, kw_only=False):
 
     async def save_pending(self) -> None:
         """Save the bundles and runs that the catalog lists as incomplete, and record those that are unreadable."""
+        # Artifacts go first, because a running task soon replaces the artifact that it saves as a checkpoint.
+        await self._save_pending_bundles()
+        await self._save_pending_runs()
+
+    async def _save_pending_bundles(self) -> None:
         catalog = self.packs.catalog
         flaws = {}
-        # Artifacts first, because checkpoints are replaced quickly.
         for bundle, done, total in catalog.pending(is_run=False):
             self.progress(f"saving {total:,} artifacts", done, total)
             if flaw := await self._save_bundle(bundle):
@@ -188,6 +196,9 @@ class _Backup(Mutable, kw_only=False):
                 catalog.complete(bundle)
         lost = backup_queries.artifacts(self.db, flaws) if flaws else []
         self.taken.unreadable = [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in lost]
+
+    async def _save_pending_runs(self) -> None:
+        catalog = self.packs.catalog
         for run_id, done, total in catalog.pending(is_run=True):
             self.progress(f"saving the logs of {total:,} runs", done, total)
             run = backup_queries.run_with_output(self.db, run_id)
@@ -240,9 +251,8 @@ class _Backup(Mutable, kw_only=False):
         member = find_member(self.packs.catalog.db, bundle)
         try:
             root = None if member is None else read_block(self.taken.path, member)
-            if not root:
-                root_digest = bytes.fromhex(bundle)
-                root = plain_block(root_digest, await self._fetch_block(root_digest) or b"")
+            if not root:  # the packs have no intact copy
+                root = await self._fetch_root(bundle)
             digests = [] if root is None else copies.blocks_of(root)
         except ValueError:
             root = None
@@ -254,6 +264,12 @@ class _Backup(Mutable, kw_only=False):
             if not await self._save_block(bundle, digest):
                 lost += 1
         return f"no master has {lost} of its {len(digests)} blocks" if lost else ""
+
+    async def _fetch_root(self, bundle: str) -> bytes | None:
+        """Add a bundle's root block to the packs. Return it decompressed, or None if it is missing or corrupt."""
+        digest = bytes.fromhex(bundle)
+        stored = await self._fetch_block(digest)
+        return plain_block(digest, stored or b"")
 
     async def _save_block(self, bundle: str, digest: bytes) -> bool:
         """Make sure that the packs have a block, and record that `bundle` needs it. Return False if it is lost."""

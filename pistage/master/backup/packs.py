@@ -60,7 +60,10 @@ def read_block(backup: Path, member: PackMember, *, as_stored: bool = False) -> 
 
 
 def mark_suspect(backup: Path, member: PackMember) -> None:
-    """Touch a member's pack, so that the next backup verifies it. All backups that link the pack share the mark."""
+    """Change the modification time of a member's pack, so that the next backup verifies the pack.
+
+    The pack is hard-linked, so the time changes in every backup that has the pack.
+    """
     with suppress(OSError):  # the backup may be read-only
         os.utime(pack_path(backup, member.pack))
 
@@ -96,19 +99,15 @@ class PackWriter:
             self._file.close()
 
     def inherit(self, *, verifies_all: bool = False) -> None:
-        """Link the packs that the catalog lists, and verify those that are due or whose files have changed."""
+        """Link the packs that the catalog lists from the previous backup, and verify some of them.
+
+        A pack is verified if its periodic check is due, or if its file has changed since the catalog recorded it.
+        """
         self._remove_unlisted()
         suspects = []
         for pack, size, mtime_ns, is_due in self.catalog.packs():
-            path = pack_path(self._path, pack)
-            if self._previous is not None and _fingerprint(path)[0] < size:  # missing, or only partly copied
-                path.unlink(missing_ok=True)
-                try:
-                    copies.link_file(pack_path(self._previous, pack), path)
-                except OSError as error:  # verification finds what is missing
-                    if error.errno in copies.DISK_FULL:
-                        raise
-            if verifies_all or is_due or _fingerprint(path) != (size, mtime_ns):
+            self._link_if_missing(pack, size)
+            if verifies_all or is_due or _fingerprint(pack_path(self._path, pack)) != (size, mtime_ns):
                 suspects.append(pack)
         for done, pack in enumerate(suspects):
             self._progress("checking old packs", done, len(suspects))
@@ -118,7 +117,8 @@ class PackWriter:
             self.checkpoint_if_due()
 
     def add_block(self, digest: bytes, data: bytes) -> None:
-        self._append(digest.hex(), [_header(copies.block_path(Path(), digest), len(data)), data])
+        relative_path = copies.block_path(Path(), digest)
+        self._append(digest.hex(), [_header(relative_path, len(data)), data])
 
     def add_logs(self, run_id: str, directory: Path) -> None:
         """Add the files in `directory` as the logs of a run, replacing any earlier version."""
@@ -133,7 +133,7 @@ class PackWriter:
         """Drop the data that the state does not refer to. Return False if needed data turned out to be damaged."""
         self._seal()
         is_intact = True
-        wasteful = self.catalog.prune()
+        wasteful = self.catalog.prune()  # the packs whose unused data is worth a rewrite
         for done, pack in enumerate(wasteful):
             self._progress("rewriting packs with deleted data", done, len(wasteful))
             is_intact &= self._verify(pack)
@@ -149,6 +149,21 @@ class PackWriter:
         self._remove_unlisted()
         (self._path / PACKS / _CHECKSUM).write_bytes(_checksum_of(self._path))
         copies.sync_file(self._path / PACKS / _CHECKSUM)
+
+    def _link_if_missing(self, pack: int, expected_size: int) -> None:
+        """Link a pack from the previous backup, unless this backup already has the whole file."""
+        if self._previous is None:
+            return
+        path = pack_path(self._path, pack)
+        size, _mtime_ns = _fingerprint(path)
+        if size >= expected_size:
+            return
+        path.unlink(missing_ok=True)  # an interrupted backup may have copied a part of it
+        try:
+            copies.link_file(pack_path(self._previous, pack), path)
+        except OSError as error:  # verification finds what is missing
+            if error.errno in copies.DISK_FULL:
+                raise
 
     def _verify(self, pack: int) -> bool:
         """Remove the damaged members of a pack from the catalog, and return whether there were none."""

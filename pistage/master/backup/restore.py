@@ -3,8 +3,13 @@
 Each is taken from the first source that has an intact copy: the data directory itself, the backup, or the archive.
 A journal records what is verified, so that an interrupted restore continues.
 
-A flaw is a description of why a run's logs or an artifact are incomplete, or "" if they are complete. A place names one
-upload of a run's logs in the archive, at `CLUSTER_ID/RUN_ID/PLACE`. A bundle is the digest of an artifact's root block.
+These terms are used:
+
+- The archive is an object store, such as S3, for the logs and artifacts of old runs.
+- A place names one upload of a run's logs in the archive, at `CLUSTER_ID/RUN_ID/PLACE`.
+- A pack is a tar file of the backup. A member is the range of a pack that holds one run's logs or one block.
+- A bundle is the digest of an artifact's root block, which lists the artifact's other blocks.
+- A flaw is a description of why a run's logs or an artifact are incomplete, or "" if they are complete.
 """
 
 from __future__ import annotations
@@ -147,16 +152,21 @@ class RestoredContents:
                 members = map(self._find, run_ids)
                 results = threads.map(self._bring_run, batch, locations, members)
                 for run, (flaw, new_place) in zip(batch, results, strict=True):
-                    if flaw:
-                        self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
-                    else:
-                        self.runs += 1
-                        # An interrupted restore loses a newly found place, so the next one must not skip that run.
-                        if run.is_over and not new_place:
-                            journal.add(self._journal_entry(run.id, run.finished_at))
+                    self._note_result(journal, run, flaw, new_place)
                     if new_place:
                         restores.note_archived(db, run.id, self._url, new_place)
                 journal.commit()
+
+    def _note_result(self, journal: RestoreJournal, run: RunWithOutput, flaw: str, new_place: str) -> None:
+        """Count a run's logs as unreadable or complete. Journal them if a repeated restore may skip them."""
+        if flaw:
+            self.unreadable.append(UnreadableItem(f"the logs of {run.title}", flaw))
+            return
+        self.runs += 1
+        # A new place is written to the state, and is lost if this restore is interrupted. The next restore must then
+        # find the place again, so it must not skip the run.
+        if run.is_over and not new_place:
+            journal.add(self._journal_entry(run.id, run.finished_at))
 
     def _journal_entry(self, run_id: str, finished_at: int | None) -> str:
         target = MasterPath.OUTPUT.within(self._data_dir) / run_id
@@ -172,18 +182,7 @@ class RestoredContents:
         `archived` is the archive's URL and the place according to the state. `member` locates the logs in the packs.
         """
         target = MasterPath.OUTPUT.within(self._data_dir) / run.id
-        flaw = copies.verify_logs(target, run)
-        # If the data directory's copy may be incomplete, try the backup's.
-        fresh = target.with_suffix(".mending")
-        shutil.rmtree(fresh, ignore_errors=True)
-        may_be_incomplete = flaw or not run.is_over or not target.exists()
-        if may_be_incomplete and self._copy_saved_logs(run.id, member, fresh):
-            if _is_better(fresh, target, run, has_flaw=bool(flaw)):
-                _put_in_place(fresh, target)
-                flaw = copies.verify_logs(target, run)
-            shutil.rmtree(fresh, ignore_errors=True)
-        if flaw and self._backup is not None and member is not None:
-            packs.mark_suspect(self._backup, member)
+        flaw = self._repair_from_backup(run, member, target)
         # If there is still a flaw, try the archive.
         new_place = ""
         try:
@@ -202,6 +201,21 @@ class RestoredContents:
                 self._archive_error = error
             flaw = error.message
         return flaw, new_place
+
+    def _repair_from_backup(self, run: RunWithOutput, member: PackMember | None, target: Path) -> str:
+        """Replace a run's logs at `target` with the backup's copy if that is better. Return the remaining flaw."""
+        flaw = copies.verify_logs(target, run)
+        fresh = target.with_suffix(".mending")
+        shutil.rmtree(fresh, ignore_errors=True)
+        may_be_incomplete = flaw or not run.is_over or not target.exists()
+        if may_be_incomplete and self._copy_saved_logs(run.id, member, fresh):
+            if _is_better(fresh, target, run, has_flaw=bool(flaw)):
+                _put_in_place(fresh, target)
+                flaw = copies.verify_logs(target, run)
+            shutil.rmtree(fresh, ignore_errors=True)
+        if flaw and self._backup is not None and member is not None:
+            packs.mark_suspect(self._backup, member)  # makes the next backup verify the pack
+        return flaw
 
     def _copy_saved_logs(self, run_id: str, member: PackMember | None, into: Path) -> bool:
         """Copy what is readable of a run's logs from the backup. Return False if the backup has none."""
@@ -271,7 +285,8 @@ class RestoredContents:
         self.unreadable += [UnreadableItem(f"the artifact {title}", flaws[bundle]) for title, bundle in lost]
         caches = backup_queries.cache_bundles(db)
         blocks = MasterPath.BLOCKS.within(self._data_dir)
-        # Caches are not restored. Keep only those whose root block is in the data directory.
+        # Caches are not restored. Keep only those whose root block is in the data directory. A block's file is in a
+        # subdirectory that is named after the first two digits of its digest.
         restores.forget_caches(db, [root for root in caches if not (blocks / root[:2] / root).exists()])
 
     def _bring_bundle(self, bundle: str, journal: RestoreJournal) -> str:
@@ -306,23 +321,35 @@ class RestoredContents:
         """Make sure that the data directory has an intact block. Return it decompressed, or None if it is lost."""
         if (data := copies.read_verified_block(self._data_dir, digest)) is not None:
             return data
-        if self._backup is not None:
-            data = copies.read_verified_block(self._backup, digest, as_stored=True)
-            if data is None and (member := self._find(digest.hex())) is not None:
-                data = packs.read_block(self._backup, member, as_stored=True)
-                if data is None:
-                    packs.mark_suspect(self._backup, member)
-        if data is None and self._url and self._archive_error is None:
-            try:
-                data = ArchivedBlocks(archive_at(self._url), self._cluster_id).get(digest)
-            except PistageError as error:
-                self._archive_error = error
-        if data is None:
+        stored = self._block_from_backup(digest)
+        if stored is None:
+            stored = self._block_from_archive(digest)
+        if stored is None:
             return None
-        plain = plain_block(digest, data)
-        # The archive and the backups of older clients have only plain blocks.
-        copies.write_block(self._data_dir, digest, compress_block(data) if data == plain else data)
+        plain = plain_block(digest, stored)
+        is_compressed = stored != plain  # the archive and the backups of older clients have only plain blocks
+        copies.write_block(self._data_dir, digest, stored if is_compressed else compress_block(stored))
         return plain
+
+    def _block_from_backup(self, digest: bytes) -> bytes | None:
+        """Read a block as it is stored in the backup, either in a file of its own or in a pack."""
+        if self._backup is None:
+            return None
+        stored = copies.read_verified_block(self._backup, digest, as_stored=True)
+        if stored is None and (member := self._find(digest.hex())) is not None:
+            stored = packs.read_block(self._backup, member, as_stored=True)
+            if stored is None:
+                packs.mark_suspect(self._backup, member)
+        return stored
+
+    def _block_from_archive(self, digest: bytes) -> bytes | None:
+        if not self._url or self._archive_error is not None:
+            return None
+        try:
+            return ArchivedBlocks(archive_at(self._url), self._cluster_id).get(digest)
+        except PistageError as error:
+            self._archive_error = error
+            return None
 
 
 def _fingerprint(name: str, paths: list[Path]) -> str:

@@ -18,11 +18,16 @@ from pistage.master.state.database import AppliedBatch, Reader, StateDatabase, V
 
 log = logging.getLogger(__name__)
 
-_SLICE_MIN_S, _SLICE_MAX_S = 0.005, 0.05  # bounds of an event loop time slice for applying entries
+# The bounds of an event loop time slice for applying entries.
+_SLICE_MIN_S = 0.005
+_SLICE_MAX_S = 0.05
 
 
 class EntryApplier:
-    """Owns the state in use, its thread, and the queue of committed entries.
+    """Owns the state database, the worker thread that writes to it, and the queue of committed entries.
+
+    The caller appends entries to `queue` and calls `apply_next`. A batch then starts on the event loop (`_prepare`),
+    finishes on the worker thread, and is reported back on the event loop (`_apply_done`).
 
     `on_applied` receives each batch with its results, on the event loop.
     """
@@ -34,7 +39,8 @@ class EntryApplier:
         self._driver = driver
         self._on_applied = on_applied
         self.queue: deque[raft.Entry] = deque()
-        self._is_applying = self._is_paused = False
+        self._is_applying = False
+        self._is_paused = False
         self._applying_since = 0.0
         self._apply_idle = asyncio.Event()  # set while no batch is being applied
         self._apply_idle.set()
@@ -58,6 +64,7 @@ class EntryApplier:
         return time.monotonic() - self._applying_since if self._is_applying else 0.0
 
     def apply_next(self) -> None:
+        """Start applying the next batch from the queue, if that is possible now."""
         if self._is_applying or self._is_paused or not self.queue or self._driver.is_closed:
             return
         batch = [self.queue.popleft() for _ in range(min(len(self.queue), limits.APPLY_BATCH_MAX))]

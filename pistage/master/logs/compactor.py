@@ -150,8 +150,8 @@ class LogCompactor:
         # The next retry delay in seconds, for each attempt that is in the heap or is being compacted. Its size is
         # therefore the length of the queue.
         self._pauses: dict[str, float] = {}
-        # For each attempt in the heap, the ids of the runs to which it may belong. They are needed to find the
-        # attempt's rows once history compaction has compressed its run's details.
+        # For each attempt in the heap, the ids of the runs to which it may belong. The state compresses the rows of
+        # old runs, and an attempt's rows can then be read only by naming its run.
         self._scopes: dict[str, tuple[str, ...]] = {}
         self._has_queued = asyncio.Event()
         self._has_room = asyncio.Event()
@@ -273,17 +273,9 @@ class LogCompactor:
             details = await snapshot.of_runs([run_id])
             ended_ids = await log_queries.ended_among(details, attempt_ids)
             run_ended_at = await log_queries.end_of_probing_run(snapshot, run_id)
-        if run_ended_at is not None:
-            # A probe is an attempt of a task that polls for a condition. This finished run has logs of probes that
-            # were deleted from the state. The queue could not look them up, so compact them here. Their plain files
-            # would keep the run out of the archive.
-            probes = [
-                _EndedAttempt(attempt_id, run_id, run_ended_at, reported={})
-                for attempt_id in attempt_ids
-                if attempt_id not in ended_ids
-            ]
-            async with self._sealing:
-                await self._seal_run(run_id, probes)
+        if run_ended_at is not None:  # the run has finished, and has had probes
+            probe_ids = [attempt_id for attempt_id in attempt_ids if attempt_id not in ended_ids]
+            await self._seal_deleted_probes(run_id, run_ended_at, probe_ids)
         # Leave half of the queue for attempts that have just finished.
         while len(self._pauses) + len(ended_ids) > _WAITING_MAX // 2:
             self._has_room.clear()
@@ -292,6 +284,16 @@ class LogCompactor:
             is_beyond_repair = self.damaged.get(attempt_id, False)
             if not is_beyond_repair:
                 self._enqueue(attempt_id, run_ids=(run_id,))
+
+    async def _seal_deleted_probes(self, run_id: str, run_ended_at: int, probe_ids: list[str]) -> None:
+        """Compact the logs of a finished run's probes that the state no longer lists.
+
+        A probe is an attempt of a task that polls for a condition. The queue looks up attempts in the state, so it
+        cannot handle deleted probes. If their plain files remained, the run could never be archived.
+        """
+        probes = [_EndedAttempt(probe_id, run_id, run_ended_at, reported={}) for probe_id in probe_ids]
+        async with self._sealing:
+            await self._seal_run(run_id, probes)
 
     def _plain_attempts(self, run_ids: Iterable[str]) -> dict[str, list[str]]:
         """Return the ids of the attempts that have a directory of plain files, by run id."""
@@ -333,7 +335,8 @@ class LogCompactor:
         for run_ids, asked in by_scope.items():
             async with self._reader().snapshot() as snapshot:
                 rows += await log_queries.reported_streams(await snapshot.of_runs(run_ids), asked)
-        ended = [_ended_attempt(list(group)) for _, group in groupby(rows, lambda row: str(row["id"]))]
+        rows_by_attempt = groupby(rows, lambda row: str(row["id"]))  # each attempt has one row per step
+        ended = [_ended_attempt(list(group)) for _, group in rows_by_attempt]
         ended.sort(key=lambda attempt: attempt.run_id)
         for run_id, group in groupby(ended, lambda attempt: attempt.run_id):
             async with self._sealing:
@@ -346,6 +349,7 @@ class LogCompactor:
         return outcomes
 
     async def _seal_run(self, run_id: str, attempts: Sequence[_EndedAttempt]) -> dict[str, CompactionOutcome]:
+        """Compact finished attempts of one run. Return the outcome of each attempt that needed any work."""
         directory = self._directory / run_id
         if not directory.exists():
             return {}
@@ -360,9 +364,11 @@ class LogCompactor:
                 # A crash left these plain files next to the compacted file. Passing no new file only deletes them.
                 is_done = await self._store.seal(run_id, attempt.id, None, files)
                 outcomes[attempt.id] = CompactionOutcome.SEALED if is_done else CompactionOutcome.LATER
-            elif files or (attempt.has_printed and not run_index.is_compacted(directory, attempt.id)):
-                # Either there are plain files, or the logs that the agent reported have not arrived yet. Plain files
-                # next to a stub are compressed too, because they are logs that arrived after the archiving.
+            elif files:
+                # This includes plain files next to a stub, which are logs that arrived after the archiving.
+                to_compress.append(attempt)
+            elif attempt.has_printed and not run_index.is_compacted(directory, attempt.id):
+                # The logs that the agent reported have not arrived yet. `is_complete` below postpones the attempt.
                 to_compress.append(attempt)
         streams = await self._streams(directory, {attempt.id for attempt in to_compress}) if to_compress else {}
         for attempt in to_compress:
@@ -435,7 +441,7 @@ class LogCompactor:
         """
         plain = self._directory / attempt.run_id / attempt.id
         sources = [
-            StreamFile(*part, repaired_paths.get(part, plain / _file_name(part)), stream.kept)
+            StreamFile(*part, path=repaired_paths.get(part, plain / _file_name(part)), length=stream.kept)
             for part, stream in sorted(streams.items())  # sorted, so that every master writes the same file
             if stream.kept
         ]
@@ -518,4 +524,5 @@ def _ended_attempt(rows: Sequence[Row]) -> _EndedAttempt:
         for number, name in ((1, "stdout"), (2, "stderr")):
             if row[f"{name}_sha256"]:  # an interrupted step reports no digest
                 reported[row["step"], number] = _ReportedStream(row[f"{name}_bytes"], row[f"{name}_sha256"])
-    return _EndedAttempt(rows[0]["id"], rows[0]["run_id"], rows[0]["finished_at"] or 0, reported)
+    first = rows[0]  # every row repeats the attempt's own columns
+    return _EndedAttempt(first["id"], first["run_id"], first["finished_at"] or 0, reported)

@@ -38,7 +38,8 @@ class FeedPolicy(Mutable, kw_only=False):
         """
         first = self._first_followers(run, others_needed, voters)
         for node_id, feed in self.feeds.items():
-            if run.position_of(node_id).next >= run.count:
+            is_up_to_date = run.position_of(node_id).next >= run.count  # both are numbers of log index records
+            if is_up_to_date:
                 continue
             if node_id in first:
                 feed.offer(run)
@@ -61,12 +62,9 @@ class FeedPolicy(Mutable, kw_only=False):
         """
         now = time.monotonic()
         for run, since in list(self._postponed.values()):
-            is_slow = (
-                bool(run.unreplicated)
-                and now - max(run.unreplicated[0].since, run.replicated_at) > self.slow_follower_s
-            )
             is_quiet = not run.unreplicated and now - run.stored_at > _QUIET_S
-            if is_slow or is_quiet or now - since > _BEHIND_MAX_S:
+            is_overdue = now - since > _BEHIND_MAX_S
+            if self._is_stalled(run, now) or is_quiet or is_overdue:
                 self.offer_all(run)
 
     def forget(self, run_id: str) -> None:
@@ -74,6 +72,13 @@ class FeedPolicy(Mutable, kw_only=False):
         self._postponed.pop(run_id, None)
         for feed in self.feeds.values():
             feed.forget(run_id)
+
+    def _is_stalled(self, run: ReplicatedRun, now: float) -> bool:
+        """Return whether a run's data has waited for its acknowledgement for too long without any progress."""
+        if not run.unreplicated:
+            return False
+        oldest = run.unreplicated[0]
+        return now - max(oldest.since, run.replicated_at) > self.slow_follower_s
 
     def _first_followers(self, run: ReplicatedRun, others_needed: int, voters: frozenset[str]) -> set[str]:
         """Choose the followers that receive a run's new log data immediately, so that it can be acknowledged.

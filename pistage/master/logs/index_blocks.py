@@ -19,6 +19,7 @@ from pistage.value import Mutable, field
 BLOCK_RECORDS: Final = 1024
 # CRC32 of the rest of the block, CRC32 of all records up to its last, gaps, streams, at_min, at_max.
 _HEAD = struct.Struct("<IIIIQQ")
+_CRC_BYTES: Final = 4  # the size of the first field of `_HEAD`
 _STREAM = struct.Struct("<16sHBxIQ")  # attempt, step, stream, lines, bytes
 
 
@@ -42,7 +43,7 @@ class IndexBlock(Mutable, kw_only=False):
 
     def add(self, record: FrameRecord) -> None:
         """Include one more log index record in this summary's byte counts, line counts and time range."""
-        if record.is_barrier:
+        if record.is_barrier:  # it only marks the start of a leader's term
             return
         self.at_min = min(self.at_min, record.at)
         self.at_max = max(self.at_max, record.at)
@@ -73,8 +74,9 @@ def pack(block: IndexBlock, check: int) -> bytes:
         for (attempt_id, step, stream), amount in block.streams.items()
     )
     # The first four bytes are the CRC32 of all that follows them. Pack a placeholder for it, and cut that off.
-    body = _HEAD.pack(0, check, block.gaps, len(block.streams), block.at_min, block.at_max)[4:] + streams
-    return zlib.crc32(body).to_bytes(4, "little") + body
+    head = _HEAD.pack(0, check, block.gaps, len(block.streams), block.at_min, block.at_max)
+    body = head[_CRC_BYTES:] + streams
+    return zlib.crc32(body).to_bytes(_CRC_BYTES, "little") + body
 
 
 def each(path: Path) -> Iterator[IndexBlock]:
@@ -97,9 +99,12 @@ def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
             while len(head := file.read(_HEAD.size)) == _HEAD.size:
                 stored_crc, check, gaps, count, at_min, at_max = _HEAD.unpack(head)
                 # A group cannot have more streams than records, so a larger count is damage.
-                body = file.read(count * _STREAM.size) if count <= BLOCK_RECORDS else b""
+                if count > BLOCK_RECORDS:
+                    return
+                body = file.read(count * _STREAM.size)
                 is_complete = len(body) == count * _STREAM.size
-                if not is_complete or zlib.crc32(body, zlib.crc32(head[4:])) != stored_crc:
+                head_crc = zlib.crc32(head[_CRC_BYTES:])
+                if not is_complete or zlib.crc32(body, head_crc) != stored_crc:
                     return
                 streams = {
                     (_id_of(attempt), str(step), stream): StreamAmount(size, lines)

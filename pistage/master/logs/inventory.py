@@ -1,4 +1,8 @@
-"""Compares the log inventories of two masters, one page at a time, to find the runs whose logs differ."""
+"""Compares the log inventories of two masters, one page at a time, to find the runs whose logs differ.
+
+An inventory has one `Extent` per run: the number of records in the run's log index, and the Raft term of the last
+record. Two masters have the same logs of a run if its `rank`, the pair (term, record count), is equal on both.
+"""
 
 from __future__ import annotations
 
@@ -11,6 +15,8 @@ from pistage.master.consensus.replica import Replica
 from pistage.master.logs import run_index
 from pistage.master.state.queries import log_scan_queries
 from pistage.wire.log_replication import Extent
+
+_NO_LOGS = (0, 0)  # the rank of a run that a master does not list
 
 
 class StateInventory:
@@ -49,17 +55,16 @@ def differing_runs(ours: Sequence[Extent], theirs: Sequence[Extent], page_runs: 
     differing run, newest first, to its record count on the other master. The second is the run id before which the next
     page starts, or "" if this was the last page.
     """
-    # A rank is (term of the last record, record count). A master that does not list a run has the rank (0, 0) for it.
     our_ranks = {extent.run_id: extent.rank for extent in ours}
     their_ranks = {extent.run_id: extent.rank for extent in theirs}
     # A full page gives no information about runs older than its last entry. Run ids sort by age, so only the ids from
-    # `bound` on can be compared.
+    # `bound` on can be compared. If neither page is full, `bound` is "", which sorts before every id.
     full_pages = [page for page in (our_ranks, their_ranks) if len(page) == page_runs]
     bound = max((min(page) for page in full_pages), default="")
     differing = {}
     for run_id in sorted(our_ranks.keys() | their_ranks.keys(), reverse=True):
-        their_rank = their_ranks.get(run_id, (0, 0))
-        if run_id >= bound and their_rank != our_ranks.get(run_id, (0, 0)):
+        their_rank = their_ranks.get(run_id, _NO_LOGS)
+        if run_id >= bound and their_rank != our_ranks.get(run_id, _NO_LOGS):
             _, their_count = their_rank
             differing[run_id] = their_count
     return differing, bound

@@ -59,8 +59,8 @@ class FairShare:
 
         It shrinks as other work increases.
         """
-        # Readers do not get all remaining time: they would slow down the other work, which would then appear to need
-        # less.
+        # The load is subtracted from `_SHARE_MOST` and not from 1. If readers got all the remaining time, they would
+        # slow down the other work. Its measured load would then fall, and readers would get even more.
         return max(_SHARE_LEAST, _SHARE_MOST - self._busy)
 
     async def take(self) -> None:
@@ -147,9 +147,11 @@ class FairShare:
         window = now - self._window_at
         if window >= _WINDOW_S:
             cpu = self._cpu()
-            busy = max(0.0, cpu - self._window_cpu - self._window_s) / window
+            other_work_s = cpu - self._window_cpu - self._window_s  # CPU time in this window, without that of readers
+            busy = max(0.0, other_work_s) / window
+            decayed = self._busy * 0.5 ** (window / _HALF_LIFE_S)
             # Agents send in bursts, so back off immediately when the load rises, and recover slowly.
-            self._busy = max(busy, self._busy * 0.5 ** (window / _HALF_LIFE_S))
+            self._busy = max(busy, decayed)
             self._window_at = now
             self._window_cpu = cpu
             self._window_s = 0.0

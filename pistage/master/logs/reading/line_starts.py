@@ -1,4 +1,9 @@
-"""Finds the start of the current line of a log stream by searching its index records backwards."""
+"""Finds the start of the current line of a log stream by searching its index records backwards.
+
+A stream is the stdout or stderr of one step, and has its own file. A run's index has one record for each piece of
+output. In a record, `place` is the piece's offset in the stream's file, `kept` is its size in bytes, and `lines` is its
+number of newlines. A record with a `gap` marks missing output. A block is a group of `BLOCK_RECORDS` records.
+"""
 
 from __future__ import annotations
 
@@ -33,17 +38,7 @@ def line_starts_of(directory: Path, keys: Collection[StreamKey], before: int) ->
     `directory` holds the run's logs, and `before` is the number of the first index record to be read. Streams with no
     earlier record are omitted.
     """
-    # A block is a fixed-size group of index records. For each stream, list the blocks that may hold its current line.
-    candidates: dict[StreamKey, list[int]] = {key: [] for key in keys}
-    for number, newlines in _streams_by_block(directory, before):
-        for key in newlines.keys() & candidates.keys():
-            if newlines[key]:
-                candidates[key].clear()  # blocks before the last newline are not needed
-            candidates[key].append(number)
-    by_block: dict[int, set[StreamKey]] = {}
-    for key, numbers in candidates.items():
-        for number in numbers:
-            by_block.setdefault(number, set()).add(key)
+    by_block = _blocks_to_search(directory, keys, before)
     searcher = _BackwardSearch(directory, before)
     for number in sorted(by_block, reverse=True):
         unresolved = by_block[number] - searcher.line_starts.keys()
@@ -85,17 +80,34 @@ class _BackwardSearch:
                 return
 
 
+def _blocks_to_search(directory: Path, keys: Collection[StreamKey], before: int) -> dict[int, set[StreamKey]]:
+    """Map the number of each block to the streams whose current line may have a part in that block."""
+    candidates: dict[StreamKey, list[int]] = {key: [] for key in keys}
+    for number, newlines in _streams_by_block(directory, before):
+        for key in newlines.keys() & candidates.keys():
+            if newlines[key]:
+                candidates[key].clear()  # blocks before the last newline are not needed
+            candidates[key].append(number)
+    by_block: dict[int, set[StreamKey]] = {}
+    for key, numbers in candidates.items():
+        for number in numbers:
+            by_block.setdefault(number, set()).add(key)
+    return by_block
+
+
 def _streams_by_block(directory: Path, before: int) -> Iterator[tuple[int, dict[StreamKey, int]]]:
     """Count each log stream's newlines in every fixed-size group of a run's log index records.
 
     Yields `(group number, newline count by stream)`. Only the records before record number `before` are counted.
     """
     number = 0
+    # Use the stored summaries of the blocks that lie entirely before `before`.
     for block in index_blocks.each(directory / "blocks"):
         if (number + 1) * BLOCK_RECORDS > before:
             break
         yield number, {key: amount.lines for key, amount in block.streams.items()}
         number += 1
+    # Summarize the remaining blocks from their records.
     while number * BLOCK_RECORDS < before:
         block = block_of(_records(directory, number, before))
         yield number, {key: amount.lines for key, amount in block.streams.items()}

@@ -57,6 +57,7 @@ class FileQuotas:
             return self._check_cache(upload.size)
         if upload.artifact.startswith(STORED_CHECKOUT):
             return self._check_checkout(upload.size)
+        # `stored` is the size of the run's finished artifacts. `pending` has the sizes of its uploads in progress.
         this_upload = (upload.attempt_id, upload.artifact)
         pending = {key: size for key, size in pending.items() if key != this_upload}  # a repeated request counts once
         total = stored + sum(pending.values()) + upload.size
@@ -94,7 +95,8 @@ class FileQuotas:
         master's disk is as large as this master's disk.
         """
         members = len(self._replica.membership.members)
-        capacity = shutil.disk_usage(self._directory).total * members // min(COPIES, members)
+        copies_per_block = min(COPIES, members)
+        capacity = shutil.disk_usage(self._directory).total * members // copies_per_block
         return int(capacity * self._cache_share)
 
 

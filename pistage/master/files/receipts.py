@@ -43,6 +43,7 @@ class UploadReceipts:
         """
         digests = await self._blocks.run(self._digests, holder, subjects)
         try:
+            # `missing` lists the receipts with too few copies. `get` raises `not_found` only if one has no copy at all.
             for digest in await self._blocks.missing(digests.values()):
                 await self._blocks.get(digest)
         except PistageError as refusal:

@@ -20,6 +20,7 @@ log = logging.getLogger(__name__)
 
 _EVERY_S: Final = 60.0
 _RECORD_USE_EVERY_MS: Final = 6 * 3_600_000  # a cache's use is recorded at most once in this interval
+_NO_EXPIRY_CHECK: Final = 0  # as `expired_by` of `RemoveArtifacts`
 
 
 class FileRetention:
@@ -34,7 +35,8 @@ class FileRetention:
         self._quotas = quotas
         self._earliest_ms = earliest_ms
         self._used: dict[CacheKey, None] = {}  # an ordered set of the caches whose use is not recorded yet
-        self._bytes = self._count = 0  # totals of all caches
+        # The total size and number of all caches. They are read again after a change to any stored files.
+        self._bytes = self._count = 0
         self._are_totals_stale = True
         replica.on_applied(lambda outcome: self._forget_totals() if outcome.bundles else None)
         replica.on_installed(self._forget_totals)
@@ -49,7 +51,7 @@ class FileRetention:
 
     async def serve(self) -> None:
         """Apply the retention rules once a minute, until cancelled."""
-        self._forget_totals()  # the previous term may have ended while they were read
+        self._forget_totals()  # an earlier call may have been cancelled while it was reading the totals
         while True:
             try:
                 await self.check()
@@ -78,9 +80,9 @@ class FileRetention:
                 keys = await file_queries.expired_artifacts(snapshot, now)
             if not keys:
                 return
-            # `expired_by` spares an artifact whose `keep` period result reuse has extended since the query. The value 0
-            # turns that check off, for masters that do not support it.
-            expired_by = now if self._replica.command_version >= versions.RESULTS_SINCE else 0
+            # A task that reuses a result extends the life of its artifacts, possibly just after the query above. With
+            # `expired_by`, the command checks the expiry again. Older masters do not support that.
+            expired_by = now if self._replica.command_version >= versions.RESULTS_SINCE else _NO_EXPIRY_CHECK
             await self._replica.propose(
                 RemoveArtifacts(keys=tuple(keys), reason="it expired ('keep')", expired_by=expired_by)
             )
@@ -93,10 +95,12 @@ class FileRetention:
                     self._are_totals_stale = False
                     self._bytes = await file_queries.cache_bytes(snapshot)
                     self._count = await file_queries.cache_count(snapshot)
+                excess_bytes = self._bytes - self._quotas.cache_bytes_max()
+                excess_count = self._count - limits.CACHES_MAX
                 keys = await file_queries.least_used_caches(
                     snapshot,
-                    self._bytes - self._quotas.cache_bytes_max(),
-                    count=self._count - limits.CACHES_MAX,
+                    excess_bytes,
+                    count=excess_count,
                     unused_since=self._earliest_ms() - limits.CACHE_UNUSED_MS,
                 )
             if not keys:

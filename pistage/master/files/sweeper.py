@@ -8,9 +8,13 @@ running.
 A bundle is the set of blocks of one artifact or cache. The sweeper alternates between two kinds of work:
 
 - A round retries the failed repairs, and deletes the queued blocks that are due. It runs about once a minute.
-- A step advances one of three slow passes by a page, and is followed by a pause. The comparison brings the block index
-  in line with the state after a restart or a snapshot. The other two are the full checks, which find what the queue
-  misses: the block scan finds blocks that no bundle references, and the bundle check finds bundles that lack blocks.
+- A step advances one of three slow passes by a page, and is followed by a pause.
+
+The three passes are below. The last two are the "full checks", which find what the queue misses.
+
+- The comparison brings the block index in line with the state, after a restart or a snapshot.
+- The block scan finds blocks that no bundle references.
+- The bundle check finds bundles that lack blocks.
 """
 
 from __future__ import annotations
@@ -52,6 +56,7 @@ _HURRY_S: Final = 60.0  # how long checks run without pauses after a sign that t
 # A position before every digest and block directory. Setting it starts a full check; the position "" means that the
 # check is not under way.
 _RESTART: Final = "0"
+_AT_ONCE: Final = 0.0  # a time that has always passed
 _CLOCK_SET_S: Final = 60.0  # a larger jump of the wall clock means that it was set
 _COARSE_S: Final = 2.0  # timestamp resolution of some file systems
 
@@ -86,11 +91,11 @@ class BlockSweeper:
         self._members: Sequence[str] = ()
         self._wake_up = asyncio.Event()
         self._work_lock = asyncio.Lock()
-        # The monotonic times at which work is next due. The value 0.0 means at once.
-        self._round_at_s = 0.0
-        self._step_at_s = 0.0
-        self._short_round_at_s = 0.0  # an extra round of deletions, while disk space is low
-        self._short_scan_at_s = 0.0  # an extra block scan, while disk space is low
+        # The monotonic times at which work is next due.
+        self._round_at_s = _AT_ONCE
+        self._step_at_s = _AT_ONCE
+        self._short_round_at_s = _AT_ONCE  # an extra round of deletions, while disk space is low
+        self._short_scan_at_s = _AT_ONCE  # an extra block scan, while disk space is low
         self._hurry_until_s = 0.0  # until this monotonic time, steps run without pauses
         self._clock = _WallClock()
         self._has_warned_of_restore = False
@@ -103,7 +108,7 @@ class BlockSweeper:
 
     def _hurry(self) -> None:
         self._hurry_until_s = time.monotonic() + _HURRY_S
-        self._step_at_s = 0.0
+        self._step_at_s = _AT_ONCE
 
     async def serve(self) -> None:
         """Handle the changed bundles and due blocks once a minute, and advance the full checks, until cancelled.
@@ -140,10 +145,12 @@ class BlockSweeper:
                 position = await self._tracker.check(position)
             await self._blocks.run(self.queue_written)
             position = _RESTART
+            is_due = True  # even the blocks that are already queued are deleted now
             while position:
-                position = await self._blocks.run(self._scan, position, True)
+                position = await self._blocks.run(self._scan, position, is_due)
             await self._remove_unneeded()
-            return not await self._blocks.run(self._index.failed, 1)
+            incomplete_bundles = await self._blocks.run(self._index.failed, 1)  # at most one
+            return not incomplete_bundles
 
     def queue_written(self) -> None:
         """Queue the newly stored blocks for deletion, in case nothing comes to reference them. This blocks."""
@@ -159,24 +166,30 @@ class BlockSweeper:
         """Run a step and then a round, each only if it is due."""
         if self._replica.membership.members != self._members:
             await self._note_members()
-        began_s = time.monotonic()
+        now_s = time.monotonic()
         is_short = self._is_short()
-        if is_short and began_s >= self._short_scan_at_s:  # a crash may have left blocks that are not queued
-            self._short_scan_at_s = began_s + _SHORT_SCAN_EVERY_S
-            self._step_at_s = 0.0
+        if is_short and now_s >= self._short_scan_at_s:  # a crash may have left blocks that are not queued
+            self._short_scan_at_s = now_s + _SHORT_SCAN_EVERY_S
+            self._step_at_s = _AT_ONCE
             self._start_block_scan()
-        if began_s >= self._step_at_s:
+        if now_s >= self._step_at_s:
             self._step_at_s = await self._step(is_short=is_short)
+        await self._round(is_short=is_short)
+
+    async def _round(self, *, is_short: bool) -> None:
+        """Run a round if one is due. While disk space is low, also delete blocks between the regular rounds."""
         began_s = time.monotonic()
         is_due = began_s >= self._round_at_s
         if is_due:
+            # While disk space is low, retry only the bundles whose root block could not be read.
             await self._tracker.retry(is_unread=is_short)
             if self._index.has_archive and not self._replica.is_leading:
                 await self._blocks.run(self._index.drop_archive_work, time.time() - ARCHIVE_WORK_KEPT_S)
             self._round_at_s = began_s + min(self._grace_s, _EVERY_S)
         if is_due or (is_short and began_s >= self._short_round_at_s):
             await self._remove_unneeded()
-            self._short_round_at_s = began_s + (1 + _REST) * (time.monotonic() - began_s)
+            worked_s = time.monotonic() - began_s
+            self._short_round_at_s = began_s + (1 + _REST) * worked_s  # after the work itself, and the pause
 
     # --- full checks ---
 
@@ -191,7 +204,7 @@ class BlockSweeper:
         members = self._replica.membership.members
         have_members_changed = bool(self._members)  # it is empty at startup
         repairs_before = self._tracker.repairs
-        has_more = await self._tracker.check("", SAMPLE)
+        has_more = await self._tracker.check("", SAMPLE)  # checks the first `SAMPLE` bundles
         if have_members_changed or self._tracker.repairs > repairs_before:
             self._bundle_check.position = self._block_scan.position = _RESTART
         elif not has_more:  # the sample covered every bundle
@@ -206,33 +219,46 @@ class BlockSweeper:
         """Advance the most urgent check by one step, and return the monotonic time at which the next step is due."""
         began_s = time.monotonic()
         fetched = self._tracker.fetched
-        pause_factor = 1 / _IDLE_SHARE  # the pause, as a multiple of the time that this step takes
-        if self._index.compared_to is not None:  # the comparison with the state is not finished
+        if self._is_comparing():
             await self._tracker.compare()
-            has_more = self._index.compared_to is not None
-            if is_short:
-                pause_factor = _REST
-            elif await self._blocks.run(self._index.due, BlockQueue.DELETE, time.time() - self._grace_s, 1):
-                pause_factor = 1 / SHARE  # deletions wait for the comparison
-        elif self._block_scan.due_in_s == 0 and (is_short or self._bundle_check.due_in_s > 0):
-            # If both checks are due, the bundle check goes first, unless disk space is low.
+            has_more = self._is_comparing()
+            pause_factor = await self._pause_factor_of_comparison(is_short=is_short)
+        elif self._is_block_scan_next(is_short=is_short):
             await self._block_scan.advance(lambda after: self._blocks.run(self._scan, after, False))
             has_more = bool(self._block_scan.position)
-            if is_short:
-                pause_factor = _REST
+            pause_factor = _REST if is_short else 1 / _IDLE_SHARE
         elif self._bundle_check.due_in_s == 0:
             await self._bundle_check.advance(self._tracker.check)
             has_more = bool(self._bundle_check.position)
-        else:
+            pause_factor = 1 / _IDLE_SHARE
+        else:  # no pass is due
             return began_s + _EVERY_S
-        if self._tracker.fetched > fetched:
+        if self._tracker.fetched > fetched:  # this master lacked blocks, and may lack more
             self._hurry()
-        if not has_more:
-            self._round_at_s = 0.0
+        if not has_more:  # the pass has ended, so a round acts on what it found
+            self._round_at_s = _AT_ONCE
+            return _AT_ONCE
         now_s = time.monotonic()
-        if not has_more or now_s < self._hurry_until_s:
-            return 0.0
-        return now_s + min(_PAUSE_MAX_S, pause_factor * (now_s - began_s))
+        if now_s < self._hurry_until_s:
+            return _AT_ONCE
+        worked_s = now_s - began_s
+        return now_s + min(_PAUSE_MAX_S, pause_factor * worked_s)
+
+    def _is_comparing(self) -> bool:
+        """Return whether the comparison of the block index with the state is under way."""
+        return self._index.compared_to is not None
+
+    async def _pause_factor_of_comparison(self, *, is_short: bool) -> float:
+        """Return the pause after a step of the comparison, as a multiple of the time that the step took."""
+        if is_short:
+            return _REST
+        # No block is deleted before the comparison ends, so it runs faster if even one block is due for deletion.
+        due_blocks = await self._blocks.run(self._index.due, BlockQueue.DELETE, time.time() - self._grace_s, 1)
+        return 1 / SHARE if due_blocks else 1 / _IDLE_SHARE
+
+    def _is_block_scan_next(self, *, is_short: bool) -> bool:
+        """Return whether to advance the block scan. A due bundle check goes first, unless disk space is low."""
+        return self._block_scan.due_in_s == 0 and (is_short or self._bundle_check.due_in_s > 0)
 
     def _scan(self, after: str, is_due: bool) -> str:
         """Queue the unneeded blocks of the next directories for immediate deletion, and return the new position.
@@ -241,7 +267,7 @@ class BlockSweeper:
         """
         digests, last = self._files.listed(after, PAGE)
         unreferenced, surplus = self._unneeded(digests)
-        self._index.enqueue(BlockQueue.DELETE, dict.fromkeys((*unreferenced, *surplus), 0.0), replaces=is_due)
+        self._index.enqueue(BlockQueue.DELETE, dict.fromkeys((*unreferenced, *surplus), _AT_ONCE), replaces=is_due)
         return last
 
     # --- deletion ---
@@ -266,9 +292,9 @@ class BlockSweeper:
                 self._has_warned_of_restore = True
                 log.warning("disk space is low, but this cluster was restored: %s", CONFIRM)
         elif self._is_short():
-            await self._remove_due(began_s, began_s - min(uploading_s, self._grace_s))
+            await self._remove_due(queued_s=began_s, uploaded_s=began_s - min(uploading_s, self._grace_s))
         else:
-            await self._remove_due(began_s - self._grace_s, began_s - self._grace_s)
+            await self._remove_due(queued_s=began_s - self._grace_s, uploaded_s=began_s - self._grace_s)
 
     async def _uploading_s(self) -> float:
         """Return how many seconds ago, at most, any unfinished artifact or cache upload has started.
@@ -289,9 +315,11 @@ class BlockSweeper:
         while due := await self._blocks.run(self._index.due, BlockQueue.DELETE, queued_s, PAGE):
             unreferenced, surplus = await self._blocks.run(self._unneeded, due)
             surplus = await self._blocks.present_here(surplus)
-            in_place = await self._blocks.in_place(surplus) if surplus else set()
+            in_place = await self._blocks.in_place(surplus) if surplus else set()  # safe on the other masters
+            # `remaining` maps each block that is kept for now to the time when it was last needed.
             removed, remaining = await self._blocks.run(self._files.remove, unreferenced | in_place, uploaded_s)
             remaining |= dict.fromkeys(set(surplus) - in_place, time.time())
+            # These blocks stay in the queue, with a time that keeps them out of the next page of this loop.
             postponed = {digest: max(since_s, queued_s) for digest, since_s in remaining.items()}
             await self._blocks.run(self._index.settle, BlockQueue.DELETE, due, postponed)
             total += removed

@@ -1,7 +1,8 @@
 """The working trees that users upload for remote runs: who has sent which block, and how much they may send.
 
-A block counts as present for a user only if that user has a receipt for it in the project, or if it is in one of the
-user's recent trees. No answer depends on what anybody else has stored.
+A receipt is a stored proof that a user has uploaded a block. A block counts as present for a user only if that user has
+a receipt for it in the project, or if it is in one of the user's recent trees. No answer therefore reveals what anybody
+else has stored.
 
 A tree is stored as a bundle. Its root is a block that lists the other blocks with their lengths: `contents` has the
 files' data, and `entries` has the index of the files. The root's digest is the name of the bundle.
@@ -37,8 +38,9 @@ from pistage.wire.uploaded_tree import check_layout, damaged_tree
 _RECENT_TREES: Final = 8  # enough for the repositories and branches that one user alternates between
 _INDEX_BYTES_MAX: Final = 128 * limits.MIB  # enough for `BUNDLE_FILES_MAX` ordinary paths
 _CACHED_BYTES_MAX: Final = 16 * limits.MIB
-_CACHED_BLOCK_BYTES: Final = 200
-# An abandoned upload must leave room for another one.
+_CACHED_BLOCK_BYTES: Final = 200  # the estimated memory for one cached `FileBlock`
+# How many trees of the largest size a user may upload without starting a run. One abandoned upload must leave room for
+# another.
 _UNSUBMITTED_TREES: Final = 2
 # A submission names its root by the digest alone, so a root gets a second receipt with this in place of its length.
 _ANY_LENGTH: Final = 0
@@ -82,7 +84,8 @@ class UploadedTrees:
         self._receipts = receipts
         self._bytes_max = bytes_max
         self._is_short = is_short
-        # A receipt is valid in its own period and the next, so it expires before the sweeper deletes it.
+        # Time is divided into periods of half the grace time. A receipt is valid in the period in which it was issued
+        # and in the next one. It therefore expires before the sweeper, which waits for the grace time, deletes it.
         self._period_ms = max(1, int(grace_s * 1000 / 2))
         self._unsubmitted = UnsubmittedBlocks(grace_s)
         self._blocks_by_tree = BoundedCache[frozenset[FileBlock]](
@@ -128,7 +131,7 @@ class UploadedTrees:
         block = FileBlock(digest, len(plain))
         uploader = await self._uploader(project, user)
         await self._count(project, uploader, block, len(data))
-        holder = self._holders(uploader)[0]
+        holder, _previous_holder = self._holders(uploader)
         if await self._blocks.run(_is_root, plain):
             await self._receipts.issue(holder, _subject(FileBlock(digest, _ANY_LENGTH)))
         # The writes overlap, so that the response takes about as long if somebody else has stored the block.
@@ -183,7 +186,7 @@ class UploadedTrees:
         return _Uploader(name=json.dumps([project, user, since]), trees=trees)
 
     def _holders(self, uploader: _Uploader) -> list[str]:
-        """Return the names under which the uploader has valid receipts, the current one first."""
+        """Return the two names under which the uploader has valid receipts: for this period, and the previous one."""
         period = self._replica.now_ms() // self._period_ms
         return [f"user {uploader.name} {one} " for one in (period, period - 1)]
 
@@ -232,16 +235,19 @@ class UploadedTrees:
 
 
 def _check_index(root: BundleRoot, pages: Sequence[bytes]) -> None:
+    """Raise PistageError unless `pages`, the blocks of a tree's file index, are well formed and agree with the root."""
     entries = unpack_entries(pages)
     check_layout(entries)
     sizes = {root.size, sum(entry.size for entry in entries), sum(block.length for block in root.contents)}
-    if len(sizes) > 1 or not 0 <= root.files <= len(entries):
+    do_sizes_differ = len(sizes) > 1
+    if do_sizes_differ or not 0 <= root.files <= len(entries):
         raise damaged_tree("its root does not match its files")
     if root.top or root.outer_links:
         raise damaged_tree("it has the root of an artifact")
 
 
 def _subject(block: FileBlock) -> bytes:
+    """Return the bytes that identify a block in a receipt."""
     return block.digest + block.length.to_bytes(4)
 
 

@@ -103,7 +103,7 @@ class Logins:
         now = self._now_ms()
         if login is None or login.ends_at <= now:
             return None
-        if login.used_at < now - limits.LOGIN_USE_KNOWN_MS:
+        if login.used_at < now - limits.LOGIN_USE_KNOWN_MS:  # a recently recorded use is not recorded again
             self.note_used([digest])
         return login
 
@@ -157,21 +157,25 @@ class Logins:
         """
         used = list(self._used)[: limits.LOGIN_USES_AT_ONCE]
         if self._replica.is_leading:
-            known_tokens = self._directory.tokens if self._directory else {}
-            tokens = tuple(digest for digest in used if digest in known_tokens)
-            if tokens:
-                await self._replica.propose(RefreshTokens(used=tokens))
-            logins = tuple(digest for digest in used if digest not in known_tokens)
-            if logins or await self._has_expired_sessions():
-                await self._replica.propose(
-                    RefreshLogins(used=logins, idle_ms=limits.LOGIN_IDLE_MS, age_ms=limits.LOGIN_AGE_MS)
-                )
+            await self._record_uses(used)
             if await self._has_lapsed_groups():
                 await self._replica.propose(LapseGroups())
         elif used:
             await self._send_to_leader(used)
         for digest in used:
             self._used.pop(digest, None)
+
+    async def _record_uses(self, used: list[str]) -> None:
+        """Record the use of the API tokens and sessions with these digests, and remove expired sessions."""
+        known_tokens = self._directory.tokens if self._directory else {}
+        tokens = tuple(digest for digest in used if digest in known_tokens)
+        if tokens:
+            await self._replica.propose(RefreshTokens(used=tokens))
+        logins = tuple(digest for digest in used if digest not in known_tokens)
+        if logins or await self._has_expired_sessions():
+            await self._replica.propose(
+                RefreshLogins(used=logins, idle_ms=limits.LOGIN_IDLE_MS, age_ms=limits.LOGIN_AGE_MS)
+            )
 
     async def _has_expired_sessions(self) -> bool:
         async with self._replica.reader.single() as snapshot:

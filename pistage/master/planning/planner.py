@@ -1,6 +1,9 @@
 """Turns submissions into plans, in worker threads.
 
 A submission is a pipeline file or the name of a registered or predefined action, plus parameters.
+
+During an upgrade, some masters of the cluster run an older release. A plan must then not contain what they cannot
+store. The callbacks of `Planner`, such as `knows_captions`, tell whether all masters support a feature.
 """
 
 from __future__ import annotations
@@ -110,7 +113,9 @@ class Submission(Frozen, kw_only=False):
     start_node: str | None = None
     mounts: tuple[Mount, ...] = ()  # in addition to the mounts in the pipeline file
     bytes_max: int = limits.DOCUMENT_BYTES_MAX
-    is_stored: bool = False  # stored earlier, so mistakes that were tolerated then remain warnings
+    # True if the submission was stored earlier, as that of a schedule is. Mistakes that were tolerated when it was
+    # stored remain warnings.
+    is_stored: bool = False
     names_secrets: bool = False  # the owner set the parameters, so they may reference stored secrets
     # The parameters will be stored, so they must reference secrets instead of containing them.
     keeps_parameters: bool = False
@@ -237,11 +242,11 @@ def _submission_from(loaded: dict[str, Any]) -> Submission:
         Mount(kind="bind", source=one.source, target=one.target, is_read_only=one.read_only) for one in binds
     )
     return Submission(
-        sent.definition or "",
-        sent.action,
-        sent.parameters,
-        sent.start_node,
-        mounts,
+        text=sent.definition or "",
+        action=sent.action,
+        parameters=sent.parameters,
+        start_node=sent.start_node,
+        mounts=mounts,
         names_secrets=True,
         is_untrusted=sent.untrusted or is_remote,
         hold_s=sent.hold_s,
@@ -347,10 +352,12 @@ class Planner:
         return await self._with_calls(project, submission, make, size=submission.size)
 
     async def _with_calls(self, project: str, submission: Submission, work: Callable[[Actions], T], *, size: int) -> T:
-        """Run `work`, and start it again after fetching each ref that it calls, so that no thread waits for Git.
+        """Run the planning function `work` in a thread, and fetch the files of other repositories that it needs.
 
-        When `work` calls a file at a ref that is not fetched yet, `_UnresolvedRefError` interrupts it. `known` maps
-        each fetched (repository, ref) to its commit, or to a message that says why it cannot be called.
+        A pipeline can call a file at a branch or tag of another repository. A thread must not wait for Git, so `work`
+        is interrupted with `_UnresolvedRefError` when it needs such a ref. The ref is then fetched, and `work` starts
+        again. `known` maps each fetched (repository, ref) to its commit, or to a message that says why it cannot be
+        called.
 
         An error that may quote a private file has the detail `has_private_files`.
         """
@@ -420,11 +427,19 @@ class Planner:
         registered = actions(plan.name) if submission.mounts else None
         if registered is not None and registered.text == text:
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
-        # Drop notification events that older masters do not support. Otherwise, the trigger that stored this submission
-        # would be blocked until the upgrade finishes. Support for captions stands in for support for these events.
-        if submission.is_stored and not self._knows_captions():
-            plan = replace(plan, notify=without_events(plan.notify))
-        return replace(planned, plan=self._for_masters(plan, keeps_date=bool(submission.scheduled))), text
+        if submission.is_stored:
+            plan = self._without_unsupported_events(plan)
+        plan = self._for_masters(plan, keeps_date=bool(submission.scheduled))
+        return replace(planned, plan=plan), text
+
+    def _without_unsupported_events(self, plan: Plan) -> Plan:
+        """Drop the notification events that an older master in the cluster does not support.
+
+        Otherwise, a trigger with such a pipeline would start no runs until the upgrade finishes.
+        """
+        if self._knows_captions():  # masters that support captions also support these events
+            return plan
+        return replace(plan, notify=without_events(plan.notify))
 
     def _refuse_unsupported_keys(self, plan: Plan) -> None:
         """Raise PistageError `invalid` if the plan uses a key that an older master in the cluster does not support."""
@@ -704,6 +719,11 @@ class _Job(Frozen, kw_only=False):
 
 
 def _catalogue(opened: Callable[[], sqlite3.Connection], project: str) -> Catalogue:
+    """Return a project's actions. Calling the result with a name looks up that action.
+
+    `opened` returns the connection to the state, and opens it on the first call.
+    """
+
     def names() -> Iterator[str]:
         yield from predefined_actions()
         yield from action_queries.names(opened(), project, _NAMES_MAX)
@@ -721,11 +741,11 @@ def _untrusted_catalogue(opened: Callable[[], sqlite3.Connection], project: str)
 
     Other actions appear not to exist.
     """
-    whole = _catalogue(opened, project)
-    names = cache(lambda: action_queries.open_names(opened(), project))
+    find_any = _catalogue(opened, project)
+    allowed_names = cache(lambda: action_queries.open_names(opened(), project))
     return Catalogue(
-        lambda name: whole(name) if name in names() else predefined_action(name),
-        lambda: [*predefined_actions(), *names()[:_NAMES_MAX]],
+        lambda name: find_any(name) if name in allowed_names() else predefined_action(name),
+        lambda: [*predefined_actions(), *allowed_names()[:_NAMES_MAX]],
         advice="an untrusted run can use only actions added with `pistage action put FILE --untrusted`",
     )
 

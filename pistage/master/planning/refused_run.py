@@ -7,7 +7,6 @@ sent.
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 
 from pistage.core import limits
 from pistage.core.commands import versions
@@ -32,17 +31,14 @@ async def plan_for(
     """
     if replica.command_version == versions.FIRST:
         return None
-    text: str | bytes | None = submission.text
-    if submission.action is not None:
-        text = None
-        with suppress(PistageError):
-            text = (await planner.find_action(submission.action, project)).text
+    text = await _pipeline_text(submission, project, planner)
     name_in_file, notify = (None, ()) if text is None else await asyncio.to_thread(name_and_notify, text)
-    name = (name_in_file or submission.action or name)[: limits.NAME_CHARS_MAX]
+    run_name = (name_in_file or submission.action or name)[: limits.NAME_CHARS_MAX]
     if text is None:
         async with replica.reader.single() as snapshot:
-            notify = await run_queries.last_notify(snapshot, project, name)
-    plan = Plan(name=name, dialect="pistages", tasks=(), notify=notify, refusal=str(refusal)[: limits.REASON_CHARS_MAX])
+            notify = await run_queries.last_notify(snapshot, project, run_name)
+    reason = str(refusal)[: limits.REASON_CHARS_MAX]
+    plan = Plan(name=run_name, dialect="pistages", tasks=(), notify=notify, refusal=reason)
     return planner.with_errors(plan, errors_in(refusal))
 
 
@@ -56,3 +52,13 @@ def plan_instead_of(plan: Plan, refusal: PistageError, replica: Replica) -> Plan
     if replica.command_version == versions.FIRST:
         return None
     return plan.refused(str(refusal)[: limits.REASON_CHARS_MAX])
+
+
+async def _pipeline_text(submission: Submission, project: str, planner: Planner) -> str | None:
+    """Return the text of the submission's pipeline file, or None if it names an action that cannot be found."""
+    if submission.action is None:
+        return submission.text
+    try:
+        return (await planner.find_action(submission.action, project)).text
+    except PistageError:
+        return None

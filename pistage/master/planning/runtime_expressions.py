@@ -45,7 +45,10 @@ _COMMAND_BYTES_MAX: Final = limits.MIB  # a larger command holds only a single t
 
 
 class _Needed(NamedTuple):
-    """The state row of a dependency of a task, or of one of the dependency's matrix jobs."""
+    """The state row of a dependency of a task, or of one of the dependency's matrix jobs or members.
+
+    A task can call another pipeline. The tasks of that pipeline are then the "members" of the calling task.
+    """
 
     name: str
     state: str
@@ -56,7 +59,7 @@ class _Needed(NamedTuple):
     leg_of: int | None  # for a matrix job ("leg"), the position of its matrix task
     matrix: str | None  # JSON: the values of a matrix job
     awaited: str | None = None  # JSON: the runs that it waited for
-    call_of: int | None = None  # set if the row is loaded as a member of a dependency
+    call_of: int | None = None  # for a member of a dependency, the position of its calling task
     exit_code: int | None = None
 
 
@@ -85,7 +88,8 @@ class RuntimeExpressionResolver:
     ) -> None:
         self._replica = replica
         self._on_thread = on_thread  # evaluation can take a fraction of a second
-        self._awaits_runs = False  # a task that `changed` skips is waiting for an earlier run
+        # True while `_decide_unchanged` may be waiting for an earlier run. Any change to a run then wakes the loop.
+        self._awaits_runs = False
         self._work = DueWork(
             replica,
             self._resolve_due,
@@ -118,8 +122,8 @@ class RuntimeExpressionResolver:
     async def _decide_unchanged(self, snapshot: Snapshot) -> tuple[Resolution, ...]:
         """Decide the tasks whose `changed` patterns match no file of the push.
 
-        Such a task is skipped if it passed in the preceding run of the same ref, and fails if it did not. It stays
-        undecided while it is still unfinished in that run.
+        Skipping such a task is safe only if it passed in the preceding run of the same ref. If it did not pass there,
+        it fails here too. While it is unfinished in that run, no decision is made yet.
         """
         rows = await task_queries.due_unchanged(snapshot)
         decided = []
@@ -156,8 +160,14 @@ class RuntimeExpressionResolver:
 
 async def load_due_task(snapshot: Snapshot, row: Row, read: Sequence[str]) -> DueTask:
     """Load a due task with its dependencies, and the outputs of those in `read`."""
-    size, needs = await task_queries.needed_by(snapshot, row, read)
-    return DueTask(row["run_id"], row["position"], row["spec"], tuple(_Needed(*one) for one in needs), size)
+    outputs_chars, needed_rows = await task_queries.needed_by(snapshot, row, read)
+    return DueTask(
+        run_id=row["run_id"],
+        position=row["position"],
+        spec=row["spec"],
+        needed=tuple(_Needed(*one) for one in needed_rows),
+        outputs_chars=outputs_chars,
+    )
 
 
 def values_of_tasks(rows: Sequence[Row]) -> dict[str, Value]:
@@ -174,6 +184,7 @@ def groups_read(spec: str) -> list[str]:
     """Return the names of the dependencies whose outputs a stored task reads."""
     try:
         task: Task = codec.from_json(Task, spec)
+        # `task.late` holds the task's runtime expressions.
         paths = (path for expression in task.late for path in paths_read_by(expression.text))
         # The path of `.needs.build.outputs` starts with NEEDS and "build".
         return sorted({path[1] for path in paths if path[0] == NEEDS})

@@ -6,6 +6,9 @@ the run is reopened. They were never acknowledged, so their sender still has the
 A run's index is replicated like a Raft log: each record carries the term of the leader that accepted it, and a follower
 replaces the records that conflict with its leader's. `store` describes the files. In the methods below, `touched`
 collects the runs that an operation has written to, so that `_durably` can sync or discard those writes together.
+
+`run.count` is the number of records in a run's index. `record.kept` is the number of bytes that a record has in its
+stream's file, which is 0 for a record that only reports missing output (a "gap").
 """
 
 from __future__ import annotations
@@ -184,9 +187,8 @@ class OutputWriter:
         step_bytes = run.steps[record.attempt_id, record.step] + record.length
         if is_service_step(record.step) and step_bytes > limits.SERVICE_LOG_BYTES_MAX:
             return False
-        return (
-            run.disk_bytes + record.length <= self._bounds.run_bytes_max and step_bytes <= self._bounds.step_bytes_max
-        )
+        run_bytes = run.disk_bytes + record.length
+        return run_bytes <= self._bounds.run_bytes_max and step_bytes <= self._bounds.step_bytes_max
 
     # --- for other masters --------------------------------------------------------------------------------------
 
@@ -240,34 +242,50 @@ class OutputWriter:
             raise PistageError(Code.INVALID, "not a batch of a run's records")
         run = self._open(batch.run_id)
         index = run.directory / "index"
-        if batch.start > run.count:
+        if batch.start > run.count:  # records before the batch are missing here
             return Fit(is_taken=False, count=run.count)
         if not run_index.is_preceded_by(index, batch.start, batch.before):
             # The local record before the batch differs from the leader's, so ask for its whole term again.
             return Fit(is_taken=False, count=run_index.first_of_term(index, batch.start - 1))
-        total = len(batch.records) // RECORD_BYTES
-        # The first `same` records of the batch are already here. Any local record after them conflicts with the rest.
-        same = run_index.equal_count(run_index.read_raw(index, batch.start, total), batch.records)
-        first_fresh = batch.start + same  # a position in the run's index
-        if same < total and first_fresh < run.count:
+
+        # The batch starts with records that are already here ("known"). The remaining records are "fresh".
+        batch_count = len(batch.records) // RECORD_BYTES
+        known_count = run_index.equal_count(run_index.read_raw(index, batch.start, batch_count), batch.records)
+        first_fresh = batch.start + known_count  # a position in the run's index
+        has_conflict = known_count < batch_count and first_fresh < run.count  # another record is at that position
+        if has_conflict:
             run = self._truncate(run, first_fresh)
-        known, fresh = (run_index.unpack(part) for part in run_index.split(batch.records, same))
+        known, fresh = (run_index.unpack(part) for part in run_index.split(batch.records, known_count))
+
         stubs = {attempt_id: stub for attempt_id, stub in batch.stubs if ids.is_id(attempt_id)}
-        # `record.kept` is the number of bytes that a record has in its stream's file.
-        attempts_with_data = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
-        if not all(expand_for_writing(run.directory, attempt_id) for attempt_id in attempts_with_data):
-            # An attempt's logs could not be decompressed. Reopening cuts the log before them, and the leader resends.
-            self.close_run(batch.run_id)
-            run = self._open(batch.run_id)
+        run = self._decompress_attempts(run, fresh, stubs)
         if run.count < first_fresh:  # reopening the run has cut off records that the fresh ones follow
             return Fit(is_taken=False, count=run.count)
+
         touched[batch.run_id] = run
+        self._put_stubs(run, fresh, stubs)
+        known_bytes = sum(record.kept for record in known if record.attempt_id not in stubs)
+        self._append_records(run, fresh, memoryview(batch.data)[known_bytes:], stubs)
+        return Fit(is_taken=True, count=batch.start + batch_count)
+
+    def _decompress_attempts(self, run: OpenRun, fresh: list[FrameRecord], stubs: Collection[str]) -> OpenRun:
+        """Decompress the logs of each attempt to which the records `fresh` add data, and return the run's state.
+
+        If an attempt's logs cannot be decompressed, the run is reopened. That cuts its index off before those logs, so
+        that the leader sends them again.
+        """
+        attempts_with_data = {record.attempt_id for record in fresh if record.kept and record.attempt_id not in stubs}
+        if all(expand_for_writing(run.directory, attempt_id) for attempt_id in attempts_with_data):
+            return run
+        run_id = run.directory.name
+        self.close_run(run_id)
+        return self._open(run_id)
+
+    def _put_stubs(self, run: OpenRun, fresh: list[FrameRecord], stubs: dict[str, bytes]) -> None:
+        """Store the pointer into the archive for each archived attempt among the records `fresh`."""
         for attempt_id in {record.attempt_id for record in fresh if record.attempt_id in stubs}:
             self._close_below(run.directory / attempt_id)
             put_stub(run.directory, attempt_id, stubs[attempt_id])
-        known_bytes = sum(record.kept for record in known if record.attempt_id not in stubs)
-        self._append_records(run, fresh, memoryview(batch.data)[known_bytes:], stubs)
-        return Fit(is_taken=True, count=batch.start + total)
 
     def _append_records(self, run: OpenRun, fresh: list[FrameRecord], data: memoryview, stubs: Collection[str]) -> None:
         """Validate the records `fresh`, and then append them with their log `data`.
@@ -292,7 +310,7 @@ class OutputWriter:
             raise PistageError(
                 Code.INVALID, f"run {run.directory.name}: its records do not match the amount of log data sent"
             )
-        for key, _, length in run_index.spans(unarchived):
+        for key, _start, length in run_index.spans(unarchived):
             _write_all(self._file(stream_path(run.directory, key)), data[:length])
             data = data[length:]
         for record in fresh:

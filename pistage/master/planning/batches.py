@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from pistage import wire
@@ -25,8 +25,9 @@ from pistage.value import Frozen, Hidden
 
 _EXPECTED = 'send {"action": name or "definition": text, "runs": [{"with": {…}}, …]}'
 _RUN_BYTES = 64  # Raft entry bytes per run, for its id and its plan number
-# The estimated size of the defaults that the stored copy of a step spells out. It is a constant, so that adding a
-# pipeline key does not reduce the number of runs that fit into a batch.
+# A plan in a Raft entry omits the keys that have their default values, but the database stores them. This is the
+# estimated size of those keys for one step. It is a constant, so that adding a pipeline key does not reduce the number
+# of runs that fit into a batch.
 _STEP_ROW_BYTES: Final = 150
 #: Diagnostics that concern a run's input rather than the pipeline file, mapped to the field of the request.
 _INPUT_FINDINGS: Final[Mapping[str, str]] = {
@@ -106,31 +107,31 @@ def plan_batch(source: str, runs: Sequence[RunInput], plan: Callable[..., Planni
 def _plan(plan: Callable[..., PlanningResult], number: int, run: RunInput) -> PlanningResult:
     for name, value in run.parameters.items():
         try:
-            given_value(value)
+            given_value(value)  # only called to validate the value
         except TemplateError as error:
             raise PistageError(Code.INVALID, f"runs[{number}].with.{name}: it {error.message}") from None
     try:
         return plan(parameters=run.parameters, start_node=run.start_node)
     except PistageError as error:
-        where = f"runs[{number}]{next(_input_paths(error), '')}"
+        where = f"runs[{number}]{_field_at_fault(error)}"
         details = error.details | {"run": number}
         raise PistageError(error.code, f"{where}: {error.message}", hint=error.hint, details=details) from None
 
 
-def _input_paths(error: PistageError) -> Iterator[str]:
-    """Yield the field of the run that each error diagnostic concerns, such as ".with", or "" for the pipeline file."""
+def _field_at_fault(error: PistageError) -> str:
+    """Return the field of the run that the first error diagnostic concerns, such as ".with".
+
+    Return "" if there is no such diagnostic, or if it concerns the pipeline file.
+    """
     findings = error.details.get("findings")
     if not isinstance(findings, list):
-        return
-    for finding in findings:
-        if finding["severity"] != "error":
-            continue
-        if finding["code"] in _INPUT_FINDINGS:
-            yield _INPUT_FINDINGS[finding["code"]]
-        elif _is_of_run_input(finding):
-            yield ".with"
-        else:
-            yield ""
+        return ""
+    first = next((finding for finding in findings if finding["severity"] == "error"), None)
+    if first is None:
+        return ""
+    if first["code"] in _INPUT_FINDINGS:
+        return _INPUT_FINDINGS[first["code"]]
+    return ".with" if _is_of_run_input(first) else ""
 
 
 def _is_of_run_input(finding: Mapping[str, Any]) -> bool:
@@ -162,7 +163,8 @@ class _BatchBuilder:
         plan = planned.plan
         findings = planned.findings
         self.secrets |= planned.secrets
-        self.findings |= dict.fromkeys(findings[: limits.FINDINGS_MAX - len(self.findings)])
+        findings_left = limits.FINDINGS_MAX - len(self.findings)
+        self.findings |= dict.fromkeys(findings[:findings_left])
         size = len(wire.pack_value(to_sparse(plan)))
         self.plans.append(plan)
         steps = sum(1 for task in and_variants(plan.tasks) for _ in task.steps())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -60,14 +60,14 @@ async def plan_file(
     """
     reason = await asyncio.to_thread(reason_for_no_run, commit)
     submission = replace(submission_of(commit), scheduled=scheduled)
-    if reason is None:
+    if reason is None:  # the event starts a run
         other = _file_with_same_status(commit)
         if other:
             refusal = f"{commit.git.file}: {other} has the same status name, which could hide a failure; rename one"
             plan = await _refused_plan(commit.git, submission.text, refusal)
         else:
             plan = await plan_of(planner, submission, project)
-    else:
+    else:  # the event starts no run, except a failed run to report errors in the file's triggers
         errors = await _errors_of_triggers(planner, commit, project)
         if not errors:
             return reason
@@ -98,15 +98,11 @@ async def follow_default_branch(
     command = FollowSchedules(since=wire.now_ms(), repository_id=repository.id, commit=None)
     if commit is not None:
         git = replace(commit.git, event=GitEvent.SCHEDULE, pull_request=None, sender="", file="")
-        found: dict[str, Lint | None] = {}
-        for file in commit.pipelines:
-            if file in scheduled_files or await asyncio.to_thread(has_schedule, commit.files[file]):
-                found[file] = await _lint_or_none(
-                    planner, replace(commit, git=replace(git, file=file)), repository.project
-                )
-        schedules = [one for file, lint in found.items() for one in _schedules_in(repository.name, file, lint)]
-        broken = [file for file, lint in found.items() if lint is None or not lint.is_ok]
-        stored_commit = StoredCommit.of(replace(commit, git=git))
+        scheduled_commit = replace(commit, git=git)  # the commit as scheduled runs see it
+        lints = await _lint_scheduled_files(planner, scheduled_commit, repository.project, scheduled_files)
+        schedules = [one for file, lint in lints.items() for one in _schedules_in(repository.name, file, lint)]
+        broken = [file for file, lint in lints.items() if lint is None or not lint.is_ok]
+        stored_commit = StoredCommit.of(scheduled_commit)
         command = replace(command, commit=stored_commit, schedules=tuple(schedules), broken=tuple(broken))
     if scheduled_files or command.schedules:
         await replica.propose(command)
@@ -122,7 +118,8 @@ async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refre
         repository = await schedule_queries.repository_of(snapshot, schedule_id)
     if repository is not None and refresh is not None:
         await refresh(repository["id"])
-        return await refusal_of_schedule(replica, schedule_id, None)  # read the result of the poll
+        async with replica.reader.single() as snapshot:  # read the result of the poll
+            repository = await schedule_queries.repository_of(snapshot, schedule_id)
     if repository is None or not repository["is_lost"]:
         return ""
     return f"the newest commit of {repository['name']} is not known: {repository['problem']}"[: limits.REASON_CHARS_MAX]
@@ -155,13 +152,26 @@ async def plan_of(planner: Planner, submission: Submission, project: str) -> Pla
     Raises only PistageError `unavailable`.
     """
     assert submission.commit is not None, "a submission without a commit was taken for a file"
-    made = await planner.plan_unattended(submission, project)
+    made = await planner.plan_unattended(submission, project)  # returns an error instead of raising it
     if not isinstance(made, PistageError):
-        return made[0].plan
+        planned, _ = made
+        return planned.plan
     git = submission.commit.git
     errors = errors_in(made)
     plan = await _refused_plan(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
     return replace(planner.with_errors(plan, errors), has_private_files="has_private_files" in made.details)
+
+
+async def _lint_scheduled_files(
+    planner: Planner, commit: Commit, project: str, scheduled_before: Container[str]
+) -> dict[str, Lint | None]:
+    """Lint each pipeline file that has a schedule in `commit`, or had one before. Return the results by path."""
+    lints: dict[str, Lint | None] = {}
+    for file in commit.pipelines:
+        if file in scheduled_before or await asyncio.to_thread(has_schedule, commit.files[file]):
+            of_file = replace(commit, git=replace(commit.git, file=file))
+            lints[file] = await _lint_or_none(planner, of_file, project)
+    return lints
 
 
 async def _note_pipelines(replica: Replica, repository_id: str, commit: Commit | None) -> None:

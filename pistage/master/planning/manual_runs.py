@@ -34,10 +34,8 @@ def manual_submission(commit: Commit, pipeline: str, given: Mapping[str, Any]) -
     if reason:
         hint = "add on: {manual: true} to the file, and push it"
         if has_schedule(commit.files[git.file]):
-            hint += (
-                "; or run its schedule: "
-                f"pistage schedule run {shlex.quote(run_name(git, name_by_file(git.file) or ''))}"
-            )
+            schedule_name = run_name(git, name_by_file(git.file) or "")
+            hint += f"; or run its schedule: pistage schedule run {shlex.quote(schedule_name)}"
         raise PistageError(Code.CONFLICT, f"{git.file} at {_place_of(commit)} cannot be started: {reason}", hint=hint)
     return with_inputs(replace(submission_of(commit), is_untrusted=git.is_untrusted), given)
 
@@ -57,6 +55,7 @@ def with_inputs(submission: Submission, given: Mapping[str, Any]) -> Submission:
         if any(isinstance(item, Mapping) for item in items):  # a mapping could refer to a stored secret
             hint = f"give the value itself: only the file may name a stored secret with {FROM_SECRET}"
             raise PistageError(Code.INVALID, f"the input {name!r} cannot be a mapping", hint=hint)
+    # `from_payload` names the parameters that the planner must treat as plain data.
     return replace(submission, parameters={**submission.parameters, **given}, from_payload=tuple(given))
 
 

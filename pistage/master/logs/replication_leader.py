@@ -9,6 +9,9 @@ such a log. Here the leader is already chosen, so it copies what it lacks.)
 That query is called a "survey". After a run's survey, the leader catches up. If the run is to be written to or repaired
 (`is_written`), the leader also "opens" it: from then on, its frames are stored and sent to the followers. A frame is
 "unstored" while it waits for that, and "unreplicated" from its local write until enough masters have it.
+
+A "frame" is a chunk of a step's output, and a "record" is its entry in the run's log index. An `Extent` tells how much
+of a run's log one master has. A "feed" sends logs to one follower.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ _UNSTORED_BYTES_MAX = 64 * limits.MIB
 _RUNS_MAX = 4096
 _SWEEP_PAUSE_S = 0.05
 _SWEPT_AT_ONCE = 64  # the periodic comparison with a follower pauses while more runs than this await their repair
+_NEVER = float("-inf")  # a follower's `compared_at` if it was never compared, or has been unreachable since
 #: Returns those of the given runs whose logs have been dropped, according to the state.
 FindDroppedRuns = Callable[[Sequence[str]], Awaitable[Collection[str]]]
 
@@ -250,12 +254,17 @@ class ReplicationLeader:
             self._feed_policy.offer_postponed()
             now = time.monotonic()
             for run in list(self._runs.values()):
-                while run.unreplicated and run.unreplicated[0].since + self._timing.append_timeout_s < now:
-                    fail_future(run.unreplicated.popleft().answer, self._unavailable("logs cannot be replicated now"))
-                while run.unstored and not run.is_open and run.unstored[0].deadline < now:
-                    unstored = run.unstored.popleft()
-                    self._unstored_bytes -= len(unstored.frame.data)
-                    fail_future(unstored.answer, self._unavailable("logs cannot be replicated now"))
+                self._expire_frames_of(run, now)
+
+    def _expire_frames_of(self, run: ReplicatedRun, now: float) -> None:
+        while run.unreplicated and run.unreplicated[0].since + self._timing.append_timeout_s < now:
+            fail_future(run.unreplicated.popleft().answer, self._unavailable("logs cannot be replicated now"))
+        if run.is_open:  # `_write_unstored` is writing its unstored frames
+            return
+        while run.unstored and run.unstored[0].deadline < now:
+            unstored = run.unstored.popleft()
+            self._unstored_bytes -= len(unstored.frame.data)
+            fail_future(unstored.answer, self._unavailable("logs cannot be replicated now"))
 
     def _unavailable(self, what: str) -> PistageError:
         known = [f"{feed.node_id}: {feed.last_error}" for feed in self._feed_policy.feeds.values() if feed.last_error]
@@ -423,15 +432,19 @@ class ReplicationLeader:
         run.count = run.found_count = ours.count
         run.caught_up.set()
         if is_opening:
-            run.positions = {
-                node_id: FollowerPosition(min(extent.count, ours.count)) for node_id, extent in theirs.items()
-            }
-            run.is_open = True
-            self._acknowledge(run)
-            self._feed_policy.offer_all(run)
-            await self._write_unstored(run)
+            await self._open(run, ours, theirs)
         elif run.is_written:  # a write was requested too late for this catch-up to open the run
             self._request_survey(run)
+
+    async def _open(self, run: ReplicatedRun, ours: Extent, theirs: Mapping[str, Extent]) -> None:
+        """Start to send a run's log to the followers, from where each copy ends, and write the frames that waited."""
+        run.positions = {
+            node_id: FollowerPosition(next=min(extent.count, ours.count)) for node_id, extent in theirs.items()
+        }
+        run.is_open = True
+        self._acknowledge(run)
+        self._feed_policy.offer_all(run)
+        await self._write_unstored(run)
 
     async def _write_unstored(self, run: ReplicatedRun) -> None:
         while run.unstored:
@@ -444,12 +457,14 @@ class ReplicationLeader:
         """Copy a run's missing or diverging records from the master that has the most up-to-date log."""
         log.info("run=%s term=%d copying missing logs from master=%s", run_id, self.term, node_id)
         while True:
-            # Read an empty batch only for its `before`, with which the other master checks that the logs agree so far.
+            # `before` is this master's record just before `start`, and an empty batch is read only to get it. The other
+            # master compares it with its own, to check that the logs agree up to `start`.
             before = (await self._store.read_batch(run_id, start, start, COPY_BYTES)).before
             answer = await self._transport.ask(node_id, Fetch(self.term, run_id, start, before), _FETCH_S)
             assert isinstance(answer, Fetched)
             if not answer.fit.is_taken:  # the logs differ before `start`, so try again from an earlier record
-                start = max(0, min(answer.fit.count, start - 1))
+                suggested_start = answer.fit.count
+                start = max(0, min(suggested_start, start - 1))  # go back by at least one record
                 continue
             if not answer.records:
                 break
@@ -476,7 +491,7 @@ class ReplicationLeader:
                     try:
                         await scan.check_recent()
                     except PistageError:  # the follower may return with fewer logs
-                        feed.compared_at = float("-inf")  # as if never compared, so the next round tries again
+                        feed.compared_at = _NEVER  # so the next round tries again
                     else:
                         feed.compared_at = time.monotonic()
                 await asyncio.sleep(self._timing.sweep_check_s)
@@ -500,16 +515,9 @@ class ReplicationLeader:
         differing = {run_id: count for run_id, count in differing.items() if run_id not in dropped}
         for run_id, count in differing.items():
             await self._resync(run_id, feed, count, has_lost=count < acknowledged.get(run_id, 0))
-        # Decide whether the next page probably differs too. Runs that are open in this term are sent anyway, so they
-        # say little about older logs. Use the page's other runs if it has any.
+        # Run ids sort by age, so the ids below `next_before` belong to the next page.
         with_logs = {one.run_id for one in (*ours, *answer.extents) if one.count and one.run_id >= next_before}
-        older = with_logs - acknowledged.keys()
-        if older:
-            return next_before, is_backlog(len(older & differing.keys()), len(older))
-        if not with_logs:
-            return next_before, False
-        was_away = feed.compared_at == float("-inf")  # never compared, or unreachable since the last comparison
-        return next_before, was_away or is_backlog(len(differing), len(with_logs))
+        return next_before, _next_page_may_differ(feed, with_logs, differing=set(differing), opened=set(acknowledged))
 
     async def _resync(self, run_id: str, feed: FollowerFeed, count: int, *, has_lost: bool) -> None:
         """Start to repair a follower's copy of a run, which has `count` records. Wait while too many are pending."""
@@ -536,3 +544,18 @@ def not_leader_error() -> PistageError:
     return PistageError(
         Code.UNAVAILABLE, "this master is not the leader", hint="the upload continues with the next leader"
     )
+
+
+def _next_page_may_differ(feed: FollowerFeed, with_logs: set[str], *, differing: set[str], opened: set[str]) -> bool:
+    """Guess from one page of a comparison whether the follower lacks older logs too.
+
+    `with_logs` has the ids of the page's runs that have logs, and `differing` those whose copies differ. The runs in
+    `opened` are being sent anyway, so they say little about older logs. They count only if the page has no other runs.
+    """
+    if not with_logs:
+        return False
+    unopened = with_logs - opened
+    if unopened:
+        return is_backlog(len(unopened & differing), len(unopened))
+    was_away = feed.compared_at == _NEVER
+    return was_away or is_backlog(len(differing), len(with_logs))

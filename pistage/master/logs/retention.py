@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 _CHECK_EVERY_S = 60.0
 _SWEEP_EVERY_S = 600.0
 _RETRY_S = 60.0  # retry delay after a failed deletion
+_AT_ONCE = float("-inf")  # a monotonic time that has always passed
 _DUE_MAX = 10_000  # maximum queue length; above it, the scan finds the runs instead
 
 
@@ -79,8 +80,8 @@ class OutputRetention:
         command and removed from the list.
         """
         retention = settings.of(pipeline)
-        last = None
-        kept = RetainedTotals(runs=0, output_bytes=0)
+        last = None  # the last run of the previous page; the pages go from the oldest run to the newest
+        kept = RetainedTotals(runs=0, output_bytes=0)  # the totals are loaded only if there is a limit on them
         if retention.runs_max is not None or retention.bytes_max is not None:
             async with self._replica.reader.single() as snapshot:
                 kept = await retention_queries.usage(snapshot, pipeline, is_untrusted=is_untrusted)
@@ -92,7 +93,9 @@ class OutputRetention:
             while len(drops) >= DROPS_MAX:
                 await self._propose(drops[:DROPS_MAX])
                 del drops[:DROPS_MAX]
-            if decision.is_all or len(runs) < DROPS_MAX:
+            keeps_all_newer_runs = decision.is_all
+            is_last_page = len(runs) < DROPS_MAX
+            if keeps_all_newer_runs or is_last_page:
                 return
             kept = decision.kept
             last = runs[-1]
@@ -116,7 +119,7 @@ class OutputRemover:
         self._find_dropped = dropped_runs_by(replica)
         self._due: dict[str, None] = {}  # an ordered set of the runs whose logs are to be deleted
         self._has_due = asyncio.Event()
-        self._sweep_at = float("-inf")  # monotonic seconds
+        self._sweep_at = _AT_ONCE  # when the next scan is due, in monotonic seconds
         self._drops = RunScan(
             store.directory,
             "log-removal",
@@ -139,7 +142,7 @@ class OutputRemover:
         self._has_due.set()
 
     def _sweep_soon(self) -> None:
-        self._sweep_at = float("-inf")
+        self._sweep_at = _AT_ONCE
         self._has_due.set()
 
     async def serve(self) -> None:
@@ -148,8 +151,9 @@ class OutputRemover:
             while True:
                 self._has_due.clear()
                 try:
-                    # Scan before deleting the queued runs. The scan starts at the newest drops, and stops at a page
-                    # that needs little work. If those were already deleted, it would miss an older backlog.
+                    # Scan before deleting the queued runs. The scan starts at the newest drops, and stops at the first
+                    # page with few logs left to delete. The queued runs are the newest drops. If they were deleted
+                    # first, the scan would stop at once and miss the older drops whose logs are still here.
                     if time.monotonic() >= self._sweep_at:
                         self._sweep_at = time.monotonic() + _SWEEP_EVERY_S
                         await self._drops.check_recent()

@@ -1,4 +1,8 @@
-"""Packs a run's logs into a tar archive for backups, and unpacks them. Packing is safe during writes and compaction."""
+"""Packs a run's logs into a tar archive for backups, and unpacks them. Packing is safe during writes and compaction.
+
+An attempt's logs have three forms, each of which replaces the one before: a directory with one plain file per stream, a
+single compacted file (`ATTEMPT.sealed`), and a "stub" (`ATTEMPT.stub`) that points to a copy in the object store.
+"""
 
 from __future__ import annotations
 
@@ -49,16 +53,21 @@ def _attempt(directory: Path, attempt_id: str, codec: Codec | None) -> Iterator[
     for names in (plain, [f"{attempt_id}.sealed"], [f"{attempt_id}.stub"]):
         try:
             for name in filter(_MEMBER.fullmatch, names):
-                if codec is not None and name.endswith(".sealed"):
-                    is_sent = yield from _transcoded(directory / name, codec)
-                    if is_sent:
-                        return
-                with (directory / name).open("rb") as file:
-                    yield from _member(name, file, os.fstat(file.fileno()).st_size)
+                yield from _log_file(directory, name, codec)
         except FileNotFoundError:
             continue
-        if names:
+        if names:  # an empty list means that there are no plain files, so the next form must be tried
             return
+
+
+def _log_file(directory: Path, name: str, codec: Codec | None) -> Iterator[bytes]:
+    """Yield one file as a tar entry. A compacted file is converted to `codec`, if that is given and possible."""
+    if codec is not None and name.endswith(".sealed"):
+        is_sent = yield from _transcoded(directory / name, codec)
+        if is_sent:
+            return
+    with (directory / name).open("rb") as file:
+        yield from _member(name, file, os.fstat(file.fileno()).st_size)
 
 
 def _names_in(directory: Path) -> list[str]:
@@ -71,8 +80,9 @@ def _names_in(directory: Path) -> list[str]:
 def _transcoded(path: Path, codec: Codec) -> Generator[bytes, None, bool]:
     """Yield a compacted file as a tar entry in `codec`. Return False if it is damaged, and must be sent as it is.
 
-    A first pass finds the entry's size without using disk space. Meanwhile, empty entries of the same name keep the
-    client from timing out. The last entry replaces them.
+    A tar header needs the entry's size in advance. To avoid a temporary file, the file is transcoded twice: once to
+    count the bytes, and once to send them. During the first pass, empty entries of the same name keep the client from
+    timing out. The real entry overwrites them when the archive is unpacked.
     """
     try:
         file = CompactedFile.open(path)

@@ -126,7 +126,9 @@ def barrier(run_id: str, term: int) -> FrameRecord:
     earlier terms are safe only once a record of the leader's own term follows them. Without the barrier, a shorter
     replica with a later term could replace acknowledged logs.
     """
-    return FrameRecord(run_id, "0", 0, 0, 0, 0, term, kind=RecordKind.BARRIER)
+    return FrameRecord(
+        attempt_id=run_id, step="0", stream=0, length=0, offset=0, at=0, term=term, kind=RecordKind.BARRIER
+    )
 
 
 def kind_of(reason: GapReason) -> RecordKind:
@@ -345,16 +347,19 @@ def _find(directory: Path, key: StreamKey) -> FileIO | CompactedFile | None:
 
     Return None if neither exists.
     """
+    attempt_id, _, _ = key
 
     def look() -> FileIO | CompactedFile | None:
         try:
             return stream_path(directory, key).open("rb", buffering=0)
         except FileNotFoundError:
-            return open_compacted(directory, key[0])
+            return open_compacted(directory, attempt_id)
 
     if (found := look()) is not None:
         return found
-    with UNSEALING:  # the compacted file may have been expanded between the two checks
+    # Between the two checks in `look`, the compacted file may have been expanded into plain files. Look again under
+    # the lock that prevents this.
+    with UNSEALING:
         return look()
 
 
@@ -392,27 +397,40 @@ def read_batch(directory: Path, start: int, end: int, bytes_max: int) -> tuple[b
     index = directory / "index"
     before = read_raw(index, start - 1, 1) if start else b""
     raw = read_raw(index, start, min(end - start, max(1, bytes_max // RECORD_BYTES), _RECORDS_AT_ONCE))
-    stubs: dict[str, bytes] = {}  # by attempt id; b"" if the attempt's data is on this master, absent if not checked
-    taken: list[FrameRecord] = []
-    size = 0
-    for record in unpacked(raw):
-        stub = stubs.get(record.attempt_id)
-        if record.kept and stub is None:
-            stub = _read_stub(directory, record.attempt_id)
-            size += len(stub)
-        if not stub:
-            size += record.kept
-        if taken and size > bytes_max:
-            break
-        if stub is not None:
-            stubs[record.attempt_id] = stub
-        taken.append(record)
-    local = [record for record in taken if not stubs.get(record.attempt_id)]
+    taken, stubs = _records_that_fit(directory, raw, bytes_max)
+    local = [record for record in taken if record.attempt_id not in stubs]
     data = b"".join(read_bytes(directory, key, place, length) for key, place, length in spans(local))
     if len(data) != sum(record.kept for record in local):
         raise PistageError(Code.STORAGE, f"run {directory.name}: its log files are shorter than its index states")
-    archived = tuple((attempt_id, stub) for attempt_id, stub in stubs.items() if stub)
-    return before, raw[: len(taken) * RECORD_BYTES], data, archived
+    return before, raw[: len(taken) * RECORD_BYTES], data, tuple(stubs.items())
+
+
+def _records_that_fit(directory: Path, raw: bytes, bytes_max: int) -> tuple[list[FrameRecord], dict[str, bytes]]:
+    """Take records from the start of `raw` while their data fits into `bytes_max`, but take at least one.
+
+    Return the records, and the archive pointer ("stub") of each archived attempt among them, by attempt id. For an
+    archived attempt, the size of its stub counts once, instead of the size of its data.
+    """
+    taken: list[FrameRecord] = []
+    stubs: dict[str, bytes] = {}
+    checked: set[str] = set()  # the attempts for which a stub has been looked for
+    size = 0
+    for record in unpacked(raw):
+        attempt_id = record.attempt_id
+        new_stub = b""
+        if record.kept and attempt_id not in checked:
+            checked.add(attempt_id)
+            new_stub = _read_stub(directory, attempt_id)
+        if new_stub:
+            size += len(new_stub)
+        elif attempt_id not in stubs:
+            size += record.kept
+        if taken and size > bytes_max:
+            break
+        taken.append(record)
+        if new_stub:
+            stubs[attempt_id] = new_stub
+    return taken, stubs
 
 
 def _read_stub(directory: Path, attempt_id: str) -> bytes:

@@ -1,4 +1,8 @@
-"""Repair of damaged logs: fetches an attempt's log files from another master that has the same index."""
+"""Repair of damaged logs: fetches an attempt's log files from another master that has the same index.
+
+A run's log index has one fixed-size record for each chunk of output. The output itself is in one file for each step and
+stream of an attempt. Once an attempt's logs are archived, a master keeps only a "stub": a pointer into the archive.
+"""
 
 from __future__ import annotations
 
@@ -67,10 +71,11 @@ class OutputRepair:
         await asyncio.to_thread(_create_empty, into)
         start, end = await asyncio.to_thread(_range_of, index, attempt_id)
         while start < end:
-            before = run_index.read_raw(index, start - 1, 1) if start else b""
+            # The other master compares the preceding record with its own, to check that the two indexes match.
+            previous_record = run_index.read_raw(index, start - 1, 1) if start else b""
             # A `Fetch` makes the other master promise to reject leaders of earlier terms. That is harmless here,
             # because the request carries the current leader's term.
-            question = Fetch(self._group.term, run_id, start, before)
+            question = Fetch(self._group.term, run_id, start, previous_record)
             answer = await self._transport.ask(node_id, question, _FETCH_S)
             assert isinstance(answer, Fetched)
             start += await asyncio.to_thread(_write_attempt, answer, index, start, attempt_id, into)
@@ -97,6 +102,7 @@ def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, in
     the local index.
     """
     count = len(answer.records) // RECORD_BYTES
+    # `fit.is_taken` means that the other master accepted the preceding record of the request.
     if not answer.fit.is_taken or not count or run_index.read_raw(index, start, count) != answer.records:
         raise PistageError(Code.UNAVAILABLE, f"its index differs from record {start} on")
     data = memoryview(answer.data)
@@ -104,7 +110,8 @@ def _write_attempt(answer: Fetched, index: Path, start: int, attempt_id: str, in
     stubs = dict(answer.stubs)
     # The response has no data for archived attempts, which have a stub instead.
     records_with_data = [record for record in run_index.unpack(answer.records) if record.attempt_id not in stubs]
-    for (of_attempt, step, stream), _, length in run_index.spans(records_with_data):
+    # `data` is the output of these records, concatenated. It includes other attempts' output, which is skipped.
+    for (of_attempt, step, stream), _file_offset, length in run_index.spans(records_with_data):
         if of_attempt == attempt_id:
             with (into / f"{step}.{stream}").open("ab") as file:
                 file.write(data[at : at + length])

@@ -1,8 +1,9 @@
-"""Log replication between masters: a frame is acknowledged once enough masters have it, so it survives the leader.
+"""Replication of step logs between masters, so that they survive the loss of the leader.
 
-Step logs do not go through the Raft log. Instead, each run's index is a replicated log of its own, which follows the
-same rules as Raft, with the leader's term in each record. `replication_leader` implements the leader's side. This
-module has the follower's side and the HTTP transport.
+An agent sends output in frames, and a frame is acknowledged once enough masters have it. Step logs do not go through
+the Raft log. Instead, each run has an index with one record per frame. That index is a replicated log of its own, which
+follows the same rules as Raft, with the leader's term in each record. `replication_leader` implements the leader's
+side. This module has the follower's side and the HTTP transport.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class OutputReplication:
         self._inventory = inventory
         self._timing = timing or ReplicationTiming()
         self._leader: ReplicationLeader | None = None
-        self._began = asyncio.Event()
+        self._began = asyncio.Event()  # set while `_leader` exists
 
     async def append(self, run_id: str, frame: OutputFrame | OutputGap) -> asyncio.Future[AppendResult]:
         """Accept a chunk of log output from an agent for storage and replication.
@@ -164,6 +165,13 @@ class OutputReplication:
             raise PistageError(Code.TIMEOUT, "its disk is slow") from None
 
     async def _answer(self, question: CopyQuestion) -> CopyAnswer:
+        """Dispatch a request of the leader.
+
+        - `Survey` asks how much of the given runs' logs this master has.
+        - `Inventory` asks for a page of the runs for which this master has logs.
+        - `Copy` sends logs for this master to store.
+        - `Fetch` asks for this master's copy of a run's logs.
+        """
         match question:
             case Survey(term=term, run_ids=run_ids) if len(run_ids) <= SURVEYED_AT_ONCE:
                 return Extents(await self._store.survey(term, run_ids))

@@ -11,8 +11,8 @@ from pistage.master.state.queries.log_queries import AttemptOrigin
 from pistage.master.state.timestamps import FOREVER
 from pistage.value import Frozen
 
-#: More records than any index can have. Within a selection, record `n` of source `i` has the number `i *
-#: SOURCE_RECORDS_MAX + n`, so the numbers are increasing and stable.
+#: More records than the log index of any run can have. A reader that combines the logs of several runs ("sources")
+#: numbers record `n` of source `i` as `i * SOURCE_RECORDS_MAX + n`. These numbers increase, and never change.
 SOURCE_RECORDS_MAX: Final = 1 << 40
 _UNKNOWN: Final = AttemptOrigin("", 0)
 
@@ -23,7 +23,7 @@ class OutputQuery(Frozen):
     task: str | None = None  # the name of a matrix task selects all its matrix jobs
     step: str | None = None  # a service's log is included only if its id is given
     attempt: str | None = None  # attempt id or number
-    stream: int | None = None
+    stream: int | None = None  # 1 for stdout, 2 for stderr
     since: int = 0
     until: int = FOREVER
 
@@ -63,11 +63,12 @@ class StreamSelection:
     def is_growing(self, source: int) -> bool:
         """Return whether a reader that follows live logs must wait for more output from the run `sources[source]`.
 
-        `sources` lists the requested run, and any earlier runs whose task results were reused. Only the requested run
-        can produce more output. Earlier runs are appended after the selected tasks have finished, so the reader waits
-        only while the requested run is last in the list.
+        Only the requested run can produce more output, because the other sources are earlier runs. A source is appended
+        behind the requested run only after the selected tasks have finished. From then on, no more output is expected.
         """
-        return self.sources[source] == self.run_id == self.sources[-1]
+        is_requested_run = self.sources[source] == self.run_id
+        is_requested_run_last = self.sources[-1] == self.run_id
+        return is_requested_run and is_requested_run_last
 
     def origin(self, attempt_id: str) -> AttemptOrigin:
         """Look up which task an attempt belongs to, and which try of that task it is.

@@ -1,7 +1,10 @@
 """Iterates over the chunks of a run's logs, starting at a given position.
 
 Further generators sort the chunks by time, split large ones, apply limits, and load their data. A chunk is an
-`OutputPiece`. The logs can span several runs, and a `source` is the position of one in `StreamSelection.sources`.
+`OutputPiece`. The logs can span several runs, and a `source` is the position of a run in `StreamSelection.sources`.
+
+Each run has a log index with one record for each stored chunk. A barrier is a record that only marks the start of a
+leader's term, and has no output.
 """
 
 from __future__ import annotations
@@ -127,12 +130,11 @@ class RecordWalk(Mutable, kw_only=False):
         source = start.source
         while source < len(self.selection.sources):  # the list of sources can grow during the loop
             skipped = start if source == start.source else OutputPosition()  # later sources are read from their start
-            at = skipped.record
-            dropped = _gap_pieces(source, 0, await self.live.dropped(self.selection, source), lines)
-            dropped = [piece for piece in dropped if piece.number >= at]
-            if dropped:
-                yield dropped
-            async with aclosing(self._records(source, at)) as pages:
+            first_record = skipped.record
+            dropped = await self.live.dropped(self.selection, source)
+            if notices := _gap_pieces(source, dropped, lines, numbered_from=0, first_wanted=first_record):
+                yield notices
+            async with aclosing(self._records(source, first_record)) as pages:
                 async for number, records in pages:
                     await self._update_attempts(source, records)
                     batch, lines = self._select(source, number, records, lines, skipped)
@@ -142,10 +144,8 @@ class RecordWalk(Mutable, kw_only=False):
             if self.is_followed and self.selection.is_growing(source):
                 await self.live.update_sources(self.selection)
             lost = await self.live.lost(self.selection, source)
-            lost_pieces = _gap_pieces(source, _FIRST_LOST_NUMBER, lost, lines)
-            lost_pieces = [piece for piece in lost_pieces if piece.number >= at]
-            if lost_pieces:
-                yield lost_pieces
+            if notices := _gap_pieces(source, lost, lines, numbered_from=_FIRST_LOST_NUMBER, first_wanted=first_record):
+                yield notices
             source += 1
 
     async def _update_attempts(self, source: int, records: Sequence[FrameRecord]) -> None:
@@ -156,16 +156,24 @@ class RecordWalk(Mutable, kw_only=False):
         if any(record.attempt_id not in known and not record.is_barrier for record in records):
             await self.live.update_attempts(self.selection)
 
-    async def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
-        """Yield pages of a run's index from record `at` on, each with the number of its first record."""
+    def _records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+        """Return the pages of a run's index from record `at` on, each with the number of its first record."""
+        if self.is_followed and self.selection.is_growing(source):
+            return self._live_records(source, at)
+        return self._stored_records(source, at)
+
+    async def _stored_records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+        """Yield the pages up to a fixed end, without waiting for more."""
         run_id = self.selection.sources[source]
-        if not self.is_followed or not self.selection.is_growing(source):
-            # A source that was added during the walk has no entry in `ends`.
-            end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
-            while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, end - at)):
-                yield at, records
-                at += len(records)
-            return
+        # A source that was added during the walk has no entry in `ends`.
+        end = self.ends[source] if source < len(self.ends) else await self.live.readable(run_id)
+        while records := await self.files.records(run_id, at, min(_RECORDS_AT_ONCE, end - at)):
+            yield at, records
+            at += len(records)
+
+    async def _live_records(self, source: int, at: int) -> AsyncGenerator[tuple[int, list[FrameRecord]], None]:
+        """Yield the pages as they arrive, until the run has finished and all its records are read."""
+        run_id = self.selection.sources[source]
         is_over = False
         while True:
             news = self.live.news(run_id)
@@ -175,7 +183,8 @@ class RecordWalk(Mutable, kw_only=False):
                 at += len(records)
             elif is_over:
                 return
-            else:  # after the run has finished, check once more for logs that arrived before that
+            else:
+                # If the run has finished, the loop reads once more, because records may have arrived in the meantime.
                 is_over = await self.live.is_over(run_id, news)
                 if not is_over:
                     await self.live.wait(news)
@@ -193,7 +202,7 @@ class RecordWalk(Mutable, kw_only=False):
         query = self.selection.query
         is_timed = query.is_timed and not self.has_all_times
         skipped_bytes = skipped.skip
-        skipped_lines = skipped.inner
+        skipped_lines = skipped.inner  # the newlines within the skipped bytes
         for here, record in enumerate(records, number):
             if not record.is_barrier and self.selection.includes(source, record.key):
                 if not is_timed or query.includes_time(record.at):
@@ -206,10 +215,17 @@ class RecordWalk(Mutable, kw_only=False):
         return batch, lines
 
 
-def _gap_pieces(source: int, number: int, gaps: Sequence[tuple[FrameRecord, MissingOutput]], lines: int) -> PieceBatch:
-    """Convert notices of missing output to chunks without data, numbered from `number` on."""
+def _gap_pieces(
+    source: int, gaps: Sequence[tuple[FrameRecord, MissingOutput]], lines: int, *, numbered_from: int, first_wanted: int
+) -> PieceBatch:
+    """Convert notices of missing output to numbered chunks without data.
+
+    Chunks with a number below `first_wanted` are left out, because the reader starts after them.
+    """
     return [
-        OutputPiece(source, here, record, lines, missing=missing) for here, (record, missing) in enumerate(gaps, number)
+        OutputPiece(source, number, record, lines, missing=missing)
+        for number, (record, missing) in enumerate(gaps, numbered_from)
+        if number >= first_wanted
     ]
 
 
@@ -253,23 +269,29 @@ async def limit_batches(
         for piece in batch:
             if limit <= 0:
                 break
-            if unit is OutputUnit.PIECE:
+            if unit is OutputUnit.LINE:
+                kept.append(piece)
+            elif unit is OutputUnit.PIECE:
+                kept.append(piece)
                 limit -= 1
-            elif unit is OutputUnit.BYTE:
-                if skip_bytes:
-                    passed = min(skip_bytes, piece.kept)
-                    skip_bytes -= passed
-                    piece = replace(piece, skip=piece.skip + passed, kept=piece.kept - passed)  # noqa: PLW2901
-                    if not piece.kept:
-                        continue
-                if piece.kept > limit:
-                    piece = replace(piece, kept=limit)  # noqa: PLW2901
-                limit -= piece.kept
-            kept.append(piece)
+            elif skip_bytes and skip_bytes >= piece.kept:  # the whole chunk is skipped
+                skip_bytes -= piece.kept
+            else:
+                part = _part_of(piece, skip_bytes, bytes_max=limit)
+                kept.append(part)
+                skip_bytes = 0
+                limit -= part.kept
         if kept:
             yield kept
         if limit <= 0:
             return
+
+
+def _part_of(piece: OutputPiece, skip_bytes: int, *, bytes_max: int) -> OutputPiece:
+    """Return a chunk without its first `skip_bytes` bytes, and cut to at most `bytes_max` bytes."""
+    if not skip_bytes and piece.kept <= bytes_max:
+        return piece
+    return replace(piece, skip=piece.skip + skip_bytes, kept=min(piece.kept - skip_bytes, bytes_max))
 
 
 async def split_large(batches: AsyncIterator[PieceBatch], bytes_max: int) -> AsyncGenerator[PieceBatch, None]:
@@ -321,7 +343,7 @@ def read_pieces(directory: Path, pieces: PieceBatch) -> list[bytes]:
         if not piece.kept:
             continue
         contiguous = by_stream.setdefault(piece.record.key, [])
-        if contiguous and pieces[contiguous[-1]].place + pieces[contiguous[-1]].kept != piece.place:
+        if contiguous and _end_place_of(pieces[contiguous[-1]]) != piece.place:  # a gap before this chunk
             _read_contiguous(directory, pieces, contiguous, data)
             contiguous.clear()
         contiguous.append(number)
@@ -331,11 +353,17 @@ def read_pieces(directory: Path, pieces: PieceBatch) -> list[bytes]:
 
 
 def _read_contiguous(directory: Path, pieces: PieceBatch, contiguous: Sequence[int], data: list[bytes]) -> None:
+    """Read the adjacent chunks with the indexes `contiguous` at once, and store each at its index in `data`."""
     first, last = pieces[contiguous[0]], pieces[contiguous[-1]]
-    whole = read_whole(directory, first.record.key, first.place, last.place + last.kept - first.place)
+    whole = read_whole(directory, first.record.key, first.place, _end_place_of(last) - first.place)
     if len(contiguous) == 1:
         data[contiguous[0]] = whole
         return
     for number in contiguous:
         start = pieces[number].place - first.place
         data[number] = whole[start : start + pieces[number].kept]
+
+
+def _end_place_of(piece: OutputPiece) -> int:
+    """Return the offset in the stream's stored data just after the chunk."""
+    return piece.place + piece.kept

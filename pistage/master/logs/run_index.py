@@ -358,7 +358,7 @@ def _find(directory: Path, key: StreamKey) -> FileIO | CompactedFile | None:
     if (found := look()) is not None:
         return found
     # Between the two checks in `look`, the compacted file may have been expanded into plain files. Look again under
-    # the lock that prevents this.
+    # the lock that keeps an expansion from deleting the compacted file.
     with UNSEALING:
         return look()
 

@@ -1,7 +1,11 @@
 """The log writer's in-memory state of a run, and its recovery from the files after a crash.
 
-A "block" here is the summary of `BLOCK_RECORDS` consecutive index records, stored in the run's file `blocks`. A "tail"
-is the last output of a stream that exceeded a size limit. It is stored after the gap that replaces the middle.
+A run's index has one record for each chunk of output. These terms are used here:
+
+- A "block" is the summary of `BLOCK_RECORDS` consecutive index records, stored in the run's file `blocks`.
+- A "gap" is a record for output that was printed but is not stored.
+- A "tail" is the last output of a stream that exceeded a size limit. It follows the gap that replaces the middle.
+- A "sealed" or "compacted" file holds all logs of one attempt in compressed form.
 """
 
 from __future__ import annotations
@@ -13,6 +17,7 @@ import zlib
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Final
 
 from pistage import platforms
 from pistage.errors import Code, PistageError
@@ -27,6 +32,8 @@ from pistage.wire import OutputFrame, OutputGap
 from pistage.wire.log_replication import Extent
 
 log = logging.getLogger(__name__)
+
+_LONGER_THAN_ANY_STREAM: Final = 1 << 62
 
 
 class Stream(Mutable, kw_only=False):
@@ -83,7 +90,16 @@ def without_repeat(frame: OutputFrame | OutputGap, stream: Stream, term: int) ->
     if is_repeat:
         return b"", None
     return data, FrameRecord(
-        frame.attempt_id, frame.step, frame.stream, length, stream.end, frame.at, term, lines, stream.kept, kind
+        attempt_id=frame.attempt_id,
+        step=frame.step,
+        stream=frame.stream,
+        length=length,
+        offset=stream.end,
+        at=frame.at,
+        term=term,
+        lines=lines,
+        place=stream.kept,
+        kind=kind,
     )
 
 
@@ -95,7 +111,7 @@ class OpenRun(Mutable, kw_only=False):
     """
 
     directory: Path
-    index_fd: int = -1
+    index_fd: int = -1  # -1 until the index file is opened
     streams: dict[StreamKey, Stream] = field(default_factory=dict)
     steps: Counter[tuple[str, str]] = field(default_factory=Counter)  # stored bytes by attempt and step
     kept_bytes: int = 0
@@ -159,7 +175,8 @@ class OpenRun(Mutable, kw_only=False):
             stream.kept += amount.size
             if stream.tail is not None:
                 stream.tail += amount.size
-            self.steps[key[:2]] += amount.size
+            attempt_id, step, _ = key
+            self.steps[attempt_id, step] += amount.size
             self.kept_bytes += amount.size
         self.count += BLOCK_RECORDS
         self.term = term
@@ -171,12 +188,11 @@ class OpenRun(Mutable, kw_only=False):
         returned summaries are removed from memory.
         """
         packed = b""
-        number = self.count // BLOCK_RECORDS - len(self.new_blocks)
-        for block in self.new_blocks:
+        saved_count = self.count // BLOCK_RECORDS - len(self.new_blocks)
+        for number, block in enumerate(self.new_blocks, start=saved_count):
             raw = run_index.read_raw(self.directory / "index", number * BLOCK_RECORDS, BLOCK_RECORDS)
             self.blocks_crc = zlib.crc32(raw, self.blocks_crc)
             packed += pack_block(block, self.blocks_crc)
-            number += 1
         self.new_blocks.clear()
         return packed
 
@@ -187,42 +203,57 @@ class OpenRun(Mutable, kw_only=False):
 
 
 def recover_run(directory: Path) -> OpenRun:
-    """Load a run's log state from its index on disk. Log data that a crash left without an index record is truncated.
-
-    For speed, a whole group of index records is loaded from its stored summary if the summary's checksum matches them.
-    That loads a million records in 0.1 s instead of 5 s.
-    """
+    """Load a run's log state from its index. Log data that a crash left without an index record is truncated."""
     index = directory / "index"
     run = OpenRun(directory)
-    sizes = _StoredLengths(directory)
-    blocks: list[bytes] = []
-    stored_blocks = each_checked(directory / "blocks")
-    while raw := run_index.read_raw(index, run.count, BLOCK_RECORDS):
-        blocks_crc = zlib.crc32(raw, run.blocks_crc)
-        block, crc, packed = next(stored_blocks, (None, 0, b""))
-        if block is not None and crc == blocks_crc and not block.gaps and sizes.hold(run, block):
-            run.add_block(block, run_index.term_of(raw, BLOCK_RECORDS - 1))
-            run.blocks_crc = blocks_crc
-        else:
-            accepted_count = _add_records(run, run_index.unpack(raw), sizes)
-            if accepted_count < BLOCK_RECORDS:  # the index ends here, or the next record is damaged
-                break
-            packed = run.take_new_blocks()
-        blocks.append(packed)
+    blocks = _load_index(run)
     if index.exists() and index.stat().st_size != run.count * RECORD_BYTES:
         os.truncate(index, run.count * RECORD_BYTES)
     for path in directory.glob("*.unsealing"):  # left by a crash; the compacted file is still intact
         shutil.rmtree(path)
     if not _unseal_beyond_index(run):
         return recover_run(directory)  # a file was moved aside, so its records must be truncated too
-    for path in directory.glob("*/*"):
+    _truncate_streams(run)
+    _rewrite_blocks(directory / "blocks", b"".join(blocks))
+    return run
+
+
+def _load_index(run: OpenRun) -> list[bytes]:
+    """Add the intact records of the index to `run`. Return the encoded summary of each complete group of records.
+
+    For speed, a whole group of index records is loaded from its stored summary if the summary's checksum matches them.
+    That loads a million records in 0.1 s instead of 5 s.
+    """
+    index = run.directory / "index"
+    sizes = _StoredLengths(run.directory)
+    blocks: list[bytes] = []
+    stored_blocks = each_checked(run.directory / "blocks")
+    while raw := run_index.read_raw(index, run.count, BLOCK_RECORDS):
+        actual_crc = zlib.crc32(raw, run.blocks_crc)
+        if stored := next(stored_blocks, None):
+            block, stored_crc, packed = stored
+            can_use_summary = stored_crc == actual_crc and not block.gaps and sizes.hold(run, block)
+            if can_use_summary:
+                last_term = run_index.term_of(raw, BLOCK_RECORDS - 1)
+                run.add_block(block, last_term)
+                run.blocks_crc = actual_crc
+                blocks.append(packed)
+                continue
+        accepted_count = _add_records(run, run_index.unpack(raw), sizes)
+        if accepted_count < BLOCK_RECORDS:  # the index ends here, or the next record is damaged
+            break
+        blocks.append(run.take_new_blocks())
+    return blocks
+
+
+def _truncate_streams(run: OpenRun) -> None:
+    """Cut each stream's file, `<attempt id>/<step>.<stream>`, to the length that the index describes."""
+    for path in run.directory.glob("*/*"):
         step, _, stream = path.name.partition(".")
-        if stream in {"1", "2"}:  # other files were not written by Pistage
+        if stream in {"1", "2"}:  # stdout and stderr; other files were not written by Pistage
             kept = run.stream((path.parent.name, step, int(stream))).kept
             if path.stat().st_size > kept:
                 os.truncate(path, kept)
-    _rewrite_blocks(directory / "blocks", b"".join(blocks))
-    return run
 
 
 def _add_records(run: OpenRun, records: Sequence[FrameRecord], sizes: _StoredLengths) -> int:
@@ -265,8 +296,10 @@ def _stored_length(directory: Path, key: StreamKey) -> int:
     try:
         return run_index.stored_length(directory, key)
     except PistageError as damage:
-        log.error("run=%s attempt=%s %s", directory.name, key[0], damage)
-        return 1 << 62  # assume it is complete, as it was when compacted; readers get an error for the damage
+        attempt_id, _, _ = key
+        log.error("run=%s attempt=%s %s", directory.name, attempt_id, damage)
+        # Assume that the stream is complete, as it was when it was compacted. Readers get an error for the damage.
+        return _LONGER_THAN_ANY_STREAM
 
 
 def _unseal_beyond_index(run: OpenRun) -> bool:
@@ -276,13 +309,14 @@ def _unseal_beyond_index(run: OpenRun) -> bool:
     """
     beyond = []
     for path in run.directory.glob("*.sealed"):
+        attempt_id = path.stem
         try:
-            sealed = run_index.open_compacted(run.directory, path.stem)
+            sealed = run_index.open_compacted(run.directory, attempt_id)
         except PistageError:
             continue
         streams = sealed.streams if sealed else {}
-        if any(one.length > run.stream((path.stem, *part)).kept for part, one in streams.items()):
-            beyond.append(path.stem)
+        if any(one.length > run.stream((attempt_id, step, stream)).kept for (step, stream), one in streams.items()):
+            beyond.append(attempt_id)
     return all(expand_for_writing(run.directory, attempt_id) for attempt_id in beyond)
 
 

@@ -5,12 +5,13 @@ A scan covers runs newest first, and finds work in four ways:
 - Its owner marks the runs that have changed.
 - An outage leaves a backlog: a series of consecutive runs that all need work. The scan therefore checks the newest
   runs, and continues at full speed for as long as many of them need work.
-- A backlog that another process left unfinished, as on a master that was joining, includes the oldest runs. The scan
-  checks those once, and then covers all runs if many of them need work.
+- A process that stops halfway through a backlog, such as a master that was joining, leaves the oldest runs undone. The
+  scan therefore checks the oldest runs once. If many of them need work, it goes through all runs at full speed.
 - A paced full check finds the rest.
 
-Runs are visited in pages. A "position" is a cursor between two pages, and the page "before" it has older runs. As a
-start, the position "" means the newest run. As a result, it means that no page is left.
+Runs are visited in pages. A "position" is a cursor between two pages, and the page "before" it has older runs. The
+empty position "" has two meanings: passed to a function, it means "start at the newest run", and returned by a
+function, it means "no page is left".
 """
 
 from __future__ import annotations
@@ -38,10 +39,10 @@ _FULL_EVERY_S: Final = 86_400.0
 # they must cost much less than an idle master's 0.2% of a core.
 _SHARE: Final = 0.0002
 _RETRY_S: Final = 300.0
-#: Works on up to the given number of runs before a position, where "" is the newest. Returns the next position, or ""
-#: after the last page, and whether the page was part of a backlog.
+#: `step(position, limit)` works on one page: up to `limit` runs before `position`. It returns the next position, and
+#: whether the page was part of a backlog.
 ScanStep = Callable[[str, int], Awaitable[tuple[str, bool]]]
-#: Returns the position before which only the given number of runs remain, or "" if there are no more runs than that.
+#: `oldest(count)` returns the position of the page with the `count` oldest runs, or "" if all runs fit in that page.
 FindOldest = Callable[[int], Awaitable[str]]
 
 
@@ -76,14 +77,8 @@ class LogScan:
 
     async def check_recent(self, before: str = "") -> None:
         """Check the newest runs before the position `before`, and work off any backlog. Errors of `step` propagate."""
-        if self._oldest is not None:  # on the first call only, look for a backlog among the oldest runs
-            if position := await self._oldest(_FIRST_PAGE):
-                _, is_behind = await self._page(position, _FIRST_PAGE)
-                self._all_before = before if is_behind else None
-            self._oldest = None
-        while self._all_before is not None:
-            position, _ = await self._page(self._all_before, _PAGE_MAX)
-            self._all_before = position or None
+        await self._check_oldest_once(before)
+        await self._finish_scan_of_all()
         await self._follow_backlog(before)
         for position in sorted(self._backlogs.items, reverse=True):
             await self._follow_backlog(position)
@@ -95,10 +90,11 @@ class LogScan:
 
         async def step(before: str) -> str:
             nonlocal is_urgent
-            before, is_urgent = await self._page(before, _PAGE_MAX)
-            if not before and self._on_pass is not None:
+            following, is_urgent = await self._page(before, _PAGE_MAX)
+            was_last_page = not following
+            if was_last_page and self._on_pass is not None:
                 await self._on_pass()
-            return before
+            return following
 
         while True:
             await asyncio.sleep(check.due_in_s)
@@ -110,16 +106,33 @@ class LogScan:
                 is_urgent = False
             await asyncio.sleep(0 if is_urgent else pause_s)
 
+    async def _check_oldest_once(self, before: str) -> None:
+        """Check the oldest runs. If they are a backlog, schedule a scan of all runs before the position `before`."""
+        if self._oldest is None:  # already done, or not wanted for this scan
+            return
+        if position := await self._oldest(_FIRST_PAGE):
+            _, is_behind = await self._page(position, _FIRST_PAGE)
+            self._all_before = before if is_behind else None
+        self._oldest = None
+
+    async def _finish_scan_of_all(self) -> None:
+        """Run the scan that `_check_oldest_once` scheduled, if any. After an error, the next call continues it."""
+        while self._all_before is not None:
+            following, _ = await self._page(self._all_before, _PAGE_MAX)
+            was_last_page = not following
+            self._all_before = None if was_last_page else following
+
     async def _follow_backlog(self, position: str) -> None:
         """Work through pages from `position` until one is not part of a backlog. Save the progress for a restart."""
         limit = _FIRST_PAGE
         while True:
             following, is_behind = await self._page(position, limit)
             self._backlogs.items.discard(position)
-            if is_behind and following:
+            continues = is_behind and bool(following)
+            if continues:
                 self._backlogs.items.add(following)
             await self._backlogs.save()
-            if not (is_behind and following):
+            if not continues:
                 return
             position = following
             limit = min(2 * limit, _PAGE_MAX)

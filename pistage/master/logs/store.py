@@ -56,7 +56,8 @@ class OutputStore:
         self._writer = OutputWriter(directory, bounds)
         self._thread = ThreadPoolExecutor(1, "logs")
         self._queue: asyncio.Queue[_QueuedFrame | _QueuedJob] = asyncio.Queue(maxsize=_QUEUE_FRAMES)
-        self._is_refusing = self._is_working = False
+        self._is_refusing = False  # whether the last batch was rejected because the disk is full
+        self._is_working = False  # whether the writer thread is processing a batch
         self._listeners: list[Callable[[str], None]] = []
         self.signals = Signals()  # by run id: more logs are readable, or the run has finished
 
@@ -157,7 +158,8 @@ class OutputStore:
         """Store log records that the leader has replicated to this follower, replacing any local records that conflict
         with them.
 
-        `batches` must contain at most one batch per run.
+        `batches` must contain at most one batch per run. Each result says whether its batch was stored, and at which
+        record the leader should continue.
         """
         fits = await self._run_job(lambda: self._writer.extend(term, batches))
         for batch in batches:
@@ -182,8 +184,9 @@ class OutputStore:
 
         The batch is limited to `bytes_max` bytes of data, but always includes at least one record.
         """
-        parts = await asyncio.to_thread(run_index.read_batch, self.directory / run_id, start, end, bytes_max)
-        return RecordBatch(run_id, start, *parts)
+        directory = self.directory / run_id
+        before, records, data, stubs = await asyncio.to_thread(run_index.read_batch, directory, start, end, bytes_max)
+        return RecordBatch(run_id, start, before, records, data, stubs)
 
     async def fetch(self, run_id: str, start: int, before: bytes, bytes_max: int) -> Fetched:
         """Read a run's log records for another master that is catching up, starting at record number `start`.
@@ -199,12 +202,14 @@ class OutputStore:
             raise PistageError(Code.INVALID, "a fetch must name a run by its id, and a record from 0 on")
         directory = self.directory / run_id
         count, _ = run_index.extent(directory / "index")
-        if start > count:
-            return Fetched(Fit(False, count), b"", b"")
+        if start > count:  # the other master has more records than this one
+            return _ask_again_from(count)
         if not run_index.is_preceded_by(directory / "index", start, before):
-            return Fetched(Fit(False, run_index.first_of_term(directory / "index", start - 1)), b"", b"")
+            # The copies differ at record `start - 1`, so they may differ in every record of that record's Raft term.
+            return _ask_again_from(run_index.first_of_term(directory / "index", start - 1))
         _, records, data, stubs = run_index.read_batch(directory, start, count, bytes_max)
-        return Fetched(Fit(True, start + len(records) // run_index.RECORD_BYTES), records, data, stubs)
+        end = start + len(records) // run_index.RECORD_BYTES
+        return Fetched(Fit(is_taken=True, count=end), records, data, stubs)
 
     # --- compaction ---
 
@@ -344,6 +349,11 @@ class _QueuedJob(Frozen, kw_only=False):
             return self.work()
         except PistageError as refusal:  # any other exception means that the disk failed, and stops the master
             return refusal
+
+
+def _ask_again_from(record_number: int) -> Fetched:
+    """Return the answer to a fetch whose start does not match this master's copy of the logs."""
+    return Fetched(Fit(is_taken=False, count=record_number), records=b"", data=b"")
 
 
 def _run_ids_in(directory: Path) -> Iterator[str]:

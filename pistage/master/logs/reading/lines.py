@@ -1,4 +1,8 @@
-"""Splits log data into lines. Each line belongs to one stream, and is returned when its newline arrives."""
+"""Splits log data into lines. Each line belongs to one stream, and is returned when its newline arrives.
+
+A "stream" is the stdout or stderr of one step, and a `place` is a byte offset in a stream's file. The data arrives in
+chunks (`OutputPiece`). A chunk's `lines` is the number of newlines before it, and so the number of its first line.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from pistage.value import Frozen, Mutable, replace
 PART_BYTES: Final = 64 * 1024  # longer lines are sent in parts of this size
 # Memory for unfinished lines; the excess is reread from disk when the line ends.
 _HELD_BYTES_MAX: Final = 8 * 1024 * 1024
+_UNNUMBERED: Final = 0  # the number of an unfinished line, until `open_lines` gives it a real one
 
 #: A source and a stream. A reader may combine the logs of several runs, and a source is a run's position among them.
 Key = tuple[int, StreamKey]
@@ -82,7 +87,7 @@ class LineSplitter:
         """
         for key, line_start in line_starts.items():
             self._open_lines[source, key] = _OpenLine(
-                line_start.place, line_start.length, None, source, line_start.last
+                place=line_start.place, length=line_start.length, data=None, source=source, record=line_start.last
             )
 
     def feed(self, piece: OutputPiece, data: bytes) -> Iterator[LineSpan | OutputPiece]:
@@ -93,17 +98,19 @@ class LineSplitter:
         key = (piece.source, piece.record.key)
         open_line = self._open_lines.get(key)
         if open_line is None:
-            open_line = self._open_lines[key] = _OpenLine(piece.place, 0, b"", piece.source, piece.record)
+            open_line = _OpenLine(place=piece.place, length=0, data=b"", source=piece.source, record=piece.record)
+            self._open_lines[key] = open_line
         if piece.missing is not None:
             if open_line.length:
                 yield self._line(open_line, piece.lines, is_open=True)
             self._restart(open_line, piece.record.place)
             yield piece
             return
-        number = piece.lines
-        start = 0
         record = piece.record
         open_line.record = record
+        # The current line has this number, and is `data[start:end]`. `end` is -1 once no newline is left.
+        number = piece.lines
+        start = 0
         end = data.find(b"\n")
         if end >= 0 and open_line.length:  # the first newline completes a line that began in an earlier chunk
             self._add(open_line, data[:end])
@@ -130,7 +137,7 @@ class LineSplitter:
     def unfinished(self) -> dict[Key, LineSpan]:
         """Return each log stream's last line, if its newline has not arrived yet. These lines are not numbered."""
         return {
-            key: self._line(open_line, 0, is_open=True)
+            key: self._line(open_line, _UNNUMBERED, is_open=True)
             for key, open_line in self._open_lines.items()
             if open_line.length
         }
@@ -188,18 +195,24 @@ def open_lines(found: Mapping[Key, LineSpan], number: int) -> list[LineSpan]:
 
 def whole_characters(data: bytes) -> int:
     """Return the length of `data`, excluding an incomplete UTF-8 character at its end."""
-    for back in range(1, min(4, len(data) + 1)):
-        byte = data[-back]
-        if byte & 0xC0 != 0x80:  # the first byte of a character
-            is_incomplete = _character_bytes(byte) > back
-            has_earlier_bytes = back < len(data)  # never return 0, or the caller would make no progress
-            return len(data) - back if is_incomplete and has_earlier_bytes else len(data)
+    # A character has at most 4 bytes, so an incomplete one starts within the last 3 bytes.
+    for tail_length, byte in enumerate(reversed(data[-3:]), start=1):
+        if _is_continuation_byte(byte):
+            continue
+        is_incomplete = _character_bytes(byte) > tail_length
+        has_earlier_bytes = tail_length < len(data)  # never return 0, or the caller would make no progress
+        return len(data) - tail_length if is_incomplete and has_earlier_bytes else len(data)
     return len(data)
 
 
 def _order(key: Key) -> tuple[int, str, int, int]:
     source, (attempt_id, step, stream) = key
     return source, attempt_id, int(step), stream
+
+
+def _is_continuation_byte(byte: int) -> bool:
+    """Return whether a byte is the second, third or fourth byte of a UTF-8 character."""
+    return byte >> 6 == 0b10
 
 
 def _character_bytes(first_byte: int) -> int:

@@ -3,14 +3,15 @@
 The log index has a precomputed summary for each group of records, which is called a "block". A seek adds up those
 summaries to find the right block, then adds up that block's records, and finally reads a single chunk of log data.
 
-A reader may combine the logs of several runs. `source` is always the index of one run among them. `record.kept` is the
-number of bytes that are stored for a record.
+A reader may combine the logs of several runs. `source` is always the index of one run among them. Each record of the
+index describes one chunk of a stream, such as a step's stdout, and `record.kept` is the chunk's size in bytes. The
+exception is a "barrier" record, which marks a new leader and has no data.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
 
@@ -81,10 +82,10 @@ class SelectionLayout:
         self._directories = directories
         #: The size in bytes of each selected stream, by source.
         self.sizes: list[Counter[StreamKey]] = [Counter() for _ in directories]
-        self.counts: list[int] = []  # readable records, by source; `_blocks` fills this
-        self._sums: list[list[_BlockSum]] = []  # by source, then by block; `_sum_up` also fills `sizes`
+        self.counts: list[int] = []  # readable records, by source
+        self._sums: list[list[_BlockSum]] = []  # by source, then by block
         for source, count in enumerate(readable):
-            self._sums.append([self._sum_up(source, block) for block in self._blocks(source, count)])
+            self._load_source(source, count)
         self._open_lines: dict[tuple[int, StreamKey], LineStart] | None = None
 
     @property
@@ -106,7 +107,8 @@ class SelectionLayout:
         the target exists. It is 0 if the target exists already.
         """
         if unit is OutputUnit.PIECE:
-            source, record = divmod(number, SOURCE_RECORDS_MAX)  # a chunk's number encodes both
+            # A chunk's number is `source * SOURCE_RECORDS_MAX + record`.
+            source, record = divmod(number, SOURCE_RECORDS_MAX)
             return self._find_record(source, record), 0
         if number == 0:
             return OutputPosition(), 0
@@ -140,7 +142,7 @@ class SelectionLayout:
             for line_start in self.open_lines().values()
             if self._selection.query.includes_time(line_start.last.at)
         ]
-        if count <= len(unfinished):
+        if count <= len(unfinished):  # only unfinished lines are wanted
             return self.end, self.lines + len(unfinished) - count
         skipped = newlines + len(unfinished) - count
         position = self._find_unit(OutputUnit.LINE, skipped, is_timed=True) if skipped > 0 else OutputPosition()
@@ -162,11 +164,7 @@ class SelectionLayout:
         return self.end
 
     def end_in_time(self, source: int) -> int:
-        """Return the index record number at which reading can stop, because all later logs are after the query's time
-        range.
-
-        `source` is the index of the run being read.
-        """
+        """Return the record number at which reading a run can stop, because all later logs are after the time range."""
         until = self._selection.query.until
         if until == FOREVER:
             return self.counts[source]
@@ -191,25 +189,26 @@ class SelectionLayout:
 
     # --- internals ---
 
-    def _blocks(self, source: int, count: int) -> Iterator[IndexBlock]:
-        """Yield a summary of each group of a run's first `count` log index records.
+    def _load_source(self, source: int, count: int) -> None:
+        """Sum up a run's first `count` index records, and store the results in `_sums`, `counts` and `sizes`.
 
-        Summaries are read from the `blocks` file where available, and computed from the records otherwise. At the end,
-        the number of records that were actually found is appended to `self.counts`.
+        Summaries of blocks are read from the `blocks` file where available, and computed from the records otherwise.
         """
-        number = 0
+        sums: list[_BlockSum] = []
+        records_found = 0
         for block in index_blocks.each(self._directories[source] / "blocks"):
-            if (number + 1) * BLOCK_RECORDS > count:
+            if records_found + BLOCK_RECORDS > count:  # only a part of this block is readable
                 break
-            yield block
-            number += 1
-        start = number * BLOCK_RECORDS
-        while records := self._read(source, start, min(BLOCK_RECORDS, count - start)):
-            yield block_of(records)
-            start += len(records)
-        self.counts.append(start)
+            sums.append(self._sum_up(source, block))
+            records_found += BLOCK_RECORDS
+        while records := self._read(source, records_found, min(BLOCK_RECORDS, count - records_found)):
+            sums.append(self._sum_up(source, block_of(records)))
+            records_found += len(records)
+        self._sums.append(sums)
+        self.counts.append(records_found)
 
     def _sum_up(self, source: int, block: IndexBlock) -> _BlockSum:
+        """Return a block's totals for the selected streams, and add the size of each stream to `sizes`."""
         size = lines = 0
         for key, amount in block.streams.items():
             if self._selection.includes(source, key):
@@ -237,8 +236,8 @@ class SelectionLayout:
 
         `unit` selects bytes or lines. If `is_timed` is set, only logs in the query's time range are counted.
         """
-        # `left` is the index, from 0, of the byte or newline to find, and shrinks with each block that is passed. For a
-        # line, that is the newline before it: line 1, the second line, starts after newline 0.
+        # `left` counts the bytes or newlines that remain to be passed before the target. The target for a line is the
+        # newline just before it. For example, line 3 (counting from 0) starts after the third newline, so pass 2.
         left = number if unit is OutputUnit.BYTE else number - 1
         lines = 0
         for source, sums in enumerate(self._sums):
@@ -266,7 +265,7 @@ class SelectionLayout:
             if left < amount:
                 data = read_whole(self._directories[source], record.key, record.place, record.kept)
                 skip = left if unit is OutputUnit.BYTE else _after_newline(data, left)
-                if skip == record.kept:  # the newline ends this record, so the line starts in a later one
+                if skip == record.kept:  # the newline ends this record, so the line starts in a later record
                     return OutputPosition(source, number + 1, lines=lines + record.lines)
                 return OutputPosition(source, number, skip, lines=lines, inner=data.count(b"\n", 0, skip))
             left -= amount
@@ -290,6 +289,7 @@ class SelectionLayout:
         return OutputPosition(source, record, lines=lines)
 
     def _find_piece_from_end(self, count: int) -> OutputPosition:
+        """Return the position at which the last `count` chunks start, or the start of the logs if there are fewer."""
         for source in reversed(range(len(self.counts))):
             for block in reversed(range(len(self._sums[source]))):
                 for number, record in reversed(self._records(source, block)):
@@ -317,5 +317,6 @@ def _amount_in(unit: OutputUnit, record: FrameRecord) -> int:
 
 def _after_newline(data: bytes, number: int) -> int:
     """Return the offset just after newline `number` in `data`, counting from 0."""
-    rest = data.split(b"\n", number + 1)[number + 1]
+    newlines_passed = number + 1
+    rest = data.split(b"\n", maxsplit=newlines_passed)[newlines_passed]
     return len(data) - len(rest)

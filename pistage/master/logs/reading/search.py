@@ -45,6 +45,7 @@ _CHUNK_BYTES: Final = 2 * 1024 * 1024
 _AT_ONCE_BYTES: Final = 4 * _CHUNK_BYTES  # the size limit of a task
 _TASKS_AHEAD: Final = 2  # one task is searched while the previous task's results are sent
 _FOUND_AT_ONCE: Final = 1 << 16  # matching lines per task; a task with more is split
+_FOUND_IN_CHUNK_MIN: Final = 16  # a chunk may return this many matching lines, however many chunks its task has
 _WHOLE_BYTES_MAX: Final = 1024 * 1024  # longest line that is searched in one go
 _OVERLAP_BYTES: Final = 64 * 1024  # the overlap of the parts of a longer line
 _HELD_BYTES_MAX: Final = 16 * 1024 * 1024  # memory for the unfinished lines of all streams
@@ -104,19 +105,21 @@ class _Chunk(Frozen, kw_only=False):
         """
         data = read_whole(self.directory, self.pieces[0].record.key, self.place, self.size)
         # Only the complete lines between the first and the last newline are searched here.
-        first = data.find(b"\n")
-        last = data.rfind(b"\n")
-        if first < 0:  # no newline: the whole chunk is the middle of one line
+        first_newline = data.find(b"\n")
+        last_newline = data.rfind(b"\n")
+        if first_newline < 0:  # no newline: the whole chunk is the middle of one line
             return _ChunkMatches(first=None, before=data if len(data) <= _WHOLE_BYTES_MAX else None)
-        spans, stopped_at = pattern.lines_in(data, max(start, first + 1), last + 1, count_max)
+        lines_start = max(start, first_newline + 1)
+        lines_end = last_newline + 1
+        spans, stopped_at = pattern.lines_in(data, lines_start, lines_end, count_max)
         # Locate the chunk's first newline, followed by the newline that ends each matching line.
-        newlines = self._newlines(data, [first, *(end for _, end in spans)])
+        newlines = self._newlines(data, [first_newline, *(end for _, end in spans)])
         found = _ChunkMatches(
             first=next(newlines),
-            before=data[:first] if first <= _WHOLE_BYTES_MAX else None,
-            after=data[last + 1 :] if len(data) - last <= _WHOLE_BYTES_MAX else None,
-            after_place=self.place + last + 1,
-            more=stopped_at if stopped_at <= last else None,
+            before=data[:first_newline] if first_newline <= _WHOLE_BYTES_MAX else None,
+            after=data[lines_end:] if len(data) - lines_end < _WHOLE_BYTES_MAX else None,
+            after_place=self.place + lines_end,
+            more=stopped_at if stopped_at < lines_end else None,
         )
         for (begin, end), newline in zip(spans, newlines, strict=True):
             text = data[begin:end] if end - begin <= PART_BYTES else None
@@ -129,7 +132,7 @@ class _Chunk(Frozen, kw_only=False):
         `offsets` lists the offsets of the newlines in `data`, in ascending order.
         """
         starts = array("Q", (piece.place - self.place for piece in self.pieces))
-        current_piece = -1  # none yet
+        current_piece = 0
         counted_to = 0
         count = 0  # the newlines from the start of the current piece to the offset `counted_to`
         for offset in offsets:
@@ -201,9 +204,11 @@ class _OpenLine(Mutable, kw_only=False):
     is_match: bool = False
 
 
-# A matching line or a gap, after its sort key. The key is (record number, newlines before it in that record). A gap has
-# 0 as the second number, and the unfinished line that a gap cuts off has -1, so that it comes before the gap.
+#: A pair of a sort key and a matching line or gap. The key is (record number, rank within the record). A line's rank is
+#: the number of newlines before its own newline in that record.
 _OrderedLine = tuple[tuple[int, int], LineSpan | OutputPiece]
+_RANK_OF_GAP: Final = 0
+_RANK_OF_CUT_LINE: Final = -1  # the unfinished line that a gap cuts off comes before the gap
 
 
 class LineSearch:
@@ -212,7 +217,8 @@ class LineSearch:
     To use it, pass the batches of pieces from a `RecordWalk` to the method `found`, which yields the complete lines
     that match. Afterwards, check any lines that still lack a newline with `matches`.
 
-    With `before`, the search reads no piece that starts at or after that line, and also yields the gaps.
+    `before` is an optional line number. If it is given, the search reads no piece that starts at or after that line,
+    and `found` yields the gaps as well as the matching lines.
     """
 
     def __init__(
@@ -271,12 +277,16 @@ class LineSearch:
             async with aclosing(self._found_in(batch)) as found:
                 async for lines in found:
                     yield [line for _, line in sorted(lines, key=lambda ordered: ordered[0])]
-            last = batch[-1]
-            # If the search started inside this record, `last.lines` already includes the record's skipped newlines.
-            counted_twice = self._start.inner if last.skip else 0
-            self.number = last.lines + last.record.lines - counted_twice
+            self.number = self._line_number_after(batch[-1])
             if self.is_at_limit:
                 return
+
+    def _line_number_after(self, piece: OutputPiece) -> int:
+        # A piece normally covers its whole record. If the search started inside the record, the piece lacks the
+        # newlines before that start, and `self._start.inner` is their number.
+        skipped_newlines = self._start.inner if piece.skip else 0
+        newlines_in_piece = piece.record.lines - skipped_newlines
+        return piece.lines + newlines_in_piece
 
     # --- batches ------------------------------------------------------------------------------------------------
 
@@ -300,9 +310,9 @@ class LineSearch:
                     is_whole = await oldest.is_whole()
                 if is_whole:
                     yield await self._collect(oldest)
-                    self._task_bytes = min(_AT_ONCE_BYTES, 2 * self._task_bytes)
+                    self._grow_tasks()
                 else:
-                    self._task_bytes = max(_AT_ONCE_BYTES // 64, self._task_bytes // 4)
+                    self._shrink_tasks()
                     async with aclosing(self._search_halves(oldest.pieces)) as found:
                         async for lines in found:
                             yield lines
@@ -311,9 +321,15 @@ class LineSearch:
             for task in ahead:
                 task.cancel()
 
+    def _grow_tasks(self) -> None:
+        self._task_bytes = min(_AT_ONCE_BYTES, 2 * self._task_bytes)
+
+    def _shrink_tasks(self) -> None:
+        task_bytes_min = _AT_ONCE_BYTES // 64
+        self._task_bytes = max(task_bytes_min, self._task_bytes // 4)
+
     async def _search_halves(self, pieces: PieceBatch) -> AsyncGenerator[list[_OrderedLine], None]:
-        """Search a batch of pieces that has too many matches to return at once, by recursively splitting it in
-        half.
+        """Search pieces that have too many matches to return at once, by recursively splitting them in half.
 
         A single piece cannot be split, so its search is resumed repeatedly instead.
         """
@@ -340,7 +356,7 @@ class LineSearch:
     def _start_task(self, pieces: PieceBatch) -> _SearchTask:
         task = _SearchTask(pieces, self._files.of(self._selection.sources[pieces[0].source]))
         # The task's limit on matches is divided evenly among its chunks.
-        count_max = max(16, _FOUND_AT_ONCE // max(1, len(task.steps)))
+        count_max = max(_FOUND_IN_CHUNK_MIN, _FOUND_AT_ONCE // max(1, len(task.steps)))
         task.start(lambda chunk: self._searchers.start(partial(chunk.search, self._pattern, count_max)))
         return task
 
@@ -355,7 +371,7 @@ class LineSearch:
                 assert isinstance(step, OutputPiece), "only gaps are not searched"
                 matches += await self._end_at_gap(step)
                 if self._before is not None:
-                    matches.append(((step.number, 0), step))
+                    matches.append(((step.number, _RANK_OF_GAP), step))
             else:
                 assert isinstance(step, _Chunk)
                 matches += await self._join_lines(step, await found)
@@ -402,11 +418,12 @@ class LineSearch:
             data = b"".join(open_line.held) if open_line.held is not None and open_line.length <= PART_BYTES else None
             matches.append((newline.order, newline.line(open_line.place, open_line.length, data)))
         self._held_bytes -= open_line.held_bytes
-        self._open_lines[source, key] = fresh = _OpenLine(found.after_place, chunk.pieces[-1].record)
+        next_line = _OpenLine(found.after_place, chunk.pieces[-1].record)
+        self._open_lines[source, key] = next_line
         length = chunk.place + chunk.size - found.after_place
         if length > 0:
-            self._extend(fresh, chunk.pieces[-1].record, length, found.after)
-            await self._search_ahead(source, fresh, _WHOLE_BYTES_MAX)
+            self._extend(next_line, chunk.pieces[-1].record, length, found.after)
+            await self._search_ahead(source, next_line, _WHOLE_BYTES_MAX)
         return matches
 
     async def _end_at_gap(self, gap: OutputPiece) -> list[_OrderedLine]:
@@ -417,7 +434,7 @@ class LineSearch:
         if not open_line.length or not await self._is_match(gap.source, open_line):
             return []
         line = LineSpan(gap.lines, gap.source, open_line.record, open_line.place, open_line.length, None, is_open=True)
-        return [((gap.number, -1), line)]
+        return [((gap.number, _RANK_OF_CUT_LINE), line)]
 
     def _extend(self, open_line: _OpenLine, record: FrameRecord, size: int, data: bytes | None) -> None:
         """Add `size` bytes to an open line. Its buffer is dropped if `data` is None or a memory limit is exceeded."""
@@ -436,10 +453,14 @@ class LineSearch:
 
     async def _is_match(self, source: int, open_line: _OpenLine) -> bool:
         """Return whether a completed line matches the pattern."""
-        if open_line.length <= _WHOLE_BYTES_MAX:
-            if open_line.held is not None and open_line.length <= PART_BYTES:
-                return self._pattern.matches(b"".join(open_line.held))
-            return await self._searchers.start(partial(self._matches_whole, source, open_line))
+        if open_line.length > _WHOLE_BYTES_MAX:
+            return await self._is_match_in_parts(source, open_line)
+        if open_line.held is not None and open_line.length <= PART_BYTES:  # short enough for the event loop
+            return self._pattern.matches(b"".join(open_line.held))
+        return await self._searchers.start(partial(self._matches_whole, source, open_line))
+
+    async def _is_match_in_parts(self, source: int, open_line: _OpenLine) -> bool:
+        """Search the rest of a completed line that is too long to search in one go, and return whether it matches."""
         await self._search_ahead(source, open_line, _WHOLE_BYTES_MAX)
         if not open_line.is_match:
             task = partial(self._matches_part, source, open_line, open_line.length, is_last=True)
@@ -477,9 +498,9 @@ class LineSearch:
 class _SearchTask:
     """One batch of log data that several threads search for a pattern in parallel.
 
-    The batch is split into contiguous ranges, each of which one thread searches. `steps` lists these ranges and any
-    markers for missing output, in their original order within each log stream. Each is paired with the future of its
-    search, which is None for a marker, and for a range until `start` is called.
+    The batch is split into chunks, and one thread searches each chunk. `steps` lists the chunks and the gaps, in their
+    original order within each log stream. After `start`, an item is either (chunk, future of its search) or
+    (gap, None). Before `start`, the chunks have no futures either.
     """
 
     def __init__(self, pieces: PieceBatch, directory: Path) -> None:
@@ -493,7 +514,8 @@ class _SearchTask:
             size = piece.place - chunk_pieces[0].place if chunk_pieces else 0
             if piece.missing is not None or size + piece.kept > _CHUNK_BYTES:
                 self._add(chunk_pieces)
-                chunk_pieces = by_stream[piece.record.key] = []
+                chunk_pieces = []
+                by_stream[piece.record.key] = chunk_pieces
             if piece.missing is not None:
                 self.steps.append((piece, None))
             elif piece.kept:

@@ -4,7 +4,7 @@ Such a run has the file and the commit of the default branch, but the ref and th
 gets only what the pull request's other runs got, and never counts as a run of the default branch.
 
 A *preview* is an environment that a pull request has deployed, and a task with `retires` removes it. A parameter named
-`about` is the pull request.
+`about` is the pull request. A *move* (`HeadMove`) is the update of one ref, with the runs that the update starts.
 """
 
 from __future__ import annotations
@@ -53,19 +53,21 @@ async def with_retirements(
 ) -> list[HeadMove]:
     """Add to `moves` the runs that retire the previews of pull requests whose base branch has changed.
 
-    `previews` maps each environment to its pull request, as that was when it deployed. A preview is left alone if no
-    move concerns its pull request, or if a run of `moves` already deploys or retires it.
+    `previews` maps each environment to its pull request, with the base branch that it had when it was deployed. A
+    preview is left alone if no move concerns its pull request, or if a run of `moves` already deploys or retires it.
     """
     known = [*(one.pull_request for one in reader.were_open), *(move.pull_request for move in moves)]
-    bases = {about.ref: about.base for about in known if about}
+    current_bases = {about.ref: about.base for about in known if about}
     handled = set()
     for move in moves:
         for run_of_move in move.runs:
             handled |= {task.deploys for task in run_of_move.plan.tasks if task.skip_reason is None}
     by_ref = {move.ref: move for move in moves}
     for name, about in previews.items():
-        is_orphaned = about.ref in by_ref and name not in handled and about.base != bases.get(about.ref)
-        run = await retirement_of(planner, project, name, about, reader) if is_orphaned else None
+        has_same_base = about.base == current_bases.get(about.ref)
+        if about.ref not in by_ref or name in handled or has_same_base:
+            continue
+        run = await retirement_of(planner, project, name, about, reader)
         if run:
             former_move = by_ref[about.ref]
             by_ref[about.ref] = replace(former_move, runs=(*former_move.runs, run))
@@ -107,6 +109,7 @@ async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) 
     assert reader.at_forge is not None, "only a Git provider has pull requests"
     end = await reader.at_forge.fetch_pull_request_state(about.number)
     # The provider's list is read in pages, so it can miss an open pull request, which then only seems to be closed.
+    # The next poll then tries again. Only if its branch is gone from this repository does it count as closed anyway.
     if end.is_open and (about.is_fork or BRANCHES + about.branch in reader.seen):
         raise PistageError(Code.UNAVAILABLE, f"pull request {about.number} is open, but was not listed as open")
     return _with_event(reader, commit, replace(about, is_merged=end.is_merged), end.merged_by)

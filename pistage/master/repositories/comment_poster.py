@@ -29,13 +29,14 @@ log = logging.getLogger(__name__)
 # A request that timed out, or one from a former leader, can take effect after a newer one. Each comment is therefore
 # read again after this time, and repaired if necessary.
 _RECHECK_S = 30.0
+_NEVER = math.inf  # the time of a recheck that is not needed
 
 
 class _LastPost(Frozen, kw_only=False):
     """The latest attempt to post a comment."""
 
     comment: OpenComment
-    recheck_at: float  # monotonic; infinite after a recheck or a failure
+    recheck_at: float  # monotonic; `_NEVER` after a recheck or a failure
     has_failed: bool
 
 
@@ -65,17 +66,18 @@ class CommentPoster:
 
     @property
     def recheck_at(self) -> float:
-        """Return the monotonic time at which `post` has to recheck a comment, which may be infinite."""
-        return min((one.recheck_at for one in self._last.values()), default=math.inf)
+        """Return the monotonic time at which `post` has to recheck a comment, or infinity if there is none."""
+        return min((one.recheck_at for one in self._last.values()), default=_NEVER)
 
     async def post(self, repository: StoredRepository, *, is_retry: bool = True) -> frozenset[str]:
         """Update the comments that are due, and return the ids of the runs whose progress changes a comment.
 
-        A comment whose previous post failed is sent again only if `is_retry` is set, and `probes` admit it. Errors of
-        the provider are recorded there and in the state instead of being raised.
+        A comment whose previous post failed is sent again only if `is_retry` is set, and `self.probes`, which limits
+        retries, allows it. Errors of the provider are not raised, but recorded in `self.probes` and in the state.
         """
         refs = list[str]()
         unfinished = set[str]()
+        # Post only if the repository at the URL is still the one that was added, and is not fresh from a backup.
         is_current = repository.standing is RepositoryStanding.SAME and not repository.is_restored
         if repository.settings.has_comments and is_current:
             async with self._replica.reader.single() as snapshot:
@@ -94,12 +96,14 @@ class CommentPoster:
             return set()
         comment, known_problem = found
         last = self._last.get(ref)
+        is_recheck = False
         if last is not None and last.has_failed:
             is_due = is_retry and self.probes.admits(ref)
-            is_recheck = False
-        else:
-            is_recheck = last is not None and last.comment == comment
-            is_due = last is None or not is_recheck or time.monotonic() >= last.recheck_at
+        elif last is not None and last.comment == comment:  # unchanged since it was posted
+            is_recheck = True
+            is_due = time.monotonic() >= last.recheck_at
+        else:  # new or changed
+            is_due = True
         if is_due:
             self._last[ref] = await self._post_and_record(repository, comment, known_problem, is_recheck=is_recheck)
         return comment.unfinished_runs
@@ -110,11 +114,11 @@ class CommentPoster:
         """Post a comment, and record in the state if it is now final, or if its error differs from `known_problem`."""
         ref = comment.pull_request.ref
         error = await problem_of(self._send(repository, comment))
-        # Posting ends with a successful recheck, or with a permanent error long after the last run has ended.
-        is_over = is_recheck
-        if error is not None:
-            ended_at = max([comment.at, *(run.finished_at or 0 for run in comment.runs)])
-            is_over = self._replica.now_ms() > ended_at + limits.NOTICE_AGE_MAX_MS and error.code not in TRANSIENT_CODES
+        if error is None:
+            is_over = is_recheck  # posting ends with a successful recheck
+        else:
+            # It also ends with a permanent error that occurs long after the last run has ended.
+            is_over = self._has_ended_long_ago(comment) and error.code not in TRANSIENT_CODES
         self.probes.note(ref, error)
         problem = str(error or "")[: limits.REASON_CHARS_MAX]
         is_final = is_over and not comment.unfinished_runs
@@ -123,8 +127,13 @@ class CommentPoster:
         if is_final or problem != known_problem:
             record = partial(RecordComment, repository_id=repository.id, ref=ref, fence=comment.fence)
             await self._replica.propose(record(problem=problem, is_final=is_final))
-        wait_s = _RECHECK_S if error is None and not is_recheck else math.inf
-        return _LastPost(comment, time.monotonic() + wait_s, error is not None)
+        needs_recheck = error is None and not is_recheck
+        recheck_at = time.monotonic() + _RECHECK_S if needs_recheck else _NEVER
+        return _LastPost(comment, recheck_at=recheck_at, has_failed=error is not None)
+
+    def _has_ended_long_ago(self, comment: OpenComment) -> bool:
+        ended_at = max([comment.at, *(run.finished_at or 0 for run in comment.runs)])
+        return self._replica.now_ms() > ended_at + limits.NOTICE_AGE_MAX_MS
 
     async def _send(self, repository: StoredRepository, comment: OpenComment) -> None:
         """Make the oldest own comment match `comment`, or create it, and delete duplicates."""

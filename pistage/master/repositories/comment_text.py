@@ -1,4 +1,8 @@
-"""Writes the Markdown of the comment on a pull request. All text from users is a code span or inert Markdown."""
+"""Writes the Markdown of the comment on a pull request.
+
+Text from users must not affect the rest of the comment. It is therefore put in a code span, or passed through
+`inert_markdown`.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +84,7 @@ class _Text:
     def add_list(self, items: list[str], title: str = "", omitted: int = 0) -> None:
         """Add as many items as fit, and count the rest. `omitted` is the number that the caller has already dropped."""
         heading = f"**{title}**\n\n" if title else ""
-        for count in range(len(items), 0, -1):
+        for count in range(len(items), 0, -1):  # try all items first, then one fewer each time
             rest = len(items) - count + omitted
             more = [f"and {rest:,} more"] if rest else []
             bullets = "\n".join(f"- {one}" for one in (*items[:count], *more))

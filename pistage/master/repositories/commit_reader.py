@@ -1,4 +1,9 @@
-"""Reads what the planner needs about a commit from a mirror: its Git context and its pipeline files."""
+"""Reads what the planner needs about a commit from a mirror: its Git context and its pipeline files.
+
+A mirror is this master's clone of a repository. `at_forge` is the repository's API at its Git provider, if it has one.
+A move (`HeadMove`) is the update of one ref. A merge queue branch is a temporary branch on which the provider tests a
+pull request, together with those ahead of it in the queue, before it merges them.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +36,10 @@ class CommitReader(Frozen):
     seen: Mapping[str, ObservedHead]
     default_branch: str
     sender: str  # default for refs without an entry in `senders`
-    senders: Mapping[str, str | None] = field(default_factory=dict)
+    senders: Mapping[str, str | None] = field(default_factory=dict)  # who pushed each ref
     # Pull requests that were open at the previous poll. One of them may be merged during this poll.
     were_open: tuple[ObservedHead, ...] = ()
-    distrust: UntrustedRules = field(default_factory=UntrustedRules)
+    distrust: UntrustedRules = field(default_factory=UntrustedRules)  # the branches and authors that are untrusted
     is_rereading: bool = False  # no ref has moved, so only a missing commit is fetched
     finds_base_commits: bool = False  # look up the merge bases of pull requests; set once all masters can store them
 
@@ -95,13 +100,9 @@ class CommitReader(Frozen):
             return []
         files = await self.mirror.definitions_of(event.commit)
         facts = [self.facts_of(event, one) for one in event.moves]
-        queued = await self._queued_in(event) if facts[0].branch else None
-        if queued is not None:
-            push = replace(facts[0], pull_request=queued)
-            if not queued.is_fork and await self._has_marked_code(event, queued):
-                push = replace(push, is_marked_untrusted=True)
-            as_pull_request = replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)
-            facts = [push, as_pull_request, *facts[1:]]
+        first, *others = facts
+        if first.branch:
+            facts = [*await self._with_merge_queue(event, first), *others]
         if self.finds_base_commits:
             facts = await self._with_base_commits(facts, event.commit)
         return [Commit(git=replace(git, message=text.message, author=text.author), files=files) for git in facts]
@@ -137,6 +138,17 @@ class CommitReader(Frozen):
         if ref == BRANCHES + self.default_branch:
             return None
         return min(event.pull_requests, key=lambda one: one.number, default=None)
+
+    async def _with_merge_queue(self, event: RepositoryEvent, push: GitFacts) -> list[GitFacts]:
+        """Return the Git context of a push. For a merge queue branch, add one for the pull request that it tests."""
+        queued = await self._queued_in(event)
+        if queued is None:
+            return [push]
+        push = replace(push, pull_request=queued)
+        if not queued.is_fork and await self._has_marked_code(event, queued):
+            push = replace(push, is_marked_untrusted=True)
+        as_pull_request = replace(push, event=GitEvent.PULL_REQUEST, branch="", queue_branch=push.branch)
+        return [push, as_pull_request]
 
     async def _queued_in(self, event: RepositoryEvent) -> PullRequest | None:
         """Return the pull request that a merge queue branch tests, or None for any other ref.

@@ -1,4 +1,14 @@
-"""Decides, on the leader, whether each waiting deployment may proceed, and proposes that verdict."""
+"""Decides, on the leader, whether each waiting deployment may proceed, and proposes that verdict.
+
+A `DeploymentCase` has the data for one decision: `own` is the waiting deployment, and `begun` lists the environment's
+earlier deployments, latest first. A deployment's release is what it deploys, and `contents` is the release's digest.
+
+A `DeploymentVerdict` lets the deployment proceed unless it has one of these reasons:
+
+- `refusal` fails the deployment, and `superseded` cancels it.
+- `problem` postpones the decision.
+- `doubt` requires the confirmation of an admin, and `question` that of a user with the runner role.
+"""
 
 from __future__ import annotations
 
@@ -103,9 +113,9 @@ class Deployer:
             return DeploymentVerdict(run_id=case.run_id, position=case.position, fence=case.fence, refusal=refusal)
 
     async def _verdict_of(self, case: DeploymentCase, ancestry: Ancestry | None) -> DeploymentVerdict:
-        """Decide on a deployment from its rule and the history, then check its grants and identify its release.
+        """Decide on a deployment from its rule and the history, then check its secrets and identify its release.
 
-        `DeploymentVerdict` defines the fields. The version checks leave out those that an older master does not know.
+        The version checks leave out the fields of the verdict that an older master does not know.
         """
         verdict = await verdict_of(case, ancestry)
         has_remedies = self._replica.command_version >= versions.STORED_REMEDIES_SINCE
@@ -118,17 +128,21 @@ class Deployer:
             if refusal.code is Code.UNAVAILABLE:
                 return replace(verdict, problem=f"waits for its secrets: {refusal}"[: limits.REASON_CHARS_MAX])
             return replace(verdict, refusal=str(refusal), refusal_problem=problem_text(refusal) if has_remedies else "")
-        # Older masters do not pause an environment after a rollback, so a person must confirm the deployment instead.
-        if self._replica.command_version < versions.PAUSES_SINCE and (rollback := _rollback_before(case)):
-            verdict = replace(verdict, question=f"It would replace the rollback {rollback}. {verdict.question}".strip())
-        # Still older masters have no `question`, which a runner confirms. It becomes a `doubt`, which an admin does.
+        if self._replica.command_version < versions.PAUSES_SINCE:
+            verdict = _with_rollback_question(verdict, case)
         if self._replica.command_version < versions.ENVIRONMENT_RULES_SINCE:
+            # These masters know neither releases nor `question`, so an admin must confirm instead, as for a `doubt`.
             return replace(verdict, doubt=verdict.doubt or verdict.question, question="")
         verdict = await self._with_release(verdict, case)
+        return await self._rechecked_against_rollbacks(verdict, case, ancestry)
+
+    async def _rechecked_against_rollbacks(
+        self, verdict: DeploymentVerdict, case: DeploymentCase, ancestry: Ancestry | None
+    ) -> DeploymentVerdict:
+        """Decide again if the release has only just been identified, and a later rollback may have replaced it."""
         # Despite its name, a higher `age` means a newer run.
         has_later_rollback = any(one.is_rollback and one.age > case.own.age for one in case.begun)
         if verdict.contents and has_later_rollback:
-            # That rollback may have replaced the release, which was unknown until now, so decide again.
             identified = replace(case, own=replace(case.own, contents=verdict.contents))
             return replace(await self._verdict_of(identified, ancestry), contents=verdict.contents)
         return verdict
@@ -152,6 +166,17 @@ class Deployer:
         except PistageError as refusal:
             return refusal
         return None
+
+
+def _with_rollback_question(verdict: DeploymentVerdict, case: DeploymentCase) -> DeploymentVerdict:
+    """Require a person's confirmation if the deployment would replace a rollback.
+
+    This is for older masters, which do not pause an environment after a rollback.
+    """
+    rollback = _rollback_before(case)
+    if not rollback:
+        return verdict
+    return replace(verdict, question=f"It would replace the rollback {rollback}. {verdict.question}".strip())
 
 
 def _rollback_before(case: DeploymentCase) -> str:

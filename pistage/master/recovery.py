@@ -2,6 +2,9 @@
 
 No data is deleted: `state.layout` defines which files stay in place and which are moved aside. Every master prepared
 here gets a new id, because a voter that came back without its data could vote twice in one Raft term.
+
+Each copy of the state database has a number, its "generation", and the Raft log records which one is current. The
+callback `progress(phase, done, total)` reports long work. `done` and `total` are 0 if the amount is unknown.
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from pistage.value import Frozen, replace
 _SKIPPED_MIN = 10_000
 _SKIPPED_PER_S = 10
 _COPY_BYTES: Final = 1 << 20
+_FIRST_GENERATION: Final = 1
 _SHA256_BYTES: Final = 32  # size of the checksum that the API appends to snapshots; smaller than any SQLite page
 
 
@@ -135,10 +139,11 @@ def _read_files(data_dir: Path, log: RaftLog) -> MasterFiles:
         raise damaged(path, "it is missing")
     if not log.base.index <= applied <= log.last_index:
         raise damaged(path, f"it is at index {applied}, but raft.db covers {log.base.index} to {log.last_index}")
-    changes = [entry for entry in log.entries if entry.kind is raft.EntryKind.CONFIG]
+    # `log.base` describes the position just before the log's first entry. It applies where the log has no entry.
+    membership_changes = [entry for entry in log.entries if entry.kind is raft.EntryKind.CONFIG]
     return MasterFiles(
         identity=log.identity,
-        membership=raft.Membership.decode(changes[-1].payload) if changes else log.base.config,
+        membership=raft.Membership.decode(membership_changes[-1].payload) if membership_changes else log.base.config,
         masters=masters,
         applied_index=applied,
         last_index=log.last_index,
@@ -257,13 +262,14 @@ def restore(
         )
     restoring = MasterPath.RESTORING.within(data_dir)
     states = MasterPath.STATE.within(data_dir)
-    fresh = restoring / state_path(data_dir, 1).relative_to(states)
+    # The state is prepared in the directory `restoring`, which is renamed to `states` once it is complete.
+    fresh = restoring / state_path(data_dir, _FIRST_GENERATION).relative_to(states)
     _delete_leftovers(data_dir)
     fresh.parent.mkdir(parents=True)
     try:
         _unpack(snapshot, fresh, progress)
         progress("checking the state", 0, 0)
-        read_position(fresh)
+        read_position(fresh)  # raises if the file is not a usable state
         check(fresh)
         with offline_transaction(fresh) as db:
             progress("upgrading the state", 0, 0)
@@ -363,8 +369,10 @@ def _beyond(last: int, then_ms: int, now_ms: int) -> int:
     The result is also above the current time in milliseconds, so restoring the same backup again, or an older backup,
     gives a still higher result.
 
-    Skipping ahead has two purposes. An index that a client remembers never refers to a different entry. And masters
-    that still have their step logs accept logs from the new term.
+    Skipping ahead has two purposes:
+
+    - An index that a client remembers from the original cluster never refers to a different entry in the new one.
+    - A master that has kept its step logs refuses logs from terms older than one it has seen. The new term is newer.
     """
     return max(now_ms, last + now_ms - then_ms) + 1
 

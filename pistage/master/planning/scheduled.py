@@ -1,4 +1,8 @@
-"""Builds the submission for a schedule that a user runs manually, either now or for a past time (backfill)."""
+"""Builds the submission for a schedule that a user runs manually, either now or for a past time (backfill).
+
+A `Period` is one occurrence of a schedule: the interval that its run covers, which ends at the scheduled time
+`nominal` (milliseconds UTC). A `Timeline` lists the periods of a schedule.
+"""
 
 from __future__ import annotations
 
@@ -69,7 +73,8 @@ async def load_scheduled_submission(
 def last_past_time(row: Row) -> int:
     """Return the latest scheduled time for which a user may start a run of this schedule manually.
 
-    Later times are either in the future, or about to be run by the schedule itself.
+    Later times are either in the future, or about to be run by the schedule itself. An enabled schedule has processed
+    its times up to `decided_until`.
     """
     return min(wire.now_ms(), row["decided_until"]) if row["is_enabled"] else wire.now_ms()
 
@@ -117,11 +122,12 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
     has_time = len(text) > _DATE_CHARS
     if has_time:
         at = days.parse_instant(text, schedule)
+        # `after` is exclusive and `until` is inclusive, so this range holds only the millisecond `at`.
         exact = next(timeline.periods(day - _DRIFT, day + _DRIFT, after=at - 1, until=at), None)
         if exact:
             return exact
         day = timeline.recurrence.date_of(days.parse_scheduled_time(schedule, text))
-    found = list(islice(timeline.periods(day, day), 2))
+    found = list(islice(timeline.periods(day, day), 2))  # two are enough to tell that the date is ambiguous
     if len(found) == 1:
         return found[0]
     if not found:
@@ -168,7 +174,9 @@ async def load_backfill(replica: Replica, record: Backfill, schedule: Schedule) 
         message = f"the results of times up to {unknown[-1]} are no longer known"
         raise PistageError(Code.CONFLICT, message, hint="start after that day, or omit --only to run all times")
     chosen = [one for one in periods if record.chooses(one.state, one.nominal)]
-    cursor, until = (periods[0].nominal - 1, periods[-1].nominal) if periods else (0, 0)
+    # The backfill runs the times after `cursor`, up to and including `until`. Without periods, that range is empty.
+    cursor = periods[0].nominal - 1 if periods else 0
+    until = periods[-1].nominal if periods else 0
     return replace(record, cursor=cursor, until=until, total=len(chosen)), chosen
 
 
@@ -185,7 +193,8 @@ async def with_user_parameters(
     if submission.commit is not None:
         return with_inputs(submission, given)
     schema = await planner.form_schema(submission, project)
-    if schema["additionalProperties"] and not is_editor:
+    accepts_undeclared_parameters = schema["additionalProperties"]
+    if accepts_undeclared_parameters and not is_editor:
         raise needs_editor("a parameter that is not a declared input", "an editor can declare it under 'inputs'")
     if not is_editor and submission.action and (await planner.find_action(submission.action, project)).is_predefined:
         raise needs_editor(f"an input of the predefined action {submission.action!r}", "run it without --with")
@@ -199,10 +208,13 @@ def plan_for_manual_run(replica: Replica, submission: Submission, plan: Plan) ->
     of the branch. The returned plan then uses no caches, and records no task fingerprints, which later runs could use
     to skip tasks.
     """
-    if submission.from_payload and submission.commit is not None:
+    if submission.from_payload and submission.commit is not None:  # `from_payload` names the overridden parameters
         plan = replace(without_caches(plan), fingerprints=())
     plan = plan.for_time(submission.scheduled)
     if plan.refusal:
         raise PistageError(Code.INVALID, displayed(plan.refusal))
-    # A backfill plan retains its logical date, because the replica rejects backfills anyway while a master is too old.
-    return plan if plan.is_backfill or replica.command_version >= versions.DATES_SINCE else without_date(plan)
+    # Older masters cannot store a logical date, so it is removed for them. A backfill keeps its date, and is then
+    # refused until all masters are upgraded.
+    if plan.is_backfill or replica.command_version >= versions.DATES_SINCE:
+        return plan
+    return without_date(plan)

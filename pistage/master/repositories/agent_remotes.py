@@ -30,7 +30,7 @@ class AgentRemotes:
 
     def __init__(self, remotes: Remotes) -> None:
         self._remotes = remotes
-        self._needs_login: dict[str, tuple[float, bool]] = {}  # expiry and result, by URL
+        self._needs_login: dict[str, tuple[float, bool]] = {}  # by URL: when the result expires, and the result
         self._probing: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def remote_of(
@@ -56,10 +56,8 @@ class AgentRemotes:
             if error.code is not Code.UNAVAILABLE or await self._is_private(repository, anonymous):
                 raise
             return anonymous
-        name = repository.settings.forge
-        is_read_only = bool(name) and (
-            remote.password != (await self._remotes.load_forge(repository.project, name)).credentials.token
-        )
+        name = repository.settings.forge  # of the Git provider; "" for a plain Git server
+        is_read_only = await self._is_read_only(repository, remote)
         if is_read_only and not is_untrusted:
             return remote
         if not remote.password or not await self._is_private(repository, anonymous):
@@ -73,12 +71,20 @@ class AgentRemotes:
             )
         return remote
 
+    async def _is_read_only(self, repository: StoredRepository, remote: GitRemote) -> bool:
+        """Return whether the credential in `remote` comes from a Git provider, and is not its main token."""
+        if not repository.settings.forge:
+            return False
+        provider = await self._remotes.load_forge(repository.project, repository.settings.forge)
+        return remote.password != provider.credentials.token
+
     async def _is_private(self, repository: StoredRepository, anonymous: GitRemote) -> bool:
         """Return whether cloning a repository needs credentials, by asking its Git server without any.
 
         The Git server comes first, because it can require a login even for a repository that the API reports as public.
         If it neither serves the repository nor asks for a login, the provider's flag decides. If that is unknown too,
-        the last result stands, so that an error hands out no credentials that were not needed before.
+        the previous result is used. An outage therefore never causes credentials to be handed out for a repository
+        that was public.
         """
         asked_at = time.monotonic()
         async with self._probing[anonymous.url]:
@@ -89,8 +95,10 @@ class AgentRemotes:
             kept_s = _ANSWER_KEPT_S
             # A plain Git server has no flag, and may ask for a login with 403, a redirect or a page.
             is_denied = answer in {GitAnswer.REFUSES, GitAnswer.OTHER_PAGE} and not repository.settings.forge
-            if is_denied or answer in {GitAnswer.SERVES, GitAnswer.NEEDS_LOGIN}:
-                is_private = answer is not GitAnswer.SERVES
+            if answer is GitAnswer.SERVES:
+                is_private = False
+            elif answer is GitAnswer.NEEDS_LOGIN or is_denied:
+                is_private = True
             else:
                 is_private = await self._fetch_flag(repository, default=was_private)
                 kept_s = 0.0  # only the requests that waited for this result share it
@@ -98,6 +106,7 @@ class AgentRemotes:
             return is_private
 
     async def _fetch_flag(self, repository: StoredRepository, *, default: bool) -> bool:
+        """Return whether the provider's API reports the repository as private, or `default` without an answer."""
         with suppress(PistageError, TimeoutError):
             async with asyncio.timeout(_FLAG_S):
                 if (at_forge := await self._remotes.at_forge(repository)) is not None:

@@ -1,8 +1,12 @@
 """Asks the Git provider which branches are protected, and warns of unprotected branches that have rights.
 
 A branch is *bound* if a secret, an environment or a write token is restricted to it, which gives it rights. The state
-records only the branches that were protected at some time: True if a branch still is, False if it no longer is, and
-None if it has moved and the provider has not answered. In that last case its tasks wait for the answer.
+records only the branches that were protected at some time, each with one of three values:
+
+- True: the branch is protected.
+- False: the branch has lost its protection.
+- None: unknown. The branch has a new commit ("has moved"), and the provider has not answered since. Its tasks wait for
+  the answer.
 """
 
 from __future__ import annotations
@@ -21,7 +25,9 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories import repository_queries, suspension_queries
 from pistage.value import Frozen, field
 
-_BOUND_MAX: Final = 10  # matches of patterns that every poll asks about; the others are asked about when they move
+# A pattern such as `release/*` can bind many branches. Each poll asks about only this many of them, the last by name.
+# The others are asked about when they move.
+_BOUND_MAX: Final = 10
 
 
 class BranchProtection(Frozen):
@@ -61,26 +67,23 @@ async def fetch_branch_protection(
         bound = await _bound_branches(snapshot, repository, seen)
     existing = {ref.removeprefix(BRANCHES) for ref in seen if ref.startswith(BRANCHES)}
     moved = set()
-    if repository.has_heads:
+    if repository.has_heads:  # before the first poll has recorded the refs, no branch counts as moved
         moved = {branch for branch in existing if known.get(BRANCHES + branch) != seen[BRANCHES + branch]}
     not_protected = {branch for branch in stored if not stored[branch]}
     is_down = False  # after an outage of the provider, the remaining branches are not asked about
     is_awaited = False
     changes = {}
     for branch in sorted({*moved, *bound, *not_protected} & existing):
-        before = stored.get(branch, False)
+        before = stored.get(branch, False)  # a branch without a record was never protected
         answer = None
         try:
             answer = None if is_down else await at_forge.fetch_protection(branch)
         except PistageError as problem:
             is_down = problem.code in TRANSIENT_CODES
-        # Without an answer the stored value stands, except that a protected branch that has moved becomes unknown.
-        needs_answer = before and branch in moved
-        if answer is None and not needs_answer:
-            answer = before
-        if answer != before:
-            changes[branch] = answer
-        is_awaited |= answer is None
+        after = _protection_after(before, answer, has_moved=branch in moved)
+        if after != before:
+            changes[branch] = after
+        is_awaited |= after is None
     return BranchProtection(changes=changes, is_awaited=is_awaited)
 
 
@@ -100,8 +103,20 @@ async def unprotected_branches(
     ]
 
 
+def _protection_after(before: bool | None, answer: bool | None, *, has_moved: bool) -> bool | None:
+    """Return a branch's new value, from its stored one and the provider's `answer`, which is None if there was none."""
+    if answer is not None:
+        return answer
+    if before and has_moved:  # the protection may have been removed to push the new commit
+        return None
+    return before
+
+
 async def _bound_branches(snapshot: Snapshot, repository: StoredRepository, refs: Mapping[str, str]) -> list[str]:
-    """Return the branches that secrets, environments and write tokens name, then some that their patterns match."""
+    """Return the branches to which secrets, environments and write tokens are restricted.
+
+    The branches that are named literally come first, followed by up to `_BOUND_MAX` that match a pattern.
+    """
     patterns = [
         *await repository_queries.bound_refs(snapshot, repository, "branches"),
         *repository.settings.token_branches,

@@ -56,14 +56,14 @@ class CallResolver:
     async def __call__(self, name: str, ref: str) -> CalledCommit | str:
         """Return the commit of a ref of the repository `name`, or the reason for a refusal.
 
-        An outage raises PistageError `unavailable`, so that the poll or the client tries again. For other triggers it
-        is a refusal, because they share a loop, and would hold back the pipelines that call nothing.
+        If the submission comes from a client or from the poll of a repository, an outage raises PistageError
+        `unavailable`, so that they try again. For other triggers, such as schedules, an outage is a refusal. Those
+        triggers share one loop, so retrying would delay all the other pipelines.
         """
         if self._parts.replica.command_version < versions.CALLS_SINCE:
             return "some masters do not support `call` yet; upgrade them first"
-        is_stored = self._submission.is_stored  # it comes from a poll or another trigger, not from a client
-        is_of_poll = is_stored and self._git is not None and self._git.event is not GitEvent.SCHEDULE
-        is_of_poll = is_of_poll and not (self._git and self._git.is_untrusted)  # a fork must not block the poll
+        is_from_client = not self._submission.is_stored
+        is_of_poll = self._may_hold_up_poll()
         try:
             async with asyncio.timeout(FETCH_S if is_of_poll else _WAIT_S), aclosing(HeadLister()) as lister:
                 return await self._fetch(lister, name, ref)
@@ -71,11 +71,19 @@ class CallResolver:
             problem = PistageError(Code.UNAVAILABLE, "its server did not answer in time")
         except PistageError as error:
             problem = error
-        if problem.code in TRANSIENT_CODES and (is_of_poll or not is_stored):
+        if problem.code in TRANSIENT_CODES and (is_of_poll or is_from_client):
             raise PistageError(Code.UNAVAILABLE, f"the called repository {name} cannot be read: {problem.message}")
         return problem.message
 
+    def _may_hold_up_poll(self) -> bool:
+        """Return whether the submission comes from a repository's poll, and may make that poll wait or repeat."""
+        git = self._git
+        if not self._submission.is_stored or git is None or git.event is GitEvent.SCHEDULE:
+            return False
+        return not git.is_untrusted  # a fork must not block the poll
+
     async def _fetch(self, lister: HeadLister, name: str, ref: str) -> CalledCommit | str:
+        """Check that the run may call the repository `name`, and fetch `ref`. A string is the reason for a refusal."""
         parts = self._parts
         git = self._git
         async with parts.replica.reader.snapshot() as snapshot:
@@ -85,7 +93,7 @@ class CallResolver:
             is_stopped = caller is not None and await _has_stopped_for(snapshot, caller, name)
         is_private = called is None or not await self._is_public(lister, called)
         is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
-        if is_private and not is_exposed and caller is not None:
+        if is_private and not is_exposed and caller is not None:  # the runs of a public repository are exposed too
             is_exposed = await self._is_public(lister, caller, if_unclear=True)
         if is_private and is_exposed:
             return _NOT_PUBLIC
@@ -100,13 +108,14 @@ class CallResolver:
         source = await self._source_of(called, ref, UntrustedRules.of(called.settings, is_strict=project.is_strict))
         tip = listed.commits[source]
         commit = ref if is_commit_id(ref) else tip
-        # A poll holds the lock of its mirror while it plans, so two repositories that call each other would deadlock.
+        # Calls use a second mirror of the repository, with its own lock. A poll holds the lock of the first mirror
+        # while it plans, so two repositories that call each other would otherwise deadlock.
         mirror = parts.mirror_of(replace(called, id=called.id + FOR_CALLS), remote)
         async with parts.mirror_locks[called.id + FOR_CALLS]:
             if not await mirror.has(tip):
                 await mirror.fetch(source)
                 await mirror.tidy(listed.commits)
-            if await mirror.text_of(tip) is None:
+            if await mirror.text_of(tip) is None:  # a tag may also point to a tree or a file
                 return "the tag names no commit"
             if commit != tip and not await mirror.is_first_parent(commit, tip):
                 return "the commit is not on its default branch, and no trusted branch or tag points to it"
@@ -123,16 +132,15 @@ class CallResolver:
         except PistageError as problem:
             if problem.code is not Code.CONFLICT:
                 raise
-            return if_unclear and not problem.details.get("needs_login")
+            if problem.details.get("needs_login"):
+                return False
+            return if_unclear
         return True
 
     async def _source_of(self, called: StoredRepository, ref: str, distrust: UntrustedRules) -> str:
         """Return the trusted branch or tag from which `ref` is fetched, or raise PistageError `invalid`."""
         listed = self._listed[called.name]
-        names = [ref] if ref.startswith("refs/") else [BRANCHES + ref, TAGS + ref]
-        if is_commit_id(ref):  # use a ref that points to the commit, or else the default branch, which may contain it
-            names = [*(name for name, tip in listed.commits.items() if tip == ref), BRANCHES + listed.default_branch]
-        names = [name for name in names if name in listed.commits]
+        names = [name for name in _candidate_refs(ref, listed) if name in listed.commits]
         if not names:
             raise PistageError(Code.INVALID, "it has no such branch or tag, and a commit ID needs all 40 digits")
         if len(names) > 1 and not is_commit_id(ref):
@@ -140,6 +148,7 @@ class CallResolver:
         for name in names:
             async with self._parts.replica.reader.snapshot() as snapshot:
                 pusher = await repository_queries.pusher_of_head(snapshot, called.id, name, listed.commits[name])
+            # The ref is trusted if a run for its latest push would be.
             git = GitFacts(repository=called.name, event=GitEvent.PUSH, commit="", sender=pusher or "")
             if name.startswith(BRANCHES):
                 git = replace(git, branch=name.removeprefix(BRANCHES), default_branch=listed.default_branch)
@@ -147,6 +156,16 @@ class CallResolver:
             if not is_of_merge_queue and not distrust.marked(git).is_untrusted:
                 return name
         raise PistageError(Code.INVALID, "the ref is untrusted, or belongs to a merge queue; call it after the merge")
+
+
+def _candidate_refs(ref: str, listed: Advertisement) -> list[str]:
+    """Return the full names of the refs that `ref`, as written in a pipeline file, may be fetched from."""
+    if is_commit_id(ref):  # use a ref that points to the commit, or else the default branch, which may contain it
+        pointing_refs = [name for name, tip in listed.commits.items() if tip == ref]
+        return [*pointing_refs, BRANCHES + listed.default_branch]
+    if ref.startswith("refs/"):
+        return [ref]
+    return [BRANCHES + ref, TAGS + ref]
 
 
 async def _has_stopped_for(snapshot: Snapshot, caller: StoredRepository, called: str) -> bool:

@@ -122,8 +122,10 @@ class Remotes:
     async def anonymous_remote_of(self, repository: StoredRepository) -> GitRemote:
         """Return a repository's URL and CA certificate, without a request to its Git provider."""
         settings = repository.settings
-        server = (await self.load_forge(repository.project, settings.forge)).settings if settings.forge else settings
-        return GitRemote(url=settings.url, authority=server.authority)
+        if settings.forge:
+            forge = await self.load_forge(repository.project, settings.forge)
+            return GitRemote(url=settings.url, authority=forge.settings.authority)
+        return GitRemote(url=settings.url, authority=settings.authority)
 
     async def at_forge(self, repository: StoredRepository) -> ForgeRepository | None:
         """Return the provider's API client for a repository, or None if it has no Git provider."""
@@ -147,6 +149,7 @@ class Remotes:
         credentials = codec.from_json(ForgeCredentials, sealed.value)
         known = self._forges.get((project, name))
         if known is None or (known.settings, known.credentials) != (settings, credentials):
+            # The provider is new or has changed. Reuse an API client with the same server and credentials, if any.
             apis = {_client_key(one.settings, one.credentials): one.api for one in self._forges.values()}
             api = apis.get(_client_key(settings, credentials)) or self.api_of(settings, credentials)
             known = self._forges[project, name] = RegisteredForge(settings, credentials, api)

@@ -15,6 +15,9 @@ from pistage.master.repositories.forges.interface import RateLimitedError
 log = logging.getLogger(__name__)
 
 _RETRY_S_MAX: Final = 120.0  # after a temporary error; after a refusal, the delay grows to about ten minutes
+# The two groups of failed posts, as keys of `RetryProbes._problems`. A key says whether the error is temporary.
+_TEMPORARY: Final = True
+_REFUSED: Final = False
 
 
 class RetryProbes:
@@ -28,13 +31,14 @@ class RetryProbes:
     """
 
     def __init__(self) -> None:
-        self._is_temporary: dict[str, bool] = {}  # by the key of each failed post, the least recently tried first
-        self._problems: dict[bool, PistageError] = {}  # of this round, by whether they are temporary
+        # For the key of each failed post, whether its error was temporary. The least recently tried post comes first.
+        self._is_temporary: dict[str, bool] = {}
+        self._problems: dict[bool, PistageError] = {}  # each group's latest error in this round
 
     @property
     def problem(self) -> PistageError | None:
-        """Return the error of this round that is retried soonest, or None if nothing has failed."""
-        return self._problems.get(True) or self._problems.get(False)
+        """Return an error of this round, or None. A temporary error is preferred, because it is retried sooner."""
+        return self._problems.get(_TEMPORARY) or self._problems.get(_REFUSED)
 
     def begin_round(self, keys: Collection[str]) -> list[str]:
         """Return the keys of all open posts in the order in which to try them."""
@@ -45,17 +49,19 @@ class RetryProbes:
         return new_keys + failed_keys
 
     def admits(self, key: str) -> bool:
-        """Return False for a failed post if one that had the same kind of error has failed in this round."""
+        """Return whether to try a post now. A failed post must wait if its group has had an error in this round."""
         if key not in self._is_temporary:  # it has not failed
             return True
-        return self._is_temporary[key] not in self._problems
+        group = self._is_temporary[key]
+        return group not in self._problems
 
     def note(self, key: str, problem: PistageError | None) -> None:
         """Record how a post ended."""
         self._is_temporary.pop(key, None)
         if problem is not None:
-            self._is_temporary[key] = problem.code in TRANSIENT_CODES
-            self._problems[self._is_temporary[key]] = problem
+            group = _TEMPORARY if problem.code in TRANSIENT_CODES else _REFUSED
+            self._is_temporary[key] = group
+            self._problems[group] = problem
 
 
 async def problem_of(work: Awaitable[None]) -> PistageError | None:

@@ -40,7 +40,7 @@ class StalePatterns:
         self._list_earlier_files = list_earlier_files
         self._git = git
         self._passes = passes
-        self._retry_of = retry_of
+        self._retry_of = retry_of  # the id of the run that this run retries, or "" if it is not a retry
         # The results of `list_earlier_files`, by its arguments.
         self._earlier: dict[tuple[str, str | None], CommitFiles | PistageError] = {}
         self.selecting: dict[str, tuple[str, ...]] = {}  # by task, the patterns that `failures` found to select files
@@ -52,12 +52,7 @@ class StalePatterns:
         pattern is an error if it matched files in the commit where the task last passed. If that earlier commit cannot
         be read, the list of matching patterns that was recorded at the time is used instead.
         """
-        # A task without a pass of its own is normally compared with another task's pass. But manual runs record no
-        # passes, nor do scheduled runs for `paths`. A task that runs only in them would be compared that way forever.
-        event = self._git.event
-        uses_only_own = event is GitEvent.MANUAL or (event is GitEvent.SCHEDULE and key == "paths")
-        passes = [one for one in self._passes if one.task == task] if uses_only_own else list(self._passes)
-        for last, suspects in passes_to_compare(passes, task, empty).items():
+        for last, suspects in passes_to_compare(self._usable_passes(key, task), task, empty).items():
             try:
                 earlier_files = await self._files_at(last)
                 was_empty = await asyncio.to_thread(earlier_files.empty_patterns, patterns)
@@ -108,6 +103,19 @@ class StalePatterns:
                     found[task] = found.get(task) or await self.failure(key, task, patterns, empty)
         self.selecting = {task: tuple(patterns) for task, patterns in selecting.items()}
         return {task: failure for task, failure in found.items() if failure}
+
+    def _usable_passes(self, key: str, task: str) -> list[LastPass]:
+        """Return the passes with which `task` may be compared.
+
+        A task that has never passed may have been renamed, so it is normally compared with the pass of another task.
+        That ends when it has a pass of its own. But a manual run records no pass, and neither does a scheduled run for
+        `paths`. In these runs the comparison might never end, so only the task's own pass counts.
+        """
+        event = self._git.event
+        records_no_pass = event is GitEvent.MANUAL or (event is GitEvent.SCHEDULE and key == "paths")
+        if records_no_pass:
+            return [one for one in self._passes if one.task == task]
+        return list(self._passes)
 
     async def _files_at(self, last: LastPass) -> CommitFiles:
         """List the files of the commit in which a task last passed, to compare with the files of this run.
@@ -186,6 +194,7 @@ def failure_for(key: str, task: str, stale: Sequence[str], last: LastPass) -> st
 
 
 def _unless_failed(files: CommitFiles | PistageError) -> CommitFiles:
+    """Return a result of `load_files`, or raise it if it is an error."""
     if isinstance(files, PistageError):
         raise files.with_traceback(None)
     return files

@@ -4,6 +4,9 @@ Each run stores what has been posted for it in `posted`. The first line is the p
 DESCRIPTION`. Every further line is the status of a deployment, as `STATE DESCRIPTION CONTEXT`, where the context is the
 status's name. A status is posted again if its line differs from the stored one. The description `?` marks a pending
 status that was about to be posted, and may or may not have arrived.
+
+An `OpenStatus`, or "part", is the data of one run that contributes to a status. A "check" is a pipeline's own status,
+as opposed to the status of one of its deployments.
 """
 
 from __future__ import annotations
@@ -210,23 +213,7 @@ class StatusPoster:
         On GitLab (`has_pipelines`), any status other than success blocks the commit's GitLab pipeline. There, only
         successful deployments are reported, and failed ones whose failure also fails `check`.
         """
-        found: dict[str, _DeploymentResult] = {}  # by environment
-        # First the deployments that were posted as pending, which must be brought to an end on every provider.
-        for part in (one for one in parts if not one.is_final):
-            for environment in _OPEN_DEPLOYMENT.findall(part.posted):
-                standing = part.all_deployments.get(environment)
-                if standing:
-                    state, description = state_and_description(standing)
-                    found[environment] = _DeploymentResult(state, description, part.run_id)
-                else:
-                    found[environment] = _DeploymentResult(StatusState.CANCELLED, "was not deployed", part.run_id)
-        # Then the deployments to report now. A later run replaces an earlier one.
-        for part in parts:
-            for environment, standing in part.deployments.items():
-                state, description = state_and_description(standing)
-                fails_check = state is StatusState.FAILURE and not standing.may_fail
-                if not has_pipelines or state is StatusState.SUCCESS or fails_check:
-                    found[environment] = _DeploymentResult(state, description, part.run_id)
+        found = _pending_deployments(parts) | _reportable_deployments(parts, is_gitlab=has_pipelines)
         return [
             replace(
                 check,
@@ -239,6 +226,7 @@ class StatusPoster:
         ]
 
     async def _has_pipelines(self, repository: StoredRepository) -> bool:
+        """Return whether the repository's provider is GitLab, which collects statuses in pipelines of its own."""
         async with self._replica.reader.single() as snapshot:
             row = await forge_queries.named(snapshot, repository.project, repository.settings.forge)
         return row is not None and codec.from_json(Forge, row["spec"]).kind is ForgeKind.GITLAB
@@ -261,7 +249,7 @@ class StatusPoster:
         is_given_up = True
         for one in due:
             try:
-                if refusal is not None and (one.status.state is StatusState.SUCCESS or _is_denial(refusal)):
+                if refusal is not None and _is_held_back(one, refusal):
                     raise refusal  # do not send this status; the handler below records the earlier error for it
                 if _must_announce_last(checks) and one is checks[0]:
                     await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
@@ -318,6 +306,43 @@ class StatusPoster:
         return is_given_up
 
 
+def _pending_deployments(parts: list[OpenStatus]) -> dict[str, _DeploymentResult]:
+    """Return the current result of each deployment that was posted as pending, by environment.
+
+    On every provider, such a status must be kept up to date until it is final.
+    """
+    found: dict[str, _DeploymentResult] = {}
+    for part in (one for one in parts if not one.is_final):
+        for environment in _OPEN_DEPLOYMENT.findall(part.posted):
+            standing = part.all_deployments.get(environment)
+            if standing:
+                state, description = state_and_description(standing)
+                found[environment] = _DeploymentResult(state, description, part.run_id)
+            else:
+                found[environment] = _DeploymentResult(StatusState.CANCELLED, "was not deployed", part.run_id)
+    return found
+
+
+def _reportable_deployments(parts: list[OpenStatus], *, is_gitlab: bool) -> dict[str, _DeploymentResult]:
+    """Return the results of the deployments to report now, by environment. A later run replaces an earlier one."""
+    found: dict[str, _DeploymentResult] = {}
+    for part in parts:
+        for environment, standing in part.deployments.items():
+            state, description = state_and_description(standing)
+            fails_check = state is StatusState.FAILURE and not standing.may_fail
+            if not is_gitlab or state is StatusState.SUCCESS or fails_check:
+                found[environment] = _DeploymentResult(state, description, part.run_id)
+    return found
+
+
+def _is_held_back(due: _Due, refusal: PistageError) -> bool:
+    """Return whether `due` must not be sent, now that another status of its commit has failed with `refusal`.
+
+    A success could turn the commit green although the other status is missing. After a denial, sending is pointless.
+    """
+    return due.status.state is StatusState.SUCCESS or _is_denial(refusal)
+
+
 def _is_outage(error: PistageError) -> bool:
     """Return whether the error is an outage, which would affect other statuses too."""
     return error.code in TRANSIENT_CODES and not isinstance(error, ForgeRefusalError)
@@ -343,7 +368,11 @@ def _must_announce_last(due: list[_Due]) -> bool:
 
 
 def _needs_posting(status: OpenStatus) -> bool:
-    """Return whether a run's status is still open. One that was given up reopens while its commit is a ref's latest."""
+    """Return whether a run's status still has to be posted.
+
+    That is the case until the status is final. A status that became final because posting it kept failing is also
+    posted again, as long as its commit is the latest of a ref.
+    """
     return not status.is_final or bool(status.problem and status.is_at_head)
 
 

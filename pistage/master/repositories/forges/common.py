@@ -88,7 +88,10 @@ class ClosedPull(Model):
 
     @property
     def pushes(self) -> list[Push]:
-        """Describe the merge as one push for the author and one for the user who merged, as far as they are known."""
+        """Return who is responsible for the merged commit: the pull request's author and the user who merged it.
+
+        Each is recorded as a `Push` of that commit to the base branch. A user who is not known is left out.
+        """
         ref = BRANCHES + (self.target_branch if self.base is None else self.base.ref)
         commit = self.commit
         pushes = []
@@ -192,7 +195,7 @@ class RestRepository:
     _COMMENT = "/issues/comments/{id}"
     _EDIT = "PATCH"
     _COMMENT_SCOPES: ClassVar[str]  # the token's permissions that comments need, for a hint
-    _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {}  # see `ForgeHttp.count_write`
+    _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {}  # period in seconds -> comment writes allowed in it
 
     def __init__(self, http: ForgeHttp, path: str, url: str, credentials: ForgeCredentials) -> None:
         self._http = http
@@ -214,7 +217,7 @@ class RestRepository:
         """Do nothing, because this provider creates no tokens."""
 
     async def fetch_id(self) -> str:
-        """Return the repository's id, for callers of 0.5.0."""
+        """Return the repository's id. This is kept for code written against 0.5.0."""
         return (await self.fetch_location()).id
 
     async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
@@ -249,7 +252,7 @@ class RestRepository:
         )
 
     async def fetch_merges(self, pages: int = 1) -> Sequence[Push]:
-        """List recent merges, for callers of 0.5.0. The list may omit some, so use `fetch_merges_of`."""
+        """List some recent merges. This is kept for code written against 0.5.0; use `fetch_merges_of` instead."""
         pulls = await self._fetch_newest(ClosedPull, f"{self._CLOSED}&", pages)
         return [push for pull in pulls for push in pull.pushes]
 
@@ -257,7 +260,8 @@ class RestRepository:
         path = self._path + self._PULLS_OF_COMMIT.format(commit=commit)
         pulls = await self._http.fetch(list[ClosedPull], path, await self._token())
         pushes = [push for pull in pulls for push in pull.pushes]
-        # The author is credited with `commit` itself, and the user who merged only with the merge commit.
+        # Both pushes name the merge commit, but `commit` may be one of the pull request's own commits. The author is
+        # responsible for that commit, so the author's push is changed to name it.
         return [replace(push, after=commit) if push.is_author else push for push in pushes]
 
     async def fetch_merged_pulls(self) -> Sequence[MergedPullRequest]:

@@ -40,6 +40,8 @@ from pistage.validation import InvalidValueError, Model
 from pistage.value import field, replace
 
 _TEAMS_MAX: Final = 1000
+_COMMIT_PAGES_MAX: Final = 5  # of one pull request
+_NO_COMMIT: Final = ""  # in a `Push`, the ref did not exist before, or does not exist after
 _STATES: Final = {
     StatusState.PENDING: "pending",
     StatusState.RUNNING: "pending",
@@ -233,11 +235,12 @@ class _Repository(RestRepository):
             return []
         if pull.commit != commit:  # Gitea 1.22.1 returns an unrelated pull request
             return []
-        own = await self._fetch_newest(_Side, f"/pulls/{pull.number}/commits?files=false&verification=false&", 5)
+        below = f"/pulls/{pull.number}/commits?files=false&verification=false&"
+        own_commits = await self._fetch_newest(_Side, below, pages=_COMMIT_PAGES_MAX)  # only `sha` is read
         pushes = list(pull.pushes)
         for push in pull.pushes:
             if push.is_author:
-                pushes += [replace(push, after=one.sha) for one in own]
+                pushes += [replace(push, after=one.sha) for one in own_commits]
         return pushes
 
     async def fetch_merged_head(self, pull: MergedPullRequest) -> str:
@@ -293,29 +296,40 @@ def _pushes_in(feed: Sequence[_Activity], *, is_partial: bool) -> Iterator[Push]
         if (user := one.act_user) is None:
             continue
         ref = one.ref_name if one.ref_name.startswith("refs/") else BRANCHES + one.ref_name
-        push = Push(ref=ref, after="", account=user.account)
         at = round(1000 * one.created.timestamp())
         if one.op_type == "delete_branch":
-            yield replace(push, at=at)
+            yield Push(ref=ref, after=_NO_COMMIT, account=user.account, at=at)
         elif one.op_type == "commit_repo" and not one.content:
             creators[ref] = user
         elif one.op_type in {"commit_repo", "push_tag", "mirror_sync_push"}:
-            with suppress(InvalidValueError):
+            try:
                 pushed = _Pushed.model_validate_json(one.content)
-                compared = pushed.compare_url.rpartition("/compare/")[2].partition("...")[0]
-                # This may be a new branch whose first item was cut off, so its "before" commit cannot be trusted.
-                if (
-                    is_partial
-                    and pushed.commits == _NEW_BRANCH_COMMITS
-                    and one.created < feed[0].created + _ITEMS_APART
-                ):
-                    compared = UNTOLD
-                push = replace(push, after=pushed.head.sha)
-                # A mirror's sync explains why the ref moved. It is not attributed to the mirror's owner.
-                if one.op_type == "mirror_sync_push":
-                    push = replace(push, account=ForgeAccount(login=""), is_author=True)
-                is_new = creators.pop(ref, None) == user
-                if is_new:
-                    yield replace(push, before="", at=at)
-                else:
-                    yield replace(push, before=commit_in(compared or UNTOLD))
+            except InvalidValueError:
+                continue
+            push = _push_by(user, ref, pushed.head.sha, is_mirror_sync=one.op_type == "mirror_sync_push")
+            is_new_branch = creators.pop(ref, None) == user
+            if is_new_branch:
+                yield replace(push, before=_NO_COMMIT, at=at)
+            elif is_partial and _may_be_new_branch(one, pushed, oldest=feed[0]):
+                yield replace(push, before=UNTOLD)
+            else:
+                yield replace(push, before=_commit_before(pushed))
+
+
+def _push_by(user: ForgeUser, ref: str, after: str, *, is_mirror_sync: bool) -> Push:
+    """Build a user's push. A mirror's sync explains why the ref moved, but is not attributed to the mirror's owner."""
+    if is_mirror_sync:
+        return Push(ref=ref, after=after, account=ForgeAccount(login=""), is_author=True)
+    return Push(ref=ref, after=after, account=user.account)
+
+
+def _may_be_new_branch(item: _Activity, pushed: _Pushed, *, oldest: _Activity) -> bool:
+    """Return whether a push may be the second item of a new branch, whose first item is older than the fetched feed."""
+    return pushed.commits == _NEW_BRANCH_COMMITS and item.created < oldest.created + _ITEMS_APART
+
+
+def _commit_before(pushed: _Pushed) -> str:
+    """Return BEFORE of a push's link OWNER/NAME/compare/BEFORE...AFTER, or `UNTOLD` (unknown) if it has none."""
+    _, _, commit_range = pushed.compare_url.rpartition("/compare/")
+    before, _, _ = commit_range.partition("...")
+    return commit_in(before or UNTOLD)

@@ -51,12 +51,9 @@ class GiteaAccount:
             raise
         path = f"/users/{quote(login, safe='')}/tokens"
         name = f"pistage-{secrets.token_hex(3)}"  # names are unique
-        tokens = []
-        for one, scopes in ((name, _SCOPES), (f"{name}-clone", ("read:repository",))):
-            tokens.append((await self._http.fetch(_Token, path, "", {"name": one, "scopes": scopes})).sha1)
-            self._created[f"{path}/{one}"] = f"the token {one}"
-            self.token_names.append(one)
-        return ForgeCredentials(token=tokens[0], clone_token=tokens[1])
+        token = await self._create_token(path, name, _SCOPES)
+        clone_token = await self._create_token(path, f"{name}-clone", ("read:repository",))
+        return ForgeCredentials(token=token, clone_token=clone_token)
 
     async def create_application(self, redirect_uri: str) -> tuple[str, str]:
         """Register an OAuth application, and return its client ID and secret."""
@@ -80,3 +77,10 @@ class GiteaAccount:
                 left = f"unless the provider was saved, delete at Gitea: {', '.join(self._created.values())}"
                 error.hint = f"{error.hint}; {left}" if error.hint else left
             raise
+
+    async def _create_token(self, path: str, name: str, scopes: tuple[str, ...]) -> str:
+        """Create a token, record it for `undoing_on_error`, and return its secret."""
+        made = await self._http.fetch(_Token, path, "", {"name": name, "scopes": scopes})
+        self._created[f"{path}/{name}"] = f"the token {name}"
+        self.token_names.append(name)
+        return made.sha1

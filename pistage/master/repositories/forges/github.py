@@ -107,7 +107,8 @@ class GitHubApi:
         )
         self._url = forge.url
         self._credentials = credentials
-        self._app: GitHubApp | None = None
+        self._app: GitHubApp | None = None  # None if Pistage authenticates with a token
+        # For an App: a client with a rate limit of its own for each account that owns repositories.
         self._by_owner: defaultdict[str, ForgeHttp] = defaultdict(self._http.with_own_limit)
         if forge.app_id:
             from pistage.master.repositories.forges import github_app  # noqa: PLC0415 - slow to import
@@ -116,6 +117,7 @@ class GitHubApi:
 
     @property
     def queues(self) -> Mapping[str, RequestQueue]:
+        """Return the request queues: one per account for an App, or a single one under the key "" for a token."""
         clients = {"": self._http} if self._app is None else self._by_owner
         return {account: http.queue for account, http in clients.items()}
 
@@ -126,7 +128,7 @@ class GitHubApi:
             await self._app.check()
 
     async def fetch_expiry(self, token: str) -> datetime | None:
-        http = self._http if token == self._credentials.token else self._http.with_own_limit()
+        http = self._client_for(token)
         text = await http.fetch_header("GitHub-Authentication-Token-Expiration", "/user", token)
         try:
             return datetime.strptime(text.replace("UTC", "+0000"), "%Y-%m-%d %H:%M:%S %z")
@@ -134,8 +136,8 @@ class GitHubApi:
             return None
 
     async def fetch_may_write(self, token: str) -> bool | None:
-        """Read the scopes of a classic token. GitHub reports none for a fine-grained one."""
-        http = self._http if token == self._credentials.token else self._http.with_own_limit()
+        """Return whether a token can write, or None for a fine-grained token, whose scopes GitHub does not report."""
+        http = self._client_for(token)
         scopes = (await http.fetch_header("X-OAuth-Scopes", "/user", token)).replace(",", " ").split()
         return bool({"repo", "public_repo", "repo:status"}.intersection(scopes)) if scopes else None
 
@@ -167,8 +169,13 @@ class GitHubApi:
 
     def repository(self, path: str) -> ForgeRepository:
         # A GitHub App has a separate rate limit per installation, and each account has one installation.
-        http = self._http if self._app is None else self._by_owner[path.partition("/")[0].lower()]
+        owner, _, _ = path.partition("/")
+        http = self._http if self._app is None else self._by_owner[owner.lower()]
         return _Repository(http, path, self._url, self._credentials, self._app)
+
+    def _client_for(self, token: str) -> ForgeHttp:
+        """Return the HTTP client for a token. Any token other than the main one gets a rate limit of its own."""
+        return self._http if token == self._credentials.token else self._http.with_own_limit()
 
 
 class _Repository(RestRepository):

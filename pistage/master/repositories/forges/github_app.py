@@ -23,7 +23,7 @@ from pistage.master.repositories.forges.locations import fetch_wrapped_locations
 from pistage.validation import Model
 from pistage.value import Frozen, Hidden, field, replace
 
-_KEPT_S = 25 * 60.0  # a token is renewed this early, so that it outlasts an outage of half an hour
+_KEPT_S = 25 * 60.0  # a token is renewed at this age, so that the rest of its life covers an outage of half an hour
 _LIFE_S: Final = 3600.0  # GitHub's documented lifetime, for an answer without `expires_at`
 _RENEWAL_S: Final = 5.0  # how long a caller waits for a new token while the old one is valid
 _RENEWAL_PAUSE_S: Final = 60.0  # after a renewal failed
@@ -47,6 +47,13 @@ class _CachedToken(Frozen):
     asked_at: float
     usable_until: float
     retry_at: float = 0.0  # set after a renewal failed
+
+    def is_usable(self, now: float) -> bool:
+        """Return whether the token is still valid. If the clock was set back, its age is unknown, so it is not used."""
+        return self.asked_at <= now < self.usable_until
+
+    def is_due_for_renewal(self, now: float) -> bool:
+        return now >= max(self.asked_at + _KEPT_S, self.retry_at)
 
 
 class _App(Model):
@@ -140,7 +147,7 @@ class GitHubApp:
 
     async def create_token(self, path: str, forge_id: str, permissions: Mapping[str, str]) -> str:
         """Create an uncached token for a step. The id is preferred, because another repository can take the path."""
-        scope = {"repository_ids": [int(forge_id)]} if forge_id else {"repositories": [path.partition("/")[2]]}
+        scope = {"repository_ids": [int(forge_id)]} if forge_id else {"repositories": [_name_in(path)]}
         try:
             return (await self._create(path, {**scope, "permissions": permissions})).token
         except ForgeRefusalError as refusal:
@@ -174,9 +181,9 @@ class GitHubApp:
         async with self._fetching[path, is_for_git]:
             cached = self._tokens.get((path, is_for_git))
             now = time.time()
-            if cached is None or not cached.asked_at <= now < cached.usable_until:
+            if cached is None or not cached.is_usable(now):
                 cached = await self._fetch_new(path, is_for_git=is_for_git)
-            elif now >= max(cached.asked_at + _KEPT_S, cached.retry_at):
+            elif cached.is_due_for_renewal(now):
                 cached = await self._renewed(cached, path, is_for_git=is_for_git)
             self._tokens[path, is_for_git] = cached
             return cached.token
@@ -192,7 +199,7 @@ class GitHubApp:
             return replace(cached, retry_at=time.time() + _RENEWAL_PAUSE_S)
 
     async def _fetch_new(self, path: str, *, is_for_git: bool) -> _CachedToken:
-        scope: dict[str, object] = {"repositories": [path.partition("/")[2]]}
+        scope: dict[str, object] = {"repositories": [_name_in(path)]}
         if is_for_git:
             scope["permissions"] = {"contents": "read"}
         now = time.time()
@@ -215,6 +222,12 @@ class GitHubApp:
     def _jwt(self) -> str:
         now = int(time.time())
         return jwt.encode({"iat": now - _DRIFT_S, "exp": now + _JWT_S, "iss": self._app_id}, self._key, "RS256")
+
+
+def _name_in(path: str) -> str:
+    """Return NAME of a repository's path OWNER/NAME."""
+    _, _, name = path.partition("/")
+    return name
 
 
 def _key_in(text: str) -> RSAPrivateKey:

@@ -1,4 +1,8 @@
-"""Compares the pushes that polls find with the deliveries that arrive, to decide whether a webhook works."""
+"""Decides whether a repository's webhook works.
+
+The leader learns of a push in two ways: the Git provider sends a webhook request (a "delivery"), or the leader lists
+the repository's refs (a "poll"). If a poll finds a push that no delivery has announced, the webhook has missed it.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,8 @@ class HookTracker:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
         self._is_announced = False
-        # The pushes of the latest poll that found any. Each poll finds an unreadable push again, but it counts once.
+        # The pushes of the latest poll that found any. If a pushed commit cannot be read, every later poll finds the
+        # same push again. Remembering it keeps it from being reported as missed more than once.
         self._reviewed: FoundPushes = frozenset()
 
     def note_delivery(self) -> None:
@@ -51,8 +56,8 @@ class HookTracker:
             return
         if await note_hook_state(self._replica, repository, HookState.MISSED):
             log.warning("repository=%s is polled, because no webhook delivery announced a push", repository.name)
-            # A delivery that arrived during the proposal may still have seen the webhook as confirmed, and so left
-            # the state alone. It is confirmed here instead.
+            # A delivery may have arrived while MISSED was being recorded. Its handler then still saw the state
+            # CONFIRMED and changed nothing, so restore CONFIRMED here.
             if self._is_announced:
                 await self._replica.propose(_command_for(repository, HookState.CONFIRMED))
 

@@ -30,14 +30,12 @@ async def read_manual_commit(
     ref = ref or BRANCHES + reader.default_branch
     head = reader.seen.get(ref)
     if head is None:
-        # The user may have confused a branch with the tag of the same name, or the reverse.
-        other = (TAGS if ref.startswith(BRANCHES) else BRANCHES) + ref.split("/", 2)[2]
-        hint = f"there is a {ref_text(other)[:200]}" if other in reader.seen else "see pistage repo show"
-        raise PistageError(Code.NOT_FOUND, f"{reader.name} has no {ref_text(ref)[:200]}", hint=hint)
+        raise _no_such_ref(reader, ref)
     wanted = head.commit if head.commit.startswith(commit) else await _earlier_commit(reader, ref, commit)
     async with replica.reader.snapshot() as snapshot:
         pusher = await repository_queries.pusher_of(snapshot, repository_id, ref, wanted)
         was_head, was_untrusted = await repository_queries.past_of_commit(snapshot, repository_id, ref, wanted)
+    # The reader works on events, so describe the commit as if `pusher` had just moved the ref to it.
     open_pull_requests = tuple(
         one.pull_request for one in reader.seen.values() if one.git_ref == ref and one.pull_request
     )
@@ -57,7 +55,16 @@ async def read_manual_commit(
     return replace(found, git=git)
 
 
+def _no_such_ref(reader: CommitReader, ref: str) -> PistageError:
+    """Build the error for an unknown ref. The user may have confused a branch with the tag of the same name."""
+    short_name = ref.split("/", 2)[2]  # `v1` in `refs/tags/v1`
+    other = (TAGS if ref.startswith(BRANCHES) else BRANCHES) + short_name
+    hint = f"there is a {ref_text(other)[:200]}" if other in reader.seen else "see pistage repo show"
+    return PistageError(Code.NOT_FOUND, f"{reader.name} has no {ref_text(ref)[:200]}", hint=hint)
+
+
 async def _earlier_commit(reader: CommitReader, ref: str, prefix: str) -> str:
+    """Return the full id of the commit in the history of the branch `ref` whose id starts with `prefix`."""
     head = reader.seen[ref].commit
     if ref.startswith(TAGS):
         message = f"{ref_text(ref)[:200]} is at commit {head[:10]}, not at {prefix[:10]}"

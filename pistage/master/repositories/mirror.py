@@ -70,14 +70,18 @@ class MasterMirror:
         try:
             await self._fetch(git_ref)
         except PistageError as refusal:
-            # The fetch may have failed because Git filled the disk between two size checks. Its partial pack is still
-            # there, so checking the free space again detects this case.
-            has_more_room = refusal.code is not Code.TOO_LARGE and await self._make_room() > evictions_before
+            has_more_room = False
+            if refusal.code is not Code.TOO_LARGE:
+                # Git may have filled the disk between two size checks. Its partial pack is still there, so the disk
+                # still looks full, and `_make_room` evicts other mirrors.
+                evictions_now = await self._make_room()
+                has_more_room = evictions_now > evictions_before
             is_out_of_space = refusal.code in {Code.TOO_LARGE, Code.STORAGE}
             if not is_out_of_space and await self._is_sound():  # the cause is external, so keep the mirror
                 raise
             await self._remove()
-            if not (existed_before or has_more_room):
+            can_retry_help = existed_before or has_more_room
+            if not can_retry_help:
                 raise
             await self.fetch(git_ref)  # start afresh: the old mirror may have been full of obsolete objects
 
@@ -133,14 +137,8 @@ class MasterMirror:
                 blobs.append(blob)
                 sizes[path] = int(size)
         check_file_limits(sizes)
-        # `--batch=` sets an empty header format, so each blob is printed as a newline, its content and a newline.
         found = await self._read("cat-file", "--batch=", stdin=b"\n".join(blobs) + b"\n") if blobs else b""
-        files = {}
-        at = 1  # after the first newline
-        for path, length in sizes.items():
-            files[path] = found[at : at + length]
-            at += length + 2
-        return files | links
+        return _split_blobs(found, sizes) | links
 
     async def list_files(self, commit: str) -> bytes:
         """Return the output of `git ls-tree -r -z` for a commit.
@@ -206,10 +204,7 @@ class MasterMirror:
             if newest == [of]:
                 return True
         # The answer seems to be no, but that is reliable only if the history of `of` is complete.
-        if (self._directory / "shallow").exists():
-            raise PistageError(Code.UNAVAILABLE, "the mirror is shallow")
-        # Fails on a missing commit, such as after fetching from a shallow server.
-        await self._git("rev-list", "--quiet", of, "--")
+        await self._require_complete_history(of)
         # The mirror is read without its lock, so a concurrent fetch may have added both commits since the first check.
         if was_missing and await self._git("cat-file", "--batch-check", stdin=f"{commit}\n".encode()) != found:
             return await self.is_ancestor(commit, of)
@@ -260,6 +255,12 @@ class MasterMirror:
             if gone:
                 await self._git("update-ref", "--stdin", stdin="".join(f"delete {ref}\n" for ref in gone).encode())
             await self._git("gc", "--auto", "--quiet", timeout_s=FETCH_S)
+
+    async def _require_complete_history(self, commit: str) -> None:
+        if (self._directory / "shallow").exists():
+            raise PistageError(Code.UNAVAILABLE, "the mirror is shallow")
+        # Fails on a missing commit, such as after fetching from a shallow server.
+        await self._git("rev-list", "--quiet", commit, "--")
 
     async def _ensure(self, commit: str) -> None:
         if not await self.has(commit):
@@ -362,9 +363,24 @@ def _local_name(git_ref: str) -> str:
     return f"refs/seen/{hashlib.sha256(git_ref.encode()).hexdigest()}"
 
 
+def _split_blobs(printed: bytes, sizes: dict[str, int]) -> dict[str, bytes]:
+    """Split the output of `git cat-file --batch=` into files. `sizes` has each file's path and size, in order.
+
+    `--batch=` sets an empty header format, so each blob is printed as an empty line, its content and a newline.
+    """
+    files = {}
+    at = 0
+    for path, size in sizes.items():
+        start = at + len(b"\n")
+        end = start + size
+        files[path] = printed[start:end]
+        at = end + len(b"\n")
+    return files
+
+
 def _is_submodule_change(about: str) -> bool:
     """Return whether the old or the new mode in a line of `git diff --raw` is that of a submodule."""
-    modes = about[1:].split()[:2]
+    modes = about[1:].split()[:2]  # the line starts with `:OLD_MODE NEW_MODE`
     return _SUBMODULE_MODE in modes
 
 

@@ -1,7 +1,7 @@
 """Path filters: applies `paths` to the runs of a commit, by comparing it with each task's last result using Git.
 
-Results, failures and fingerprints are keyed by task name. The special name `WHOLE_FILE` stands for the pipeline file
-as a whole.
+A plan has one `fingerprints` entry for each task with `paths`. Results, failures and fingerprints are keyed by task
+name. The special name `WHOLE_FILE` stands for the pipeline file as a whole.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class PathFilter:
         self._repository_id = repository_id
         self._mirror = mirror
         self._may_skip = may_skip
+        # The commit's files, or the error from listing them. None until they are first needed.
         self._files: CommitFiles | PistageError | None = None
         self._changed: dict[str, tuple[str, ...] | None] = {}  # changed paths, by the commit compared with
 
@@ -74,13 +75,15 @@ class PathFilter:
             return run, ""
         if failures:  # a task with a stale pattern must fail, so neither it nor the whole file may be skipped
             results = {task: last for task, last in results.items() if task not in {*failures, WHOLE_FILE}}
+        # For each earlier commit with a result: this commit, with the paths that have changed since that one.
         since = {
-            other: replace(commit, changed=await self._changed_between(other, commit.git.commit))
-            for other in commits_to_compare(run.plan, results)
+            earlier: replace(commit, changed=await self._changed_between(earlier, commit.git.commit))
+            for earlier in commits_to_compare(run.plan, results)
         }
         plan = await asyncio.to_thread(with_skips, run.plan, results, since)
         for one in plan.fingerprints:
-            if one.task == WHOLE_FILE and one.relies_on:
+            is_skipped = bool(one.relies_on)  # it names the earlier run whose result still holds
+            if one.task == WHOLE_FILE and is_skipped:
                 return FileSkip(file=commit.git.file, fingerprint=one), skip_reason_of(one, results[WHOLE_FILE])
         return replace(run, plan=plan), ""
 
@@ -92,14 +95,18 @@ class PathFilter:
         Returns the updated plan, and an error message for each task that must fail. The plan also records which
         patterns match files now, for later checks.
         """
-        if self._replica.command_version < versions.FAILED_ATTEMPTS_SINCE:
+        if self._replica.command_version < versions.FAILED_ATTEMPTS_SINCE:  # some master is too old for this check
             return plan, {}
         self._files = self._files or await load_files(self._mirror.list_files(git.commit))
         stale = StalePatterns(self._mirror.list_earlier_files, git, passes)
-        filters = await asyncio.to_thread(filters_of, plan, {one.task: one.paths for one in plan.fingerprints})
+        paths_by_task = {one.task: one.paths for one in plan.fingerprints}
+        filters = await asyncio.to_thread(filters_of, plan, paths_by_task)
         failures = await stale.failures(self._files, filters)
+        # `selecting` records which of a task's patterns match files in this commit.
         marked = tuple(replace(one, selecting=stale.selecting.get(one.task, ())) for one in plan.fingerprints)
-        return replace(with_failures(plan, failures) if failures else plan, fingerprints=marked), failures
+        if failures:
+            plan = with_failures(plan, failures)
+        return replace(plan, fingerprints=marked), failures
 
     async def _changed_between(self, other: str, commit: str) -> tuple[str, ...] | None:
         """Return the paths that differ, or None if they are unknown or too many commits have been compared."""

@@ -24,9 +24,10 @@ from pistage.value import Frozen
 REQUESTS_AT_ONCE: Final = 8  # of each priority; further requests wait, within their timeout
 _POLL_SHARE: Final = 0.25  # of the remaining requests, for each period of the rate limit
 _POLL_BURST: Final = 0.5  # how much of a period's share polls may use at once, as they do after an election
-# The only write requests of polls renew an App's tokens. GitHub allows 180 writes a minute per endpoint. This limit,
-# plus the writes of polls that have already started, stays below half of that.
+# A poll sends a write request only to renew a GitHub App's token. GitHub allows 180 writes a minute per endpoint. No
+# poll starts after 60 writes in a minute, so the total stays below 90 even with the polls that are already running.
 _POLL_WRITES_A_MINUTE: Final = 60
+_LONG_AGO_S: Final = -float("inf")
 
 
 class RequestPriority(Enum):
@@ -58,7 +59,7 @@ class Requester:
         #: Whether a request was abandoned because of `hurry`. All further requests then fail without being sent.
         self.is_cut_short = False
         self.is_redirected = False  # whether a request found its repository moved
-        self._patience_s: float | None = None
+        self._patience_s: float | None = None  # None until `hurry` sets a time limit
         self._waits: dict[asyncio.Timeout, float] = {}  # the start of each unanswered request
 
     @staticmethod
@@ -87,22 +88,22 @@ class Requester:
         """Run one request in the block. Raise PistageError `unavailable` if it is abandoned."""
         now_s = asyncio.get_running_loop().time
         timeout = asyncio.timeout(self._patience_s)
-        if not self.is_cut_short:
-            try:
-                async with timeout:
-                    self._waits[timeout] = now_s()
-                    yield
-            except TimeoutError:
-                if not timeout.expired():
-                    raise
-                self.is_cut_short = True
-            else:
-                self.answered_at_s = time.monotonic()
-                self.slowest_s = max(self.slowest_s, now_s() - self._waits[timeout])
-                return
-            finally:
-                del self._waits[timeout]
-        raise PistageError(Code.UNAVAILABLE, "the Git provider's API is slower than usual")
+        if self.is_cut_short:
+            raise _abandoned()
+        try:
+            async with timeout:
+                self._waits[timeout] = now_s()
+                yield
+        except TimeoutError:
+            if not timeout.expired():  # the request hit a timeout of its own, not the limit from `hurry`
+                raise
+            self.is_cut_short = True
+            raise _abandoned() from None
+        else:
+            self.answered_at_s = time.monotonic()
+            self.slowest_s = max(self.slowest_s, now_s() - self._waits[timeout])
+        finally:
+            del self._waits[timeout]
 
 
 class RateLimit(Frozen):
@@ -127,10 +128,10 @@ class RequestQueue:
         self._reported: RateLimit | None = None
         self._period_s = 0.0  # the longest time until a reset so far; providers do not report the period itself
         self._polls = asyncio.Semaphore(REQUESTS_AT_ONCE)
-        self._next_poll_at_s = -float("inf")
+        self._next_poll_at_s = _LONG_AGO_S
         #: The times of the latest writes of polls, oldest first. The queues of one App share them. The deque is always
         #: full, so the limit per minute is reached while its first entry is less than a minute old.
-        self.poll_writes_s = deque([-float("inf")] * _POLL_WRITES_A_MINUTE, _POLL_WRITES_A_MINUTE)
+        self.poll_writes_s = deque([_LONG_AGO_S] * _POLL_WRITES_A_MINUTE, maxlen=_POLL_WRITES_A_MINUTE)
 
     @property
     def rate_limit(self) -> RateLimit | None:
@@ -138,6 +139,7 @@ class RequestQueue:
         known = self._reported
         if known is None or self._monotonic_s() < known.reset_at_s:
             return known
+        # The reported period is over, so assume that a new period has begun with the full limit.
         return RateLimit(limit=known.limit, remaining=known.limit, reset_at_s=known.reset_at_s + self._period_s)
 
     def wait_s(self, priority: RequestPriority) -> float:
@@ -162,10 +164,14 @@ class RequestQueue:
     def count_poll_request(self) -> None:
         """Account for one request of a poll, by postponing the next poll."""
         known = self.rate_limit
-        if known is not None and not self.wait_s(RequestPriority.POLL):
-            # The time of the next poll may lag behind the clock by part of a period, which allows a burst of polls.
-            since_s = max(self._next_poll_at_s, self._monotonic_s() - _POLL_BURST * self._period_s)
-            self._next_poll_at_s = since_s + self._period_s / (_POLL_SHARE * max(1, known.remaining))
+        if known is None or self._are_polls_blocked():
+            return
+        requests_per_period = _POLL_SHARE * max(1, known.remaining)
+        spacing_s = self._period_s / requests_per_period
+        # After a quiet time, `_next_poll_at_s` lies in the past, and polls run without waiting until it has caught up
+        # with the clock. `earliest_s` limits the size of that burst.
+        earliest_s = self._monotonic_s() - _POLL_BURST * self._period_s
+        self._next_poll_at_s = max(self._next_poll_at_s, earliest_s) + spacing_s
 
     @asynccontextmanager
     async def polling(self) -> AsyncIterator[None]:
@@ -175,10 +181,22 @@ class RequestQueue:
         pushes.
         """
         async with self._polls:
-            while (left_s := self.poll_writes_s[0] + 60 - self._monotonic_s()) > 0:  # noqa: ASYNC110 - a known time
+            while (left_s := self._until_write_allowed_s()) > 0:  # noqa: ASYNC110 - a known time
                 await asyncio.sleep(left_s)
-            if not self.wait_s(RequestPriority.POLL):
+            if not self._are_polls_blocked():
                 await asyncio.sleep(min(self._next_poll_at_s - self._monotonic_s(), self._period_s))
             if not self.is_unchanged_free:
                 self.count_poll_request()  # the Git request that lists the refs also counts against the limit
             yield
+
+    def _are_polls_blocked(self) -> bool:
+        return self.wait_s(RequestPriority.POLL) > 0
+
+    def _until_write_allowed_s(self) -> float:
+        """Return how long it takes until the oldest recorded write is a minute old. The result may be negative."""
+        oldest_write_s = self.poll_writes_s[0]
+        return oldest_write_s + 60 - self._monotonic_s()
+
+
+def _abandoned() -> PistageError:
+    return PistageError(Code.UNAVAILABLE, "the Git provider's API is slower than usual")

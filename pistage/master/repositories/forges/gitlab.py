@@ -88,12 +88,14 @@ class _Event(Model):
 
     @property
     def pushes(self) -> list[Push]:
+        """Return the push that this entry of the activity feed reports, as a list of at most one item."""
         if (pushed := self.push_data) is None or pushed.ref is None:
             return []
         ref = (TAGS if pushed.ref_type == "tag" else BRANCHES) + pushed.ref
         after = commit_in(pushed.commit_to)
         before = commit_in(pushed.commit_from)
         account = (self.author or ForgeUser()).account
+        # A commit is "" if the ref does not exist. A `Push` has a time only if it creates or deletes the ref.
         is_created_or_deleted = not before or not after
         at = round(1000 * self.created_at.timestamp()) if is_created_or_deleted else None
         return [Push(ref=ref, before=before, after=after, account=account, at=at)]
@@ -127,7 +129,7 @@ class GitLabApi:
         self._http = ForgeHttp(session, f"{forge.url}/api/v4", forge.authority)
         self._url = forge.url
         self._credentials = credentials
-        self.queues = {"": self._http.queue}
+        self.queues = {"": self._http.queue}  # only a GitHub App has several queues, which need names
 
     async def check(self) -> None:
         await self._http.fetch(ForgeItem, "/user", self._credentials.token)
@@ -169,6 +171,8 @@ class GitLabApi:
 
 
 class _Repository(RestRepository):
+    """One GitLab project. The constants tell `RestRepository` the paths and conventions of GitLab's API."""
+
     _GIT_USER = "oauth2"
     _BY_ID = "/projects"
     _BRANCHES = "/repository/branches"
@@ -179,7 +183,7 @@ class _Repository(RestRepository):
     _COMMENT = "/merge_requests/{number}/notes/{id}"
     _EDIT = "PUT"
     _COMMENT_SCOPES = "a token with the scope api"
-    _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {60: 30}  # well below GitLab's limit on creating notes
+    _COMMENT_WRITES_MAX: ClassVar[Mapping[int, int]] = {60: 30}  # 30 comments in 60 s, well below GitLab's limit
     delivery_hint = "GitLab calls private addresses only if its Admin area allows that under Network, Outbound requests"
 
     def commit_url(self, commit: str) -> str:
@@ -187,7 +191,8 @@ class _Repository(RestRepository):
 
     async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
         found = await super().fetch_location(forge_id)
-        if not found.organization_id or found.path.count("/") < 2:
+        is_in_subgroup = found.path.count("/") >= 2
+        if not found.organization_id or not is_in_subgroup:
             return found
         # The project is in a subgroup, as in `group/subgroup/name`, and GitLab reports only that subgroup's id. Look up
         # the top-level group.
@@ -203,7 +208,7 @@ class _Repository(RestRepository):
     async def fetch_access(self) -> ForgeAccess:
         about = await self._fetch_about()
         levels = [member.access_level for member in (about.permissions or {}).values() if member is not None]
-        level = max(levels, default=_MAINTAINER)
+        level = max(levels, default=_MAINTAINER)  # a token without a membership may be an administrator's
         warning = _DEVELOPER_WARNING if _DEVELOPER <= level < _MAINTAINER else ""
         return ForgeAccess(
             may_post=level >= _DEVELOPER,

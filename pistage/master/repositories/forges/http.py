@@ -228,13 +228,9 @@ class ForgeHttp:
             headers["Authorization"] = f"Bearer {token}"
         if etag:
             headers["If-None-Match"] = etag
-        answer = await self._exchange(method, path, headers, body)
-        repository = _REPOSITORY.match(path)
-        new_prefix = await self._find_moved(repository, answer, headers) if repository else None
-        if repository and new_prefix:
-            Requester.current().is_redirected = True
-            answer = await self._exchange(method, new_prefix + path[repository.end() :], headers, body)
-        is_refused = answer.status >= 300 and not (etag and answer.status == 304)
+        answer = await self._exchange_following_move(method, path, headers, body)
+        is_unchanged = bool(etag) and answer.status == 304
+        is_refused = answer.status >= 300 and not is_unchanged
         provider_error = _error_message_in(answer.body, token) if is_refused else ""
         pause_s = _pause_after(answer, provider_error)
         if pauses:
@@ -247,6 +243,26 @@ class ForgeHttp:
                 self._origin, f"{method} {_without_query(path)}", answer.status, provider_error, challenge=challenge
             )
         return answer
+
+    async def _exchange_following_move(
+        self, method: str, path: str, headers: Mapping[str, str], body: object
+    ) -> _Answer:
+        """Send a request. If the response says that the repository has moved, send it again to the new path."""
+        answer = await self._exchange(method, path, headers, body)
+        repository = _REPOSITORY.match(path)
+        if repository is None:
+            return answer
+        old_prefix = repository[0]  # such as `/repos/a/old`
+        rest = path[repository.end() :]  # such as `/pulls?page=1`
+        if answer.status == 405:  # GitLab redirects only GET requests, so ask for the repository itself with a GET
+            answer_to_get = await self._exchange("GET", old_prefix, headers, None)
+            new_prefix = self._moved_prefix_in(answer_to_get, below="")
+        else:
+            new_prefix = self._moved_prefix_in(answer, below=_without_query(rest))
+        if new_prefix is None:
+            return answer
+        Requester.current().is_redirected = True
+        return await self._exchange(method, new_prefix + rest, headers, body)
 
     async def _exchange(self, method: str, path: str, headers: Mapping[str, str], body: object) -> _Answer:
         """Send one request when the queue admits it, and return the response, whatever its status."""
@@ -269,17 +285,12 @@ class ForgeHttp:
                 self.queue.poll_writes_s.append(self._monotonic_s())
         return answer
 
-    async def _find_moved(self, old: re.Match[str], answer: _Answer, headers: Mapping[str, str]) -> str | None:
+    def _moved_prefix_in(self, answer: _Answer, *, below: str) -> str | None:
         """Return the new path prefix of a repository, if `answer` says that it has moved on this server.
 
-        `old` is the match of the prefix in the requested path. A redirect from `/repos/a/old/pulls` to
-        `/repos/a/new/pulls` gives `/repos/a/new`. Any redirect that changes more than the prefix gives None.
+        `below` is what followed the prefix in the request. A redirect from `/repos/a/old/pulls` to `/repos/a/new/pulls`
+        gives `/repos/a/new`, if `below` is `/pulls`. Any redirect that changes more than the prefix gives None.
         """
-        old_prefix = old[0]
-        below = _without_query(old.string[old.end() :])  # what follows the prefix
-        if answer.status == 405:  # GitLab redirects only GET requests, so ask for the repository itself with one
-            below = ""
-            answer = await self._exchange("GET", old_prefix, headers, None)
         if answer.status not in {301, 307, 308}:
             return None
         base = URL(self._url)
@@ -300,9 +311,10 @@ class ForgeHttp:
         """Pass a response's rate limit headers to the queue, and pause the queue if `pause_s` is not 0."""
         limit = _limit_in(answer.headers, "Limit")
         remaining = _limit_in(answer.headers, "Remaining")
-        reset_in_s = _reset_in(answer.headers) if limit and remaining is not None else None
-        if limit and remaining is not None and reset_in_s is not None:
-            self.queue.note_limit(limit, remaining, min(max(reset_in_s, 1.0), _PAUSE_MAX_S))
+        if limit and remaining is not None:
+            reset_in_s = _reset_in(answer.headers)
+            if reset_in_s is not None:
+                self.queue.note_limit(limit, remaining, _bounded_wait_s(reset_in_s))
         if pause_s:
             self.queue.pause(Requester.current().priority, pause_s)
 
@@ -391,21 +403,21 @@ def _error_message_in(body: bytes, token: str) -> str:
 
 
 def _pause_after(answer: _Answer, provider_error: str) -> float:
-    """Return how many seconds to pause requests after this response, or 0 for no pause.
-
-    The first of these decides: `Retry-After` on a refusal, the reset time of a limit that is used up, or a default
-    pause if only the status or `provider_error` reports a rate limit.
-    """
+    """Return how many seconds to pause requests after this response, or 0 for no pause."""
     headers = answer.headers
     is_refused = answer.status in {403, 429}
-    pause_s = _number_in(headers, "Retry-After") if is_refused else None
-    if pause_s is None and _limit_in(headers, "Remaining") == 0:
+    if is_refused and (retry_after_s := _number_in(headers, "Retry-After")) is not None:
+        return _bounded_wait_s(retry_after_s)
+    if _limit_in(headers, "Remaining") == 0:  # the limit is used up, even if this request succeeded
         reset_in_s = _reset_in(headers)
-        pause_s = _PAUSE_S if reset_in_s is None else reset_in_s
+        return _bounded_wait_s(_PAUSE_S if reset_in_s is None else reset_in_s)
     is_rate_limited = answer.status == 429 or (is_refused and "rate limit" in provider_error.lower())
-    if pause_s is None and is_rate_limited:
-        pause_s = _PAUSE_S
-    return 0.0 if pause_s is None else min(max(pause_s, 1.0), _PAUSE_MAX_S)
+    return _bounded_wait_s(_PAUSE_S) if is_rate_limited else 0.0
+
+
+def _bounded_wait_s(wait_s: float) -> float:
+    """Limit a waiting time to between one second and `_PAUSE_MAX_S`."""
+    return min(max(wait_s, 1.0), _PAUSE_MAX_S)
 
 
 def _limit_in(headers: Mapping[str, str], name: str) -> float | None:
@@ -416,7 +428,10 @@ def _limit_in(headers: Mapping[str, str], name: str) -> float | None:
 def _reset_in(headers: Mapping[str, str]) -> float | None:
     """Return the seconds until the rate limit resets, by the provider's clock, which may differ from ours."""
     reset = _limit_in(headers, "Reset")
-    return None if reset is None else reset - _seconds_of(parsedate_tz(headers.get("Date", "")))
+    if reset is None:
+        return None
+    providers_now = _seconds_of(parsedate_tz(headers.get("Date", "")))
+    return reset - providers_now
 
 
 def _seconds_of(date: tuple[Any, ...] | None) -> float:

@@ -46,7 +46,7 @@ class ForgeAccess(Frozen):
     warning: str = ""  # set if only some statuses may be posted
     id: str = ""  # as in `ForgeLocation`
     path: str = ""  # as in `ForgeLocation`
-    may_comment: bool = True  # kept for code written against 0.6.0; `permissions` tells more
+    may_comment: bool = True  # only for compatibility with Pistage 0.6.0; new code reads `permissions`
     permissions: Mapping[str, str] | None = None  # of a GitHub App, such as `contents: read`; None for a token
 
 
@@ -87,7 +87,9 @@ class MergedPullRequest(Frozen):
 
     about: PullRequest
     merge_commit: str
-    listed_head: str  # see `fetch_merged_head`
+    # Its head commit according to the provider's list. On Gitea, that may have moved since the merge, so use
+    # `fetch_merged_head` instead.
+    listed_head: str
 
 
 class PostedComment(Frozen):
@@ -122,7 +124,10 @@ class ForgeRepository(Protocol):
         """Return the current state of a pull request. One that was deleted counts as closed."""
 
     async def fetch_location(self, forge_id: str = "") -> ForgeLocation:
-        """Return the repository to which this one's path leads, or the one with the id `forge_id`."""
+        """Return the id and current path of the repository that is now found at this client's path.
+
+        With `forge_id`, look up the repository by that id instead.
+        """
 
     async def fetch_is_private(self) -> bool:
         """Return whether the provider reports the repository as private or internal."""
@@ -198,7 +203,11 @@ class ForgeApi(Protocol):
 
     @property
     def queues(self) -> Mapping[str, RequestQueue]:
-        """Return the queue of a token under "", or those of a GitHub App by the account of each installation."""
+        """Return the request queues, one for each rate limit.
+
+        A token has a single queue, under the key "". A GitHub App has a queue for each installation, under the name of
+        the account in which it is installed.
+        """
 
     async def check(self) -> None:
         """Raise PistageError unless the server is the expected kind of Git provider and accepts the credentials."""

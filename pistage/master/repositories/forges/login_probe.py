@@ -55,7 +55,11 @@ class LoginProbe:
         return None
 
     async def fetch_accepts(self, client_id: str, secret: str) -> bool | None:
-        """Return whether Gitea accepts a client, by asking it about a token that does not exist (RFC 7662)."""
+        """Return whether Gitea accepts an OAuth client's id and secret.
+
+        The test is a token introspection request (RFC 7662) for a made-up token. Gitea answers such a request only if
+        the client authenticates correctly.
+        """
         if self._forge.kind is ForgeKind.GITEA:
             headers = {"Authorization": "Basic " + b64encode(f"{client_id}:{secret}".encode()).decode()}
             async with _best_effort():
@@ -64,7 +68,8 @@ class LoginProbe:
                 except ForgeRefusalError as refusal:
                     # Gitea up to 1.22 asks for a user's Bearer token instead, whatever the client's secret is.
                     asks_for_client = refusal.challenge.lower().startswith("basic")
-                    return False if refusal.status == 401 and asks_for_client else None
+                    is_secret_wrong = refusal.status == 401 and asks_for_client
+                    return False if is_secret_wrong else None  # any other refusal proves nothing
                 return True
         return None
 

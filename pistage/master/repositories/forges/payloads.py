@@ -77,19 +77,27 @@ class ForgePayload(Model):
     def pushes_of(self, event: str) -> list[Push]:
         """Return the pushes that a webhook event reports, or an empty list if no ref moved.
 
-        For an annotated tag, `after` is the tag object, so the commit is taken from other fields.
+        In a `Push`, the commit "" means that the ref does not exist. `after=""` therefore describes a deletion.
         """
         if event == "delete" and self.ref_type == "branch":
             return [Push(ref=BRANCHES + self.ref.removeprefix(BRANCHES), after="", account=self.account)]
-        pull = self.pull_request
-        if event == "pull_request" and pull:
-            pushed = Push(ref=f"{PULL_REQUESTS}{pull.number}", after=pull.head.sha, account=self.account)
-            return [pushed] if self.action.startswith("synchronize") else pull.pushes
-        # Gitea's test delivery moves no ref.
-        if event not in PUSH_EVENTS or not self.after or self.before == self.after:
-            return []
+        if event == "pull_request" and self.pull_request:
+            return self._pushes_of_pull_request(self.pull_request)
+        moves_ref = bool(self.after) and self.before != self.after  # Gitea's test delivery moves no ref
+        if event in PUSH_EVENTS and moves_ref:
+            return [Push(ref=self.ref, before=commit_in(self.before), after=self._new_commit(), account=self.account)]
+        return []
+
+    def _pushes_of_pull_request(self, pull: _Pull) -> list[Push]:
+        if self.action.startswith("synchronize"):  # the pull request has a new head commit
+            return [Push(ref=f"{PULL_REQUESTS}{pull.number}", after=pull.head.sha, account=self.account)]
+        return pull.pushes  # empty unless the pull request was merged
+
+    def _new_commit(self) -> str:
+        """Return the commit to which a push moved its ref, or "" if the push deleted the ref."""
         after = commit_in(self.after)
-        if after and self.ref.startswith(TAGS):
-            head_id = self.head_commit.id if self.head_commit else None
-            after = self.checkout_sha or str(head_id or after)
-        return [Push(ref=self.ref, before=commit_in(self.before), after=after, account=self.account)]
+        if not after or not self.ref.startswith(TAGS):
+            return after
+        # For an annotated tag, `after` is the id of the tag object. The commit is in another field.
+        head_id = self.head_commit.id if self.head_commit else None
+        return self.checkout_sha or str(head_id or after)

@@ -122,7 +122,7 @@ async def _verdict_of_trusted_run(
 
     doubt = verdict.doubt
     question = verdict.question
-    if not doubt and ancestry is not None:
+    if not doubt and ancestry is not None:  # the remaining checks of rules 4 and 5 need the Git history
         dropped = await _dropped_commits_text(case, rivals, ancestry)
         question = f"{question} {dropped}".strip()
         if await _may_precede_unknown(case, rivals, ancestry):
@@ -270,32 +270,33 @@ async def _compare_with_rivals(
     own = case.own
     doubt = ""
     question = ""
-    # Suppose that this task deployed A and then B, and `own` descends from B. B was allowed, so it is no ancestor of A,
-    # and neither is `own`. `is_ahead` is set on reaching such a B, and saves comparing the commits of earlier rivals.
+    # `is_ahead` saves Git queries. Suppose that this task deployed the commit A and then B, and `own` descends from B.
+    # B was allowed after A, so B is not an ancestor of A. Then `own` cannot be an ancestor of A either. Once the loop
+    # has passed such a B, it need not ask Git whether `own` is an ancestor of an earlier rival.
     is_ahead = False
     for at, rival in enumerate(rivals):
         is_same_task = rival.has_task_of(own)
         is_later = _was_created_later(rival, case)
         is_overruled = _is_overruled(case, rival, before=rivals[at + 1 :])
         may_be_newer = is_later or rival.is_rollback or not is_ahead
-        newer = ""  # describes the rival, if it takes precedence
+
+        # First find out whether the rival takes precedence. If so, `newer` describes the rival.
+        newer = ""
         if is_overruled:
             newer = _started_later_text(rival)
         elif rival.is_rollback and is_later:
-            # `own` would not undo this rollback. But deployments before a rollback may be newer than those after it.
+            # `own` would not undo this rollback. But a rollback goes back in the Git history, so the reasoning behind
+            # `is_ahead` does not hold for the deployments before it.
             is_ahead = False
         elif may_be_newer and not own.is_rollback:  # a rollback's commit is meant to be older
-            try:
-                order = await _order_of(case, rival, ancestry, is_ahead=is_ahead)
-            except PistageError as problem:
-                _raise_if_temporary(problem)
-                doubt = doubt or _not_comparable_text(rival.title, problem)
-            else:
-                if order is _CommitOrder.RIVAL_IS_NEWER:
-                    newer = f"{rival.title}, which is newer"
-                elif order is _CommitOrder.DESCENDS_FROM_RIVAL and is_same_task:
-                    is_ahead = True
+            order, new_doubt = await _order_or_doubt(case, rival, ancestry, is_ahead=is_ahead)
+            doubt = doubt or new_doubt
+            if order is _CommitOrder.RIVAL_IS_NEWER:
+                newer = f"{rival.title}, which is newer"
+            elif order is _CommitOrder.DESCENDS_FROM_RIVAL and is_same_task:
+                is_ahead = True
 
+        # Then act on it: the same task supersedes `own`, while another task only raises a question.
         if newer and is_same_task:
             hint = _redeploy_hint(case, rival, rivals) if is_overruled else _ROLLBACK_HINT
             superseded = f"superseded in {case.environment!r} by {newer}{hint}"
@@ -304,10 +305,26 @@ async def _compare_with_rivals(
             question = (
                 f"Another task, {rival.task!r}, has deployed there in {newer}. Approve if this deploys another part."
             )
-        is_earlier_rollback = rival.is_rollback and not is_later
-        if is_earlier_rollback and is_same_task and not own.is_rollback:
+        if _ends_comparison(case, rival):
             break
     return replace(verdict, doubt=doubt, question=question)
+
+
+def _ends_comparison(case: DeploymentCase, rival: OrderedDeployment) -> bool:
+    """Return whether an ordinary deployment need look no further back than `rival`, an earlier rollback of its task."""
+    is_earlier_rollback = rival.is_rollback and not _was_created_later(rival, case)
+    return is_earlier_rollback and rival.has_task_of(case.own) and not case.own.is_rollback
+
+
+async def _order_or_doubt(
+    case: DeploymentCase, rival: OrderedDeployment, ancestry: Ancestry | None, *, is_ahead: bool
+) -> tuple[_CommitOrder, str]:
+    """Return the result of `_order_of` and "". If a commit is gone for good, return no conflict and a doubt."""
+    try:
+        return await _order_of(case, rival, ancestry, is_ahead=is_ahead), ""
+    except PistageError as problem:
+        _raise_if_temporary(problem)
+        return _CommitOrder.NO_CONFLICT, _not_comparable_text(rival.title, problem)
 
 
 def _started_later_text(rival: OrderedDeployment) -> str:
@@ -417,6 +434,7 @@ async def _dropped_commits_text(case: DeploymentCase, rivals: Sequence[OrderedDe
         return ""
     for deployed, title in _replaced_commits(own, rivals).items():
         try:
+            # Ask for one commit more than is listed, to find out whether there are more.
             commits = await ancestry.dropped_commits(deployed, own.commit, head, _LISTED_MAX + 1)
         except PistageError as problem:
             _raise_if_temporary(problem)

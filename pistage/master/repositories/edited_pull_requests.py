@@ -3,9 +3,13 @@
 Each pipeline file is planned with the old and the new values, and runs again only if the two plans differ. So nothing
 has to record what a file has read, and the rule also holds for runs of earlier releases.
 
-An edit never cancels or repeats the run of a push. Any reader can open and edit a pull request from a branch, and that
-run may deploy, or provide the result of the branch's pull requests. If it lacks work for the new title, the pull
-request gets a failed run instead.
+The run for a push to a branch can also provide the result of the branch's pull request. An edit never cancels or
+repeats that run, because the run may deploy, and any reader of the repository can open and edit a pull request.
+
+The push can therefore become "outdated". For example, a task runs only if the title contains "release", and that word
+is added after the push has run. The pull request then gets a failed run that asks for a new commit.
+
+A "refused" plan is one whose run fails at once, with the message `plan.refusal`.
 """
 
 from __future__ import annotations
@@ -51,17 +55,23 @@ class EditPlanner(Frozen, kw_only=False):
         return replace(move, runs=tuple(run for run in runs if run is not None))
 
     async def with_outdated_pushes(self, move: HeadMove, commit: Commit, open_refs: Container[str]) -> HeadMove:
-        """Add a failed run to a pull request's update for each file whose push lacks work for the current title."""
+        """Add a failed run to a pull request's update for each file whose push is outdated.
+
+        `open_refs` holds the refs of the open pull requests.
+        """
         runs = {run.plan.git.file: run for run in move.runs if run.plan.git is not None}
         for file in commit.pipelines:
             git = replace(commit.git, file=file)
-            if push := await self._outdated_push(replace(commit, git=git), move.edited_from, open_refs):
-                async with self.replica.reader.snapshot() as snapshot:
-                    last = await repository_queries.last_run(snapshot, self.repository, git)
-                is_already_refused = move.edited_from and last and last.is_refused
-                if file in runs or not is_already_refused:
-                    plan = replace(push.plan, git=await self._with_former_trust(git))
-                    runs[file] = replace(push, plan=plan.refused(_OUTDATED))
+            push = await self._outdated_push(replace(commit, git=git), move.edited_from, open_refs)
+            if not push:
+                continue
+            async with self.replica.reader.snapshot() as snapshot:
+                last = await repository_queries.last_run(snapshot, self.repository, git)
+            # A further edit need not repeat the failed run, unless a new run of the file would replace it.
+            is_already_refused = move.edited_from and last and last.is_refused
+            if file in runs or not is_already_refused:
+                plan = replace(push.plan, git=await self._with_former_trust(git))
+                runs[file] = replace(push, plan=plan.refused(_OUTDATED))
         skips = move.skips
         if skips:
             skips = tuple(one for one in skips if one.file not in runs)
@@ -70,49 +80,41 @@ class EditPlanner(Frozen, kw_only=False):
     async def _outdated_push(
         self, own: Commit, former: PullRequest | None, open_refs: Container[str]
     ) -> FileRun | None:
-        """Plan a file's push again, if the current title alters tasks that the pull request's own plan lacks.
+        """If a file's push is outdated, return the run that the push would get now. Otherwise return None.
 
-        `own` is the commit and file of the pull request's event, and `former` is the pull request before the edit, if
-        there was one. Return None if the push is not outdated.
+        `own` is the commit and file of the pull request's event. `former` is the pull request before the edit, or None
+        if the event is not an edit.
         """
-        about = own.git.pull_request
-        assert about is not None, "the event is of a pull request"
-        push = replace(own.git, event=GitEvent.PUSH, branch=about.branch)
+        current = own.git.pull_request
+        assert current is not None, "the event is of a pull request"
+        push = replace(own.git, event=GitEvent.PUSH, branch=current.branch)
         async with self.replica.reader.snapshot() as snapshot:
-            last = await repository_queries.last_run(snapshot, self.repository, push)
-            own_last = await repository_queries.last_run(snapshot, self.repository, own.git)
-        # `seen` is the pull request as the push was planned with it. If the push has no run, assume `former`: the run
-        # may have been deleted, and its commit status would still be green.
-        seen = former if last is None else last.pull_request
-        is_push_first = last is not None and seen is None  # the push ran before the pull request was opened
-        if is_push_first:
-            # Opening a pull request fails nothing, but a new title can, and that failure stays.
-            has_failed = own_last is not None and own_last.is_refused
-            is_title_edited = former is not None and former.title != about.title
-            if not has_failed and not is_title_edited:
-                return None
-            seen = None if has_failed else former
-        elif seen is None or not _is_outdated(seen, about, open_refs):
+            last_push = await repository_queries.last_run(snapshot, self.repository, push)
+            last_own = await repository_queries.last_run(snapshot, self.repository, own.git)
+        versions = _versions_already_run(current, former, last_push, last_own, open_refs)
+        if not versions or push.branch == push.default_branch:
             return None
-        if push.branch == push.default_branch:
-            return None
-        push = replace(push, sender=last.sender) if last else push
-        if seen:  # the plans must differ only by the edit, and not because the base branch has moved
-            seen = replace(seen, base_commit=about.base_commit)
-        current = seen.with_edits_of(about) if seen else about
-        new_push = await self._plan(replace(own, git=replace(push, pull_request=current)))
+        if last_push:
+            push = replace(push, sender=last_push.sender)
+
+        # Plan the push as it would run now: with the latest version of the pull request, plus the edits.
+        latest_version = versions[0]
+        edited = latest_version.with_edits_of(current) if latest_version else current
+        new_push = await self._plan(replace(own, git=replace(push, pull_request=edited)))
         if not new_push:
             return None
-        # The tasks that count as done: those for `seen`, and those without a pull request if the push came first.
+
+        # Find the tasks of that plan that no earlier version of the push had.
         done: list[Task] = []
-        earlier_views = (seen, None) if is_push_first and seen else (seen,)
-        for view in earlier_views:
-            old_push = await self._plan(replace(own, git=replace(push, pull_request=view)), new_push.plan.scheduled)
-            if old_push:
+        for version in versions:
+            old_commit = replace(own, git=replace(push, pull_request=version))
+            if old_push := await self._plan(old_commit, new_push.plan.scheduled):
                 done += old_push.plan.tasks
-        own_run = await self._plan(own, new_push.plan.scheduled)
         altered = replace(new_push.plan, tasks=tuple(one for one in new_push.plan.tasks if one not in done))
-        was_refused = last and last.is_refused
+
+        # The push is outdated if it would now be refused, or if the pull request's own run lacks the altered steps.
+        own_run = await self._plan(own, new_push.plan.scheduled)
+        was_refused = last_push and last_push.is_refused
         is_own_run_refused = own_run and own_run.plan.refusal
         is_newly_refused = new_push.plan.refusal and not was_refused and not is_own_run_refused
         return new_push if is_newly_refused or _has_other_steps(altered, own_run) else None
@@ -169,8 +171,46 @@ def _work_of(plan: Plan) -> Plan:
     return replace(plan, git=None, caption=None, warnings=(), parameters={})
 
 
+def _versions_already_run(
+    current: PullRequest,
+    former: PullRequest | None,
+    last_push: repository_queries.LastFileRun | None,
+    last_own: repository_queries.LastFileRun | None,
+    open_refs: Container[str],
+) -> tuple[PullRequest | None, ...]:
+    """Return the versions of a pull request for which the tasks of a push count as done, latest first.
+
+    The version None stands for a push without a pull request. The result is empty if the push cannot be outdated.
+
+    `last_push` is the latest run of the push, and `last_own` is the latest run of the pull request itself.
+    """
+
+    def on_current_base(version: PullRequest) -> PullRequest:
+        # The plans must differ only by the edit, and not because the base branch has moved.
+        return replace(version, base_commit=current.base_commit)
+
+    ran_before_opening = last_push is not None and last_push.pull_request is None
+    if ran_before_opening:
+        # Merely opening a pull request never makes the push outdated, but a new title can. Once the pull request has
+        # got its failed run, only the push without a pull request counts as done.
+        if last_own is not None and last_own.is_refused:
+            return (None,)
+        if former is not None and former.title != current.title:
+            return (on_current_base(former), None)
+        return ()
+    # If the push has no run, assume that it ran with `former`. The run may have been deleted, and its commit status
+    # would still be green.
+    seen = former if last_push is None else last_push.pull_request
+    if seen is not None and _is_outdated(seen, current, open_refs):
+        return (on_current_base(seen),)
+    return ()
+
+
 def _is_outdated(seen: PullRequest, current: PullRequest, open_refs: Container[str]) -> bool:
-    """Return whether a push has `seen` another title, unless that is of another pull request that is still open."""
+    """Return whether the title of `current` differs from that of `seen`, the pull request with which a push ran.
+
+    A branch can have several pull requests. If `seen` is another one that is still open, its title is still valid.
+    """
     is_of_other_open = seen.ref != current.ref and seen.ref in open_refs
     return seen.title != current.title and not is_of_other_open
 

@@ -29,6 +29,7 @@ class EventRate:
     """
 
     def __init__(self) -> None:
+        # The times of the events of the last minute, by (is_of_fork, is_tag).
         self._times: defaultdict[tuple[bool, bool], deque[float]] = defaultdict(deque)
 
     def admits(self, *, is_of_fork: bool, is_tag: bool) -> bool:
@@ -67,13 +68,14 @@ async def with_runs(
     Raises PistageError `unavailable` if a later retry may succeed.
     """
     outcomes_by_ref: defaultdict[str, list[FileRun | FileSkip]] = defaultdict(list)
-    reasons = [] if commits[0].pipelines else [f"it has no file {DIRECTORY}/*.yaml"]
-    for path in commits[0].pipelines:
+    files = tuple(commits[0].pipelines)  # all items are the same commit, and so have the same files
+    reasons = [] if files else [f"it has no file {DIRECTORY}/*.yaml"]
+    for path in files:
         of_file = [replace(commit, git=replace(commit.git, file=path)) for commit in commits]
-        of_file = [await finder.with_changes(one) for one in of_file] if finder else of_file
+        if finder:
+            of_file = [await finder.with_changes(one) for one in of_file]
         if reason := await _plan(planner, project, of_file, skipper, outcomes_by_ref):
             reasons.append(f"{path}: {reason}")
-    files = tuple(commits[0].pipelines)
     moved = [_with_outcomes(replace(move, files=files), outcomes_by_ref[move.ref]) for move in moves]
     return [replace(moved[0], reason="; ".join(reasons)), *moved[1:]]
 
@@ -118,19 +120,24 @@ async def _plan(
             # A file that only `[skip ci]` keeps from running is not recorded as skipped.
             if not await asyncio.to_thread(matches_ignoring_skip_ci, commit):
                 of_ref.append(FileSkip(file=commit.git.file))
-        elif push is not None and _covers(push.plan, planned.plan):
+            continue
+
+        if push is not None and _covers(push.plan, planned.plan):
             # The pull request shares the outcome of the push, so it is skipped if the push was.
-            if outcomes and isinstance(outcomes[0], FileSkip):
-                of_ref.append(outcomes[0])
-        else:
-            if commit.git.event is GitEvent.PUSH:
-                push = planned
-            # The run of a push also serves the pull requests that follow it in `commits`.
-            stands_for = [one.git.ref for one in commits[1:]] if push is planned else []
-            outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit, stands_for)
-            outcomes.append(outcome)
-            of_ref.append(outcome)
-            reasons.append(reason)
+            push_outcome = outcomes[0]  # the push comes first in `commits`
+            if isinstance(push_outcome, FileSkip):
+                of_ref.append(push_outcome)
+            continue
+
+        served_refs: list[str] = []
+        if commit.git.event is GitEvent.PUSH:
+            push = planned
+            served_refs = [one.git.ref for one in commits[1:]]  # its run also serves the pull requests that follow it
+        # The `paths` filters may turn the run into a skip, and then give the reason.
+        outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit, served_refs)
+        outcomes.append(outcome)
+        of_ref.append(outcome)
+        reasons.append(reason)
     if any(isinstance(one, FileRun) for one in outcomes):
         return ""
     return ", and ".join(dict.fromkeys(reasons))

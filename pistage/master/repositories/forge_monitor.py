@@ -42,11 +42,13 @@ class ForgeMonitor(Frozen, kw_only=False):
     async def serve(self) -> None:
         """Ask when each token expires, and log a warning if that is soon, until cancelled.
 
-        `forge add` asks too, but the provider may not have answered, or an earlier release may have added it.
+        The command `pistage forge add` also asks when it adds a provider. That is not enough: the provider may not have
+        answered then, or may have been added by an earlier release that did not ask.
         """
         while True:
-            for row in await self._load_forges():
-                await problem_of(self._check(*row))  # a failure is ignored, and retried in the next round
+            for project, name, spec, changed_at in await self._load_forges():
+                # `problem_of` returns an error instead of raising it. The check is retried in the next round.
+                await problem_of(self._check(project, name, spec, changed_at))
             await asyncio.sleep(_CHECK_EVERY_S)
 
     async def load_samples(self) -> dict[str, list[tuple[LabelValues, float]]]:
@@ -56,8 +58,10 @@ class ForgeMonitor(Frozen, kw_only=False):
             for token, at in _expiries_of(codec.from_json(Forge, spec)).items():
                 left_s = (at - self.replica.now_ms()) / 1000
                 samples["pistage_provider_token_expiry_seconds"].append(((project, name, token), left_s))
-            with suppress(PistageError):  # its repositories report credentials that cannot be read
-                for account, queue in (await self.remotes.load_forge(project, name)).api.queues.items():
+            # If the provider's credentials cannot be read, its repositories already report that.
+            with suppress(PistageError):
+                registered = await self.remotes.load_forge(project, name)
+                for account, queue in registered.api.queues.items():
                     if (known := queue.rate_limit) is not None:
                         labels = (project, name, account)
                         samples["pistage_provider_requests_limit"].append((labels, known.limit))

@@ -54,6 +54,7 @@ _UNTIL_NOTED_S: Final = 0.2  # time for `note_change` to deliver new settings be
 _RECENT_S: Final = 10.0  # how long read-only requests reuse a poll's result or error
 #: How long a schedule waits for a poll of its repository.
 REFRESH_S: Final = 3.0
+_NO_BACKOFF: Final = 0.0  # as the end of a backoff: a time that has always passed
 _UNMOVED: Final = "no branch, tag or pull request has changed since the last poll"
 
 
@@ -83,7 +84,7 @@ class _Posts(Mutable, kw_only=False):
     must_run: asyncio.Event = field(default_factory=asyncio.Event)
     open_runs: frozenset[str] = frozenset()  # the runs whose progress wakes the loop
     failures: int = 0  # failed rounds in a row
-    retry_at: float = 0.0  # when the backoff ends; 0 if there is none
+    retry_at: float = _NO_BACKOFF  # when the backoff ends
     recheck_at: float = math.inf  # when to run again even if nothing changes; infinite for never
 
 
@@ -183,7 +184,7 @@ class Watch:
 
         This triggers an update of its commit statuses. If the settings have changed, it also triggers a poll.
         """
-        have_settings_changed = repository.fence != self._repository.fence
+        have_settings_changed = repository.fence != self._repository.fence  # `fence` is the version of the settings
         if have_settings_changed:
             self._end_backoff()
             self._request_look(_Urgency.REQUEST)
@@ -236,7 +237,7 @@ class Watch:
     def _end_backoff(self) -> None:
         for posts in (self._statuses, self._comments):
             posts.failures = 0
-            posts.retry_at = 0.0
+            posts.retry_at = _NO_BACKOFF
 
     def _request_look(self, urgency: _Urgency) -> None:
         is_more_urgent = urgency < self._urgency
@@ -265,9 +266,7 @@ class Watch:
                 began_s = time.monotonic()
                 with self._new_requester(urgency).acting():
                     problem = await problem_of(self._look(cause))
-            if not self._requester.is_cut_short:
-                await problem_of(self._note_problem(problem))
-            await problem_of(self._hook.review(self._repository, self._looker.pushes))
+            await self._record_outcome(problem)
             self._is_slow = time.monotonic() - began_s > REFRESH_S
             this_look_is_over.set()
             must_recheck |= urgency is _Urgency.DELIVERY
@@ -276,20 +275,30 @@ class Watch:
                 cut_at_s = time.monotonic()
                 self._request_look(_Urgency.REQUEST)
                 continue
-            # The poll has run to its end, with or without a problem. Schedule the next one.
-            self._patience_s = max(_PATIENCE_S, 2 * self._requester.slowest_s)
+            # The poll has run to its end, with or without a problem.
             cut_at_s = math.inf
             failures = 0 if problem is None else failures + 1
-            may_have_unread_delivery = failures or must_recheck or self._deliveries
-            if not may_have_unread_delivery:
-                self._hook.expect_nothing()  # a push that a later poll finds was missed by the webhook
+            self._prepare_next_look(urgency, failures, must_recheck=must_recheck)
             relies_on_webhook = poll_interval_s(self._repository.settings) is None
             cause = "catching up" if relies_on_webhook else "a poll"
-            if must_recheck or (urgency is _Urgency.REQUEST and self._needs_urgent_repeat(failures)):
-                self._urgency = min(self._urgency, _Urgency.REQUEST)  # at least as urgent as a request
             wait_s = self._delay_s(failures, problem, must_recheck=must_recheck)
             must_recheck = False
             await wait_at_most(self._must_look, wait_s)
+
+    async def _record_outcome(self, problem: PistageError | None) -> None:
+        """Record whether the poll could read the repository, and whether the webhook announced what the poll found."""
+        if not self._requester.is_cut_short:
+            await problem_of(self._note_problem(problem))
+        await problem_of(self._hook.review(self._repository, self._looker.pushes))
+
+    def _prepare_next_look(self, last_urgency: _Urgency, failures: int, *, must_recheck: bool) -> None:
+        """Set the patience and the urgency of the next poll, after a poll has run to its end."""
+        self._patience_s = max(_PATIENCE_S, 2 * self._requester.slowest_s)
+        may_have_unread_delivery = failures or must_recheck or self._deliveries
+        if not may_have_unread_delivery:
+            self._hook.expect_nothing()  # if a later poll finds a push without a delivery, the webhook has missed it
+        if must_recheck or (last_urgency is _Urgency.REQUEST and self._needs_urgent_repeat(failures)):
+            self._urgency = min(self._urgency, _Urgency.REQUEST)  # at least as urgent as a request
 
     def _extend_patience(self, *, previous_cut_at_s: float) -> None:
         """Double the patience after a poll was cut short, if the API is slow but not down.
@@ -392,7 +401,8 @@ class Watch:
     async def _note_problem(self, problem: PistageError | None) -> None:
         repository = self._repository
         text = str(problem or "")[: limits.REASON_CHARS_MAX]
-        # Older masters cannot record `is_lost`. None keeps the stored value.
+        # `is_lost` means that the Git server denies access to the repository. Older masters cannot record that, so they
+        # get None, which keeps the stored value.
         is_lost = self._looker.is_lost if self._replica.command_version >= versions.RESULTS_SINCE else None
         has_is_lost_changed = is_lost is not None and is_lost != repository.is_lost
         if text != repository.problem or has_is_lost_changed:
@@ -434,8 +444,11 @@ class Watch:
 async def _keep_posting(posts: _Posts, post: Callable[[bool], Awaitable[None]]) -> None:
     """Call `post` whenever something has changed, and retry failed posts with a backoff, until cancelled.
 
-    The argument of `post` is true if the backoff has passed, so that failed posts may be sent again. Only such a call
-    counts as a round in `posts.failures`. A failure in between can bring the next round forward, but not delay it.
+    There are two kinds of calls, and the argument of `post` (`is_retry`) tells them apart:
+
+    - If no backoff is running, the call is a "round", which also sends the posts that failed earlier. Only a round
+      changes `posts.failures`.
+    - During a backoff, the call sends only what is new. If it fails, the backoff may get shorter, but never longer.
     """
     while True:
         posts.must_run.clear()
@@ -444,14 +457,20 @@ async def _keep_posting(posts: _Posts, post: Callable[[bool], Awaitable[None]]) 
             problem = await problem_of(post(is_retry))
         if is_retry and problem is None:  # a round has succeeded
             posts.failures = 0
-            posts.retry_at = 0.0
+            posts.retry_at = _NO_BACKOFF
         elif is_retry and problem is not None:  # a round has failed
             posts.failures += 1
             posts.retry_at = time.monotonic() + retry_delay_s(posts.failures, problem)
         elif problem is not None and posts.failures:  # a call during the backoff has failed
             posts.retry_at = min(posts.retry_at, time.monotonic() + retry_delay_s(posts.failures, problem))
-        wake_at = min(posts.retry_at if posts.failures else math.inf, posts.recheck_at)
-        await wait_at_most(posts.must_run, None if wake_at == math.inf else wake_at - time.monotonic())
+        await wait_at_most(posts.must_run, _idle_s(posts))
+
+
+def _idle_s(posts: _Posts) -> float | None:
+    """Return how long the posting loop may sleep if nothing changes, or None for no limit."""
+    retry_at = posts.retry_at if posts.failures else math.inf
+    wake_at = min(retry_at, posts.recheck_at)
+    return None if wake_at == math.inf else wake_at - time.monotonic()
 
 
 async def _answer(asker: asyncio.Future[T], reading: Awaitable[T]) -> None:

@@ -1,6 +1,6 @@
 """Watches every connected Git repository for changes while this master is the leader, with one `Watch` each.
 
-It also deletes local clones that are no longer needed.
+It also deletes local clones ("mirrors") that are no longer needed.
 """
 
 from __future__ import annotations
@@ -68,7 +68,8 @@ class Watcher:
 
         Call this on the leader. Raises PistageError if the poll or the callback fails.
         """
-        # The leader's services start only after the election.
+        # Just after an election or a change to a repository, its watch may not exist yet. Check every second that this
+        # master is still the leader.
         while self._replica.is_leading and not self._is_up_to_date.is_set():
             await wait_at_most(self._is_up_to_date, 1)
         watch = self._watches.get(repository_id)
@@ -128,7 +129,7 @@ class Watcher:
 
     async def _follow_state(self, lister: HeadLister, group: asyncio.TaskGroup) -> None:
         """Start, update and end a `Watch` for each repository as the state changes, until cancelled."""
-        slots: defaultdict[str, ServerSlots] = defaultdict(ServerSlots)
+        slots: defaultdict[str, ServerSlots] = defaultdict(ServerSlots)  # by Git server
         # The repository's id and the task of its watch, by project and repository name.
         running_as: dict[tuple[str, str], tuple[str, asyncio.Task[None]]] = {}
 
@@ -139,22 +140,28 @@ class Watcher:
             self._watches[repository.id] = watch
             running_as[repository.project, repository.name] = repository.id, group.create_task(watch.serve())
 
+        async def update(key: tuple[str, str]) -> None:
+            """End, update or begin the watch of the repository with this project and name."""
+            async with self._replica.reader.single() as snapshot:
+                found = await repository_queries.named(snapshot, *key)
+            if key in running_as:
+                watched_id, task = running_as[key]
+                if found is None or found.id != watched_id:  # it was removed, or another now has its name
+                    del running_as[key]
+                    await self._end(watched_id, task)
+            if found is None:
+                return
+            if key in running_as:
+                self._watches[found.id].note_change(found)
+            else:
+                begin(found)
+
         async with self._replica.reader.single() as snapshot:
             for one in await repository_queries.every(snapshot):
                 begin(one)
         while True:
             while self._changed:
-                key = self._changed.pop()
-                async with self._replica.reader.single() as snapshot:
-                    found = await repository_queries.named(snapshot, *key)
-                if key in running_as:
-                    watched_id, _ = running_as[key]
-                    if found is None or found.id != watched_id:  # it was removed, or another now has its name
-                        await self._end(*running_as.pop(key))
-                if found is not None and key in running_as:
-                    self._watches[found.id].note_change(found)
-                elif found is not None:
-                    begin(found)
+                await update(self._changed.pop())
             self._is_up_to_date.set()
             self._has_changed.clear()
             await self._has_changed.wait()

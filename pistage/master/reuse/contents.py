@@ -1,4 +1,8 @@
-"""Computes digests of a task's input files for result reuse: from a commit, a working tree, or artifacts."""
+"""Computes digests of a task's input files for result reuse: from a commit, a working tree, or artifacts.
+
+A "bundle" is the id of a stored set of files, such as an artifact or an uploaded working tree. Its root lists the
+blocks that hold the files' data (`contents`) and the list of files (`entries`).
+"""
 
 from __future__ import annotations
 
@@ -91,7 +95,7 @@ class ContentDigests:
         """
         known = [self._selections.get((*source, one)) for one in wanted]
         if None not in known:
-            return list(filter(None, known))
+            return list(filter(None, known))  # removes nothing, but narrows the type
         found = await asyncio.to_thread(_selections_in, CommitFiles(await list_files()), wanted)
         for patterns, selected in zip(wanted, found, strict=True):
             self._selections.keep((*source, patterns), selected, sum(map(len, patterns)))
@@ -176,10 +180,13 @@ class ContentDigests:
         return known
 
     async def of_artifacts(self, stored: Iterable[StoredFiles]) -> dict[str, str]:
-        """Return the digests of the artifacts that a task receives, by destination directory."""
+        """Return a string for each directory in which a task receives artifacts. It changes whenever the files do.
+
+        The string joins the digests of the directory's artifacts, each prefixed with what else affects its files.
+        """
         found: dict[str, str] = {}
         for one in stored:  # several artifacts may share one directory
-            # With a `source`, the files return to their original directory, `top`, so that is an input too.
+            # An artifact with a `source` is restored to the directory that it was stored from, the root's `top`.
             top = ascii((await self._bundles.root(one.bundle)).top) if one.source else ""
             # From a matrix job with other values (`is_foreign`), the task gets only a part of the artifact.
             part = "only common files of " if one.is_foreign else ""
@@ -202,8 +209,9 @@ def _selections_in(files: CommitFiles, wanted: Sequence[Patterns]) -> list[Selec
 def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
     """Return the changed `paths` that affect the digest for `patterns`. A path that ends in "/" is a submodule."""
     matches = expression_of_list(patterns).fullmatch
-    submodules = reached_submodules(patterns, [path[:-1] for path in paths if path.endswith("/")])
+    submodules = reached_submodules(patterns, [path.removesuffix("/") for path in paths if path.endswith("/")])
     files = (path for path in paths if not path.endswith("/"))
+    # A file such as .gitattributes counts without matching, because it changes how the matching files are checked out.
     named = [path for path in files if matches(path) or shapes_checkout(patterns, path)]
     named += submodules
     if named:
@@ -213,6 +221,7 @@ def _among(paths: Sequence[str], patterns: Patterns) -> list[str]:
 
 
 def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patterns: Patterns) -> Mapping[str, str]:
+    """Hash the matching `files` of the repository in the subdirectory `prefix` of `top`. Return the digests by path."""
     matches = expression_of_list(patterns).fullmatch
     found = {}
     for one in files:
@@ -220,10 +229,12 @@ def _digests_of(top: str, prefix: str, files: Sequence[tree.WorkingFile], patter
         if one.mode == tree.SUBMODULE or not matches(path):
             continue
         if one.mode == tree.LINK:
-            found[path] = digest_of_file(_MODES[one.mode], os.fsdecode(one.target), ())
+            link_target = os.fsdecode(one.target)
+            found[path] = digest_of_file(_MODES[one.mode], link_target, ())  # a link has no content
             continue
         with Path(top, path).open("rb") as file:
-            found[path] = digest_of_file(_MODES[one.mode], "", iter(partial(file.read, limits.MIB), b""))
+            pieces = iter(partial(file.read, limits.MIB), b"")
+            found[path] = digest_of_file(_MODES[one.mode], "", pieces)  # a regular file has no link target
     return found
 
 

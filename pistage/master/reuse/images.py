@@ -61,14 +61,15 @@ class ImageCheck:
 
         Returns "" if they are unchanged.
         """
-        old = json.loads(source["images"])
+        old_pins = json.loads(source["images"])
         self.notes = ()
         policies = {name: policy for name, policy in policies_of(task).items() if policy is not None}
-        tags = {name: pin for name, pin in old.items() if _must_resolve_tag(name, pin, policies.get(name))}
+        tags = {name: pin for name, pin in old_pins.items() if _must_resolve_tag(name, pin, policies.get(name))}
         if tags:
             change = await self._change_of_tags(run, task, source, tags, policies)
             if change:
                 return change
+        # The earlier agent checks the remaining images, except those that the run has built (`built_digest`).
         others = tuple(name for name in task.images if name not in tags and not built_digest(name))
         return await self.change_since(source, others, policies)
 
@@ -82,7 +83,7 @@ class ImageCheck:
         must_check = bool(names) and (await self._can_be_asked(source) or self._is_personal)
         if not must_check:  # there are no images, or they are assumed to be unchanged
             return ""
-        asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})
+        asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})  # `_ask` sets the question id
         answer = await self._ask(source["agent_id"], asked)
         if answer is None or answer.ids is None:
             return "its agent has not reported whether the images have changed"
@@ -99,7 +100,10 @@ class ImageCheck:
     async def _change_of_tags(
         self, run: Row, task: Task, source: Row, tags: Mapping[str, str], policies: Mapping[str, PullPolicy]
     ) -> str:
-        """Have an agent resolve `tags` (earlier pins, by image name). Describe a possible change, or return ""."""
+        """Have an agent look up image tags in their registries. Describe a change or possible change, or return "".
+
+        `tags` maps each image name to the digest that it had in the earlier attempt.
+        """
         unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
         await self._can_be_asked(source)  # after an election, this waits for the agents to connect
         # In a task that needs approval, registry credentials from the pipeline file may be used only by the approved
@@ -125,9 +129,14 @@ class ImageCheck:
             for name, why in answer.problems.items()
             if name in tags
         )
-        return "" if tags.keys() <= answer.ids.keys() else unknown
+        are_all_resolved = tags.keys() <= answer.ids.keys()
+        return "" if are_all_resolved else unknown
 
     async def _can_be_asked(self, source: Row) -> bool:
+        """Return whether the agent of the earlier attempt is connected, and supports questions about images.
+
+        Just after this master became the leader, this first waits a moment for the agent to connect.
+        """
         if source["info"] is None or Feature.REUSE not in codec.from_json(AgentInfo, source["info"]).features:
             return False
         until = self._sessions.opened_at + (_OWN_CONNECT_S if self._is_personal else _CONNECT_S)
@@ -144,7 +153,8 @@ class ImageCheck:
     ) -> wire.ImageIds | None:
         """Ask an agent for the ids of container images. Return None if it does not respond in time.
 
-        The result is cached in this object, so an agent receives the same query only once.
+        The result is cached in this object, so an agent receives the same query only once. `hand_out` returns the
+        registry logins to send with the query.
         """
         key = (agent_id, asked.names, asked.tags, frozenset(asked.policies.items()))
         if key not in self._answers:
@@ -158,7 +168,7 @@ class ImageCheck:
 
 def _must_resolve_tag(name: str, pin: str, policy: PullPolicy | None) -> bool:
     """Return whether the image `name` is a tag that may have moved in its registry since it resolved to `pin`."""
-    if not digest_in(pin):
+    if not digest_in(pin):  # the pin is a local image id, not a registry digest
         return False
     is_immutable = digest_in(name) or built_digest(name)
     return not is_immutable and policy in {None, PullPolicy.ALWAYS}

@@ -68,7 +68,7 @@ class KeyedTask(Frozen):
     task: Task
     key: ResultKey
     files: str = ""
-    files_key: str = ""
+    files_key: str = ""  # a hash of only the task and its files, by which a failure invalidates its earlier results
 
 
 class _Files(Frozen):
@@ -77,6 +77,7 @@ class _Files(Frozen):
     digest: str = ""
     empty: Patterns = ()  # the patterns that select no file
     selecting: Patterns = ()  # the patterns that do select files
+    # For a local working tree, a short digest of each file, to tell the user later which file has changed.
     named: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -117,15 +118,21 @@ class KeyMaker:
             return (), self._stale.failure_if_unknown(key, patterns, problem)
         if self._stale is not None:
             return files.selecting, await self._stale.failure(key, pass_name, patterns, files.empty)
-        # A working tree has no earlier commit to compare with, so use the patterns that were recorded at the last pass.
         # `--fresh` skips this check, because a working tree may have switched to a branch that never had the files.
         empty = () if task.reuse.is_fresh else files.empty
+        return files.selecting, self._failure_in_working_tree(key, pass_name, empty)
+
+    def _failure_in_working_tree(self, key: str, pass_name: str, empty: Patterns) -> str:
+        """Return an error message if one of the `empty` patterns matched files when the task last passed, or "".
+
+        A working tree has no earlier commit to compare with, so this uses the patterns that were recorded at that pass.
+        """
         for last, suspects in passes_to_compare(self._run.last_passes, pass_name, empty).items():
             matched_before = [one for one in suspects if one in last.patterns]
             failure = failure_for(key, pass_name, matched_before, last)
             if failure:
-                return files.selecting, f"{failure}; --fresh accepts the working tree as it is"
-        return files.selecting, ""
+                return f"{failure}; --fresh accepts the working tree as it is"
+        return ""
 
     async def keyed(self, due: Row, task: Task) -> KeyedTask:
         """Compute a task's reuse key: a hash of its inputs, by which a reusable earlier result is found.
@@ -142,6 +149,7 @@ class KeyMaker:
         files = await self._files_of(task)
         artifacts = await self._contents.of_artifacts(stored)
         owner = self._run.owners[due["position"]]
+        # The scope keeps results apart: by owner, and by whether the run has a Git context ("True" if it has none).
         inputs = TaskInputs(
             scope=(owner.project, owner.pipeline, owner.action, owner.repository_id, str(self._run.git is None)),
             task=task,
@@ -164,6 +172,7 @@ class KeyMaker:
         )
 
     def _dates_of(self, task: Task) -> dict[str, str]:
+        """Return the task's date variables, and for a scheduled run also its scheduled time (the column `nominal`)."""
         dates = date_variables(task, self._run.scheduled, self._run.git)
         nominal = self._run.row["nominal"]
         return dates if nominal is None else dates | {"PISTAGE_SCHEDULED_AT": str(nominal)}
@@ -191,18 +200,21 @@ class KeyMaker:
             raise PistageError(Code.NOT_FOUND, "its repository was removed")
         if self._problem is None:  # after one failure, the same error is raised for the run's other tasks
             try:
-                if git.remote is None:
-                    found = await self._contents.selections(self._run.repository, git.commit, self._run.patterns)
-                else:
-                    found = await self._contents.of_upload(git.remote.bundle, self._run.patterns)
+                await self._select_files(self._run.repository, git)
             except PistageError as problem:
                 self._problem = PistageError(problem.code, f"the files of the commit are unknown: {problem}")
-            else:
-                for patterns, one in zip(self._run.patterns, found, strict=True):
-                    selecting = checked_patterns(patterns, without=one.empty)
-                    self._files[patterns, False] = _Files(digest=one.digest, empty=one.empty, selecting=selecting)
-                return
-        raise self._problem
+        if self._problem is not None:
+            raise self._problem
+
+    async def _select_files(self, repository: StoredRepository, git: GitFacts) -> None:
+        if git.remote is None:
+            found = await self._contents.selections(repository, git.commit, self._run.patterns)
+        else:
+            found = await self._contents.of_upload(git.remote.bundle, self._run.patterns)
+        has_submodules = False  # as in `_files_of`, this applies only to a local working tree
+        for patterns, one in zip(self._run.patterns, found, strict=True):
+            selecting = checked_patterns(patterns, without=one.empty)
+            self._files[patterns, has_submodules] = _Files(digest=one.digest, empty=one.empty, selecting=selecting)
 
 
 def resolved_task(due: Row) -> Task:

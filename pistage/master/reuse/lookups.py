@@ -1,4 +1,8 @@
-"""Chooses the agents that may resolve image tags for a task with `reuse`, and gives them its registry logins."""
+"""Chooses the agents that may resolve image tags for a task with `reuse`, and gives them its registry logins.
+
+A task with `reuse` can take an earlier result only if its images have not changed. To check that, an agent looks up the
+image to which each tag, such as `node:22`, currently points.
+"""
 
 from __future__ import annotations
 
@@ -66,14 +70,14 @@ class TagLookups:
         async with self._replica.reader.single() as snapshot:
             for name in names:
                 auth = auth_by_image.get(name)
-                if auth is None:
+                if auth is None:  # the project's login for the registry
                     found = await self._secrets.read(snapshot, run["project"], SECRET_OF_REGISTRY + registry_of(name))
                     if found is not None and (found.rule.allows_untrusted or not run["is_untrusted"]):
                         logins[name] = pull_login_in(found.value, found.rule)
                         secrets.add(SECRET_OF_REGISTRY + registry_of(name))
-                elif not auth.password.startswith(KEPT_PASSWORD):
+                elif not auth.password.startswith(KEPT_PASSWORD):  # a literal password
                     logins[name] = RegistryLogin(username=auth.username, password=auth.password)
-                else:
+                else:  # the prefix `KEPT_PASSWORD` marks the name of a secret that holds the password
                     found = await self._secrets.read(snapshot, run["project"], auth.password)
                     if found is not None:
                         logins[name] = RegistryLogin(username=auth.username, password=found.value.decode())
@@ -81,9 +85,13 @@ class TagLookups:
         for name, login in logins.items():
             if isinstance(login, StoredLogin):
                 logins[name] = await self._sources.read_login(login, registry_of(name))
+        await self._record_disclosure(run, task, agent, secrets)
+        return logins
+
+    async def _record_disclosure(self, run: Row, task: Task, agent: AgentInfo, secrets: set[str]) -> None:
+        """Write one audit log entry for each of the `secrets` that the agent gets."""
         details = {"run": run["id"], "pipeline": printable(run["name"]), "task": printable(task.name)}
         entry = AuditEntry(
             user=printable(f"agent:{agent.name}"), project=run["project"], action=SECRET_GIVEN_ACTION, details=details
         )
         await self._audit.write([replace(entry, target=target_of_secret(one)) for one in sorted(secrets)])
-        return logins

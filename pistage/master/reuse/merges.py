@@ -26,18 +26,24 @@ class MergeSources(Frozen, kw_only=False):
 
 
 class MergeProof:
-    """Checks results for one round of decisions about a run of `commit` on the default branch."""
+    """Decides whether a run of `commit` on the default branch may reuse task results from pull requests.
+
+    An instance caches its answers, so use it for only one round of decisions.
+    """
 
     def __init__(self, sources: MergeSources, repository: StoredRepository, commit: str) -> None:
         self._sources = sources
         self._repository = repository
         self._commit = commit
         self._pulls: Sequence[MergedPullRequest] | None = None
-        self._known: dict[tuple[str, str], int | None] = {}
+        self._known: dict[tuple[str, str], int | None] = {}  # the results of `number_of`, by (ref, commit)
         self.problem = ""  # why a proof could not be completed; none is tried after that
 
     async def number_of(self, ref: str, commit: str) -> int | None:
-        """Return the number of the merged pull request for which `commit` ran on `ref`, or None if none is proven."""
+        """Return the number of the merged pull request to which an earlier result belongs, or None if none is proven.
+
+        `ref` and `commit` are those of the run that produced the result.
+        """
         if (ref, commit) not in self._known and not self.problem:
             try:
                 async with asyncio.timeout(QUERY_S):
@@ -64,8 +70,9 @@ class MergeProof:
                 continue
             if not await history.is_ancestor(pull.merge_commit, self._commit):
                 continue
-            # A merge queue tests the very commit that it then puts on the branch, so that commit must be in the run's
-            # history. Any other commit must be in the history of the pull request's head.
+            # A merge queue tests a commit and then puts that same commit on the branch. So a result from a merge queue
+            # must have its commit in the history of this run. Any other result must have its commit in the history of
+            # the pull request's last commit.
             descendant = self._commit if queued else await forge.fetch_merged_head(pull)
             if await history.is_ancestor(commit, descendant):
                 return about.number

@@ -35,9 +35,14 @@ class MissExplainer:
         git = run.git
         # The refs whose results the run may reuse, in order of preference. A run without a repository has the ref "".
         self._refs = [""]
+        self._is_on_default_branch = False
         if repository is not None and git is not None:
             default = BRANCHES + repository.default_branch
-            self._refs = [git.ref, default] if git.remote is None else [default]
+            if git.remote is None:
+                self._refs = [git.ref, default]
+                self._is_on_default_branch = git.ref == default
+            else:  # a remote run, which runs an uploaded working tree
+                self._refs = [default]
 
     async def reason(self, keyed: KeyedTask) -> str:
         """Return a message for users that explains why the task has to run."""
@@ -64,14 +69,13 @@ class MissExplainer:
             why = "it is untrusted" if earlier["is_untrusted"] else "it was debugged"
         elif self._run.repository is not None and earlier["git_ref"] not in self._refs:
             why = f"only {ref_text(earlier['git_ref'])} can reuse that result"
-            is_on_default_branch = len(self._refs) == 2 and self._refs[0] == self._refs[1]
-            if self._run.repository.settings.reuses_merged and is_on_default_branch:
+            if self._run.repository.settings.reuses_merged and self._is_on_default_branch:
                 why += ": it is not proven to be merged, or the task has artifacts, outputs or a cache of that ref"
         elif earlier["has_failed_step"]:
             why = "one of its steps failed"
         elif earlier["has_failed_attempt"]:
             why = "one of its attempts failed"
-        elif earlier["run_id"] > self._run.row["id"]:
+        elif earlier["run_id"] > self._run.row["id"]:  # run ids sort by creation time
             why = "a run reuses only the results of older runs"
         elif earlier["until"] is not None:
             why = "its result has expired (reuse.for)"
@@ -88,8 +92,10 @@ class MissExplainer:
         if not old:
             return ""
         names = changed_inputs(old, keyed.key.inputs)
+        # `FILES` is the name "the checkout". The name of a single file has the prefix `FILE`: "the file src/a.py".
         if FILES in names:
-            names = [*(FILE + printable(path) for path in await self._files_since(last["git_commit"], keyed)), *names]
+            paths = await self._files_since(last["git_commit"], keyed)
+            names = [*(FILE + printable(path) for path in paths), *names]
         if any(name.startswith(FILE) for name in names):
             names = [name for name in names if name != FILES]
         more = f" and {len(names) - _NAMED_MAX:,} more" if len(names) > _NAMED_MAX else ""

@@ -1,7 +1,8 @@
 """Computes the digests that identify a release: what its deploying task receives.
 
-The digest is a reuse key without secrets. It covers the task's definition with the outputs that it reads, its
-artifacts and its checked-out files.
+Two deployments have the same release if their digests are equal. The digest is computed like the key for reusing a
+task's result, but without secrets. It covers the task's definition with the outputs that it reads, its artifacts and
+its checked-out files.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ async def contents_of(replica: Replica, digests: ContentDigests, case: Deploymen
         if problem.code not in {Code.NOT_FOUND, Code.TOO_LARGE, Code.CONFLICT}:
             raise
         found = None
-    digest = found or f"run {case.own.age}"
+    digest = found or f"run {case.own.age}"  # a run and its retries have the same `age`
     return digest, digest
 
 
@@ -70,11 +71,10 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
     commit = case.own.commit
     has_outputs = _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
     has_checkout = jobs[0].checkout is not None
-    has_volumes = any(one.mounts for one in jobs[0].containers)
     has_repository_checkout = has_checkout and case.stored is not None  # `case.stored` is the run's repository
     has_inputs = any(received) or has_outputs or has_repository_checkout
-    # The commit id stands in for contents that the inputs do not show.
-    needs_commit = not has_inputs or has_volumes or _reads_run_variables(jobs[0])
+    # If the inputs do not show what the task deploys, each commit counts as a release of its own.
+    needs_commit = not has_inputs or _has_hidden_inputs(jobs[0])
     needs_repository = needs_commit or (has_checkout and commit)
     if needs_repository and case.stored is None:
         return None
@@ -94,7 +94,14 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
     own_commit = commit if needs_commit else ""
     masked = await asyncio.to_thread(_hashed, (_without_commit(one, commit) for one in inputs))
     exact = await asyncio.to_thread(_hashed, inputs, own_commit)
-    return f"{masked}.{_hashed((), exact, files_digest)}"  # the form in which 0.5.0 has stored releases
+    exact_with_files = _hashed((), exact, files_digest)
+    return f"{masked}.{exact_with_files}"  # this form must stay, because Pistage 0.5.0 has stored releases in it
+
+
+def _has_hidden_inputs(task: Task) -> bool:
+    """Return whether a task can get contents in a way that the digest does not cover: from a mount or a variable."""
+    has_volumes = any(one.mounts for one in task.containers)
+    return has_volumes or _reads_run_variables(task)
 
 
 def _reads_run_variables(task: Task) -> bool:

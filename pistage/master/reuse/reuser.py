@@ -156,10 +156,7 @@ class _Round:
             found, pull_number = await self._look_up(keyed)
             source_id, reason = await self._check_result(keyed, found, self._owners[due["position"]])
             if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
-                decision = replace(decision, notes=tuple(self._images.notes))
-                if pull_number is not None:
-                    note = f"{keyed.task.name}: passed in pull request {pull_number}, which is merged"
-                    decision = replace(decision, is_merged=True, notes=(note, *decision.notes))
+                decision = self._with_notes(decision, keyed.task, pull_number)
         except PistageError as problem:
             return replace(decision, reason=problem.message)
         except Exception as bug:
@@ -168,6 +165,14 @@ class _Round:
         if source_id:
             return replace(decision, source_id=source_id)
         return replace(decision, reason=reason, inputs=keyed.key.inputs)
+
+    def _with_notes(self, decision: ReuseDecision, task: Task, pull_number: int | None) -> ReuseDecision:
+        """Add notes for the user to a hit. `pull_number` is set if the result comes from a merged pull request."""
+        notes = tuple(self._images.notes)
+        if pull_number is None:
+            return replace(decision, notes=notes)
+        note = f"{task.name}: passed in pull request {pull_number}, which is merged"
+        return replace(decision, is_merged=True, notes=(note, *notes))
 
     async def _look_up(self, keyed: KeyedTask) -> tuple[_Found | None, int | None]:
         """Find a result with the task's key. If the result belongs to a merged pull request, also return its number."""
@@ -268,7 +273,8 @@ def _reason_to_be_fresh(run: Row, task: Task, *, is_test: bool) -> str:
     if run["is_scheduled"]:
         return "a scheduled run always runs its tasks"
     is_fresh = task.reuse is not None and task.reuse.is_fresh
-    # A push has no --fresh. There, `is_fresh` can only come from `with_skips`, for a task that follows a deployment.
+    # `is_test` means that the task tests a deployment. Nobody can pass --fresh to a run that a push starts. In such a
+    # run, `is_fresh` is set only by the planner, for a task that follows a deployment.
     if is_test or (is_fresh and run["is_pushed"]):
         return "it follows a deployment, which may have changed what it tests"
     return "the run was started with --fresh or `schedule run`" if is_fresh else ""

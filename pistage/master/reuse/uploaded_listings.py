@@ -15,9 +15,14 @@ from pistage.wire.uploaded_tree import damaged_tree, listing_size
 
 
 async def read_listing(bundles: BundleReader, bundle: str) -> bytes:
-    """Return the output of `git ls-tree -r -z` for an uploaded tree. Raises PistageError."""
+    """Return the output of `git ls-tree -r -z` for an uploaded tree. Raises PistageError.
+
+    The tree is stored as a bundle, which has a list of file entries and the concatenated contents of those files. The
+    listing is always the first file.
+    """
     root = await bundles.root(bundle)
-    size = listing_size(await bundles.entries(root, 0) if root.entries else [])
+    first_entries = await bundles.entries(root, number=0) if root.entries else []
+    size = listing_size(first_entries)
     if size > sum(block.length for block in root.contents):
         raise damaged_tree("its listing is incomplete")
     async with aclosing(bundles.contents(root, 0, size)) as parts:
@@ -30,7 +35,8 @@ async def read_listing(bundles: BundleReader, bundle: str) -> bytes:
 class UploadedCommit:
     """Compares an uploaded tree with a repository's commits, as if it were the commit `git.commit`.
 
-    The user names that commit, so it is never fetched. Methods raise PistageError.
+    That commit is the HEAD of the user's working tree. Its id comes from the user, so it is never fetched from the Git
+    server. Methods raise PistageError.
     """
 
     def __init__(self, listed: bytes, history: CommitHistory, git: GitFacts) -> None:
@@ -43,7 +49,11 @@ class UploadedCommit:
         return self._listed
 
     async def list_earlier_files(self, commit: str, other: str | None) -> bytes:
-        """List the files of a repository's commit or, given `other`, of its merge base with the tree."""
+        """List the files of a repository's commit.
+
+        If `other` is set, list those of the merge base of `commit` and the uploaded tree instead. The value of `other`
+        is not needed, because it always stands for the tree.
+        """
         return await self._list_commit(commit if other is None else await self._base_of(commit))
 
     async def changed_paths(self, since: str, commit: str, *, from_merge_base: bool) -> tuple[str, ...] | None:

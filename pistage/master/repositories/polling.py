@@ -1,11 +1,14 @@
 """Polls a repository: lists its refs, and creates runs for those that have moved. Identifiers call a poll a `look`.
 
-A `_Sight` is the raw result of one poll.
+Terms:
 
-A "head" is a branch, tag or pull request with its commit, and a "move" is a change of that commit. `at_forge` is the
-API client for the repository at its Git provider, or None if it has no provider. A repository's `fence` changes with
-its settings, so that the commands of a poll that used older settings are rejected. Its `has_heads` is false until the
-first poll has recorded its refs.
+- A `_Sight` is the raw result of one poll.
+- A "head" is a branch, tag or pull request with its commit, and a "move" is a change of that commit.
+- An "edit" changes a pull request's title, draft state or labels, but not its commit.
+- `at_forge` is the API client for the repository at its Git provider, or None if it has no provider.
+- A repository's `fence` changes with its settings, so that commands from a poll with older settings are rejected.
+- A repository's `has_heads` is false until the first poll has recorded its refs.
+- A repository's `standing` says whether its address still leads to the repository that was originally added.
 
 The `_knows_*` properties and other tests of `command_version` turn a feature off until all masters support it.
 """
@@ -16,7 +19,7 @@ import asyncio
 import hashlib
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import cached_property
 from pathlib import Path
@@ -138,36 +141,64 @@ class RepositoryPoller:
         # If the fingerprint equals that of the last completely processed poll, the refs need no comparison.
         pulls = (hash(polled.pull_requests), self._knows_edits)
         fingerprint = (repository.fence, hashlib.sha256(polled.listing).digest(), pulls, version)
-        has_moved = False
-        provider_error = None  # set if the provider did not confirm the repository's id or a branch's protection
         # The repository is in place if it is confirmed to be the original one, and no request has found it moved.
         is_in_place = repository.standing is RepositoryStanding.SAME and not Requester.current().is_redirected
-        if fingerprint != self._processed_fingerprint or not is_in_place:
-            self._processed_fingerprint = None
-            await self._raise_priority_if_pushed(repository, polled)
-            (reader, provider_error), protection = await both_of(
-                self._confirmed_reader(repository, polled, history_source, sender),
-                self._fetch_protection(repository, polled),
+        if fingerprint == self._processed_fingerprint and is_in_place:
+            has_moved = False
+            provider_error = await self._ask_provider_again(repository, polled, history_source)
+        else:
+            has_moved, provider_error = await self._process_refs(
+                repository, polled, history_source, fingerprint, cause=cause, sender=sender
             )
-            # Record the protection only after the id check, so that it is not recorded for a replaced repository.
-            await protection.record(self._parts.replica, repository.id)
-            is_protection_awaited = protection.is_awaited
-            has_moved = await self._compare(repository, reader, cause)
-            is_complete = provider_error is None and not self._pusher_deadlines
-            self._processed_fingerprint = fingerprint if is_complete else None
-            self.is_behind = (has_moved or self.is_behind) and history_source is not None
-        else:  # no ref has moved, but the provider may have answers that it lacked before
-            is_protection_awaited = await self._check_protection(repository, polled)
-            if (self.is_behind or self._push_tracker.expects_pushes) and history_source is not None:
-                self.is_behind = False  # also if the request raises
-                self.is_behind = await self._push_tracker.catch_up(repository.id, history_source)
-        if is_protection_awaited and provider_error is None:
-            message = "the Git provider does not report whether a branch is protected"
-            provider_error = PistageError(Code.UNAVAILABLE, message)
         problem = polled.problem or provider_error
         if problem is not None:
             raise problem
         return has_moved
+
+    async def _ask_provider_again(
+        self, repository: StoredRepository, polled: _Sight, history_source: ForgeRepository | None
+    ) -> PistageError | None:
+        """Handle a poll in which no ref has moved. The provider may now have answers that it lacked before.
+
+        Return an error if tasks still wait to learn whether a branch is protected.
+        """
+        is_protection_awaited = await self._check_protection(repository, polled)
+        if (self.is_behind or self._push_tracker.expects_pushes) and history_source is not None:
+            self.is_behind = False  # it stays false if the request below raises
+            self.is_behind = await self._push_tracker.catch_up(repository.id, history_source)
+        return _unknown_protection_error() if is_protection_awaited else None
+
+    async def _process_refs(
+        self,
+        repository: StoredRepository,
+        polled: _Sight,
+        history_source: ForgeRepository | None,
+        fingerprint: object,
+        *,
+        cause: str,
+        sender: str,
+    ) -> tuple[bool, PistageError | None]:
+        """Create runs for the refs that have moved. If no work is left, remember the poll's `fingerprint`.
+
+        Return whether any ref has moved, and an error if the provider did not confirm the repository's id or a branch's
+        protection.
+        """
+        self._processed_fingerprint = None
+        await self._raise_priority_if_pushed(repository, polled)
+        (reader, provider_error), protection = await both_of(
+            self._confirmed_reader(repository, polled, history_source, sender),
+            self._fetch_protection(repository, polled),
+        )
+        # Record the protection only after the id check, so that it is not recorded for a replaced repository.
+        await protection.record(self._parts.replica, repository.id)
+        is_protection_awaited = protection.is_awaited
+        has_moved = await self._compare(repository, reader, cause)
+        is_complete = provider_error is None and not self._pusher_deadlines
+        self._processed_fingerprint = fingerprint if is_complete else None
+        self.is_behind = (has_moved or self.is_behind) and history_source is not None
+        if is_protection_awaited and provider_error is None:
+            provider_error = _unknown_protection_error()
+        return has_moved, provider_error
 
     async def await_share(self, repository: StoredRepository, turn: AsyncExitStack) -> None:
         """Wait until the provider's rate limit allows a periodic poll. Close `turn` after the poll."""
@@ -229,8 +260,7 @@ class RepositoryPoller:
         return await self._with_pushers(repository, reader, polled, is_confirmed=is_confirmed), identity_error
 
     async def _identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
-        """Check that the repository has not been replaced by another at the same address, by comparing its id at the
-        Git provider.
+        """Check the repository's id at the Git provider, to notice if another repository has taken its address.
 
         Call this after listing the refs, so that the result applies to the repository whose refs were listed.
         """
@@ -281,11 +311,8 @@ class RepositoryPoller:
             self.is_behind = unconfirmed_at > 0  # it is 0 if no branch is unconfirmed
         may_lack_pushes = None in recorded_pushers or self.is_behind or not repository.has_heads
         moved_branches = {ref for ref in moved if ref in known and ref.startswith(BRANCHES)}
-        if is_confirmed and may_lack_pushes:  # record what the provider's history says about pushes and merges
-            authors = [replace(one, after=moved[one.ref].commit) for one in polled.authors if one.ref in moved]
-            await self._push_tracker.hear(repository.id, polled.at_forge, beside=authors)
-            merged = [head.commit for ref, head in moved.items() if ref in moved_branches]
-            await self._push_tracker.hear_merges(repository.id, polled.at_forge, merged)
+        if is_confirmed and may_lack_pushes:
+            await self._record_history(repository, polled, moved, moved_branches)
         unexplained = [
             RefSpan(ref=ref, before=known[ref], after=head.commit)
             for (ref, head), pusher in zip(moved.items(), recorded_pushers, strict=True)
@@ -298,14 +325,36 @@ class RepositoryPoller:
                 for ref, head in moved.items()
             }
             were_open = () if is_confirmed else await repository_queries.pull_requests(snapshot, repository.id)
-        # Without the API's confirmation, signed webhook deliveries vouch for the repository, if they named a pusher for
-        # every move and no pull request was edited. Otherwise, record that the repository may have been replaced.
-        is_edited = self._knows_edits and any(edits_between(were_open, reader.seen))  # perhaps by a new owner
-        knows_senders = all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
-        is_delivered = knows_senders and not is_edited
-        if not (is_confirmed or is_delivered) and repository.forge_id:
-            await self._push_tracker.doubt(repository)
+        is_genuine = is_confirmed or self._is_explained_by_webhooks(reader, moved, senders, were_open)
+        if not is_genuine and repository.forge_id:
+            await self._push_tracker.doubt(repository)  # another repository may have taken this address
         return replace(reader, sender="", senders=senders)
+
+    async def _record_history(
+        self, repository: StoredRepository, polled: _Sight, moved: Mapping[str, ObservedHead], moved_branches: set[str]
+    ) -> None:
+        """Record the provider's latest pushes, and who wrote and merged the pull requests behind the `moved` refs."""
+        assert polled.at_forge is not None
+        authors = [replace(one, after=moved[one.ref].commit) for one in polled.authors if one.ref in moved]
+        await self._push_tracker.hear(repository.id, polled.at_forge, beside=authors)
+        merged = [head.commit for ref, head in moved.items() if ref in moved_branches]
+        await self._push_tracker.hear_merges(repository.id, polled.at_forge, merged)
+
+    def _is_explained_by_webhooks(
+        self,
+        reader: CommitReader,
+        moved: Mapping[str, ObservedHead],
+        senders: Mapping[str, str | None],
+        were_open: Sequence[ObservedHead],
+    ) -> bool:
+        """Return whether signed webhook deliveries account for all changes, which shows that the repository is genuine.
+
+        They must have named a pusher for every move. Also, no pull request may have been edited, because a new owner of
+        the address could have made that edit. `were_open` holds the pull requests as they were before this poll.
+        """
+        is_edited = self._knows_edits and any(edits_between(were_open, reader.seen))
+        knows_senders = all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
+        return knows_senders and not is_edited
 
     async def _fetch_refs(self, repository: StoredRepository) -> _Sight:
         try:
@@ -388,7 +437,8 @@ class RepositoryPoller:
         if reader.at_forge is not None and self._parts.replica.command_version >= versions.POSITIVE_ANSWERS_SINCE:
             reader = await self._with_stored_pushers(repository, reader, events)
         for event in events:
-            waits_for_pusher = time.monotonic() < self._pusher_deadlines.get((event.git_ref, event.commit), 0)
+            deadline = self._pusher_deadlines.get((event.git_ref, event.commit))
+            waits_for_pusher = deadline is not None and time.monotonic() < deadline
             if waits_for_pusher:
                 continue
             try:
@@ -409,9 +459,12 @@ class RepositoryPoller:
     async def _with_stored_pushers(
         self, repository: StoredRepository, reader: CommitReader, events: Sequence[RepositoryEvent]
     ) -> CommitReader:
-        """Add who moved each event's branch or tag to its commit. A pull request's branch may have moved long ago.
+        """Return `reader` with the user who pushed each event's commit, as recorded in the database.
 
-        If trust depends on a pusher who is unknown, the event is left to later polls for a short time.
+        The push can be much older than the event, as when a pull request is opened for an existing branch.
+
+        If the repository distrusts certain authors, an event with an unknown pusher gets an entry in
+        `_pusher_deadlines`. Polls skip that event until the pusher is known or the deadline has passed.
         """
         commits = {one.git_ref: one.commit for one in events if one.commit and not one.is_of_fork}
         async with self._parts.replica.reader.snapshot() as snapshot:
@@ -544,7 +597,8 @@ class RepositoryPoller:
     ) -> Sequence[HeadMove]:
         """Plan the runs for a closed pull request.
 
-        At the rate limit, the runs of a fork fail. Others wait for a later poll, since no push can repeat this event.
+        At the rate limit, the runs fail if the pull request is from a fork. Any other pull request waits for a later
+        poll, because its author could not repeat the event by pushing again.
         """
         move = replace(move, reason="it was closed")
         version = self._parts.replica.command_version
@@ -592,6 +646,11 @@ class RepositoryPoller:
             await edits.with_outdated_pushes(move, commit, reader.seen)
             for move, commit in zip(moves, commits, strict=True)
         ]
+
+
+def _unknown_protection_error() -> PistageError:
+    message = "the Git provider does not report whether a branch is protected"
+    return PistageError(Code.UNAVAILABLE, message)
 
 
 def _pushes_in(events: Sequence[RepositoryEvent]) -> FoundPushes:

@@ -70,6 +70,7 @@ class ProviderTokenIssuer:
         return tokens
 
     def _concerns(self, outcome: Outcome) -> bool:
+        """Return whether an applied Raft command changed a run that has a token, so that its attempt may have ended."""
         return any(one.run_id in outcome.runs for one in self._issued.values())
 
     async def _revoke_ended(self) -> bool:
@@ -78,14 +79,19 @@ class ProviderTokenIssuer:
         if not issued:
             return False
         async with self._replica.reader.single() as snapshot:
-            ended = [key for key in issued if not await attempt_queries.is_unfinished(snapshot, key[0])]
-        await asyncio.gather(*map(self._revoke, ended))
+            ended = [
+                (attempt_id, name)
+                for attempt_id, name in issued
+                if not await attempt_queries.is_unfinished(snapshot, attempt_id)
+            ]
+        await asyncio.gather(*(self._revoke(attempt_id, name) for attempt_id, name in ended))
         return bool(ended)
 
-    async def _revoke(self, key: tuple[str, str]) -> None:
-        issued = self._issued.pop(key)
+    async def _revoke(self, attempt_id: str, name: str) -> None:
+        issued = self._issued.pop((attempt_id, name))
         try:
             await issued.at_forge.revoke_token(issued.token)
         except PistageError as refusal:
-            if not (isinstance(refusal, ForgeRefusalError) and refusal.status == 401):  # 401: it has expired already
-                log.warning("attempt=%s its provider token was not revoked: %s", key[0], refusal)
+            has_expired = isinstance(refusal, ForgeRefusalError) and refusal.status == 401
+            if not has_expired:
+                log.warning("attempt=%s its provider token was not revoked: %s", attempt_id, refusal)

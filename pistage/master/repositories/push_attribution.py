@@ -63,8 +63,17 @@ class PushTracker:
                 self.is_replaced = True
                 raise replaced_error(repository) from None
             return problem
-        if repository.forge_id in {"", found.id}:
+        is_id_unrecorded = not repository.forge_id
+        if is_id_unrecorded or found.id == repository.forge_id:
             await self._note_move(repository, found)
+        await self._record_identity(repository, found)
+        if self.is_replaced:
+            await self.follow(repository, at_forge)
+            raise replaced_error(repository)
+        return None
+
+    async def _record_identity(self, repository: StoredRepository, found: ForgeLocation) -> None:
+        """Record the ids that the provider has reported, and update `is_replaced`, unless nothing has changed."""
         is_same = found.id == repository.forge_id and repository.standing == RepositoryStanding.SAME
         knows_organizations = self._replica.command_version >= versions.ORGANIZATIONS_SINCE
         organization_id = found.organization_id if knows_organizations else None
@@ -76,10 +85,6 @@ class PushTracker:
             )
             self.is_replaced = (await self._replica.propose(command)).value["standing"] != RepositoryStanding.SAME
             self._is_doubted = False
-        if self.is_replaced:
-            await self.follow(repository, at_forge)
-            raise replaced_error(repository)
-        return None
 
     async def follow(self, repository: StoredRepository, at_forge: ForgeRepository) -> None:
         """Look for a repository by its id, because its address no longer leads to it. Return if it has not moved.
@@ -135,10 +140,10 @@ class PushTracker:
         merge_pages: int = 1,
         completes_run: str = "",
     ) -> None:
-        """Record the latest pushes in the Git provider's history, and those `beside` them that the caller knows of.
+        """Record the pushes on the first `pages` pages of the Git provider's history, and the extra pushes in `beside`.
 
-        If the request fails, no error is raised, and the pushers remain unknown. The released arguments `merge_pages`
-        and `completes_run` have no effect; see `hear_merges`.
+        If the request fails, no error is raised, and the pushers remain unknown. `merge_pages` and `completes_run` are
+        ignored, and remain only for callers written against earlier releases. `hear_merges` records merges.
         """
         reported = [*beside, *await _answer_of(at_forge.fetch_pushes(pages))]
         new = tuple(one for one in dict.fromkeys(reported) if one not in self._noted)
@@ -171,9 +176,10 @@ class PushTracker:
         Return whether to repeat this soon, because tasks may be waiting for that move.
         """
         async with self._replica.reader.single() as snapshot:
-            at = await suspension_queries.last_unconfirmed_at(snapshot, repository_id)
-        self.expects_pushes = self._replica.now_ms() < at + _LAG_MAX_MS
-        is_awaited = self._replica.now_ms() < at + MOVE_WAIT_MS
+            unconfirmed_at = await suspension_queries.last_unconfirmed_at(snapshot, repository_id)
+        # Without an unconfirmed move, `unconfirmed_at` is 0, so both periods ended long ago.
+        self.expects_pushes = self._replica.now_ms() < unconfirmed_at + _LAG_MAX_MS
+        is_awaited = self._replica.now_ms() < unconfirmed_at + MOVE_WAIT_MS
         await self.hear(repository_id, at_forge, pages=_PAGES_MAX if is_awaited else 1)
         return is_awaited
 
@@ -185,7 +191,7 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
     as the information may still arrive.
     """
     tracker = PushTracker(replica)
-    pages = 0  # history pages read in the previous round; 0 before the first round
+    is_repeat = False
     while replica.command_version >= versions.PUSHES_SINCE:
         async with replica.reader.snapshot() as snapshot:
             causes = await approval_queries.causes_of_waiting(snapshot, run_id, task)
@@ -197,20 +203,21 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
                 for span in causes.spans
                 for one in await repository_queries.without_author(snapshot, causes.repository_id, span)
             ]
-        is_repeat = pages > 0
         if repository is None or (is_repeat and replica.now_ms() >= causes.awaited_until):
             return
         await asyncio.sleep(_ASK_AGAIN_S if is_repeat else 0)
         if is_repeat:
             commits = commits[:_COMMITS_AT_ONCE]  # repeating them all would use up the rate limit
-        # Only the first round reads further back, and only if some of the run's pushes are unknown.
-        pages = 1 if is_repeat or causes.is_traced else _PAGES_MAX
+            pages = 1
+        else:  # the first round reads further back if some of the run's pushes are unknown
+            pages = 1 if causes.is_traced else _PAGES_MAX
         with suppress(TimeoutError, PistageError):
             async with asyncio.timeout(_ASK_S):
                 at_forge = await remotes.at_forge(repository)
                 if at_forge is not None and await tracker.identify(repository, at_forge) is None:
                     await tracker.hear(repository.id, at_forge, pages=pages)
                     await tracker.hear_merges(repository.id, at_forge, commits)
+        is_repeat = True
 
 
 def replaced_error(repository: StoredRepository) -> PistageError:

@@ -1,9 +1,11 @@
 """The state of OIDC logins in progress: the `state` parameter (CSRF protection), the nonce and PKCE.
 
-The browser carries all of it, so no master stores a flow and any master can complete one. The browser has a secret in a
-cookie. `state` contains the flow's expiry and target page, signed together with that secret. The nonce and the PKCE
-verifier are derived from both, so an attacker who sees only the flow's URLs cannot complete it. All tabs of a browser
-share one secret.
+A "flow" is one login. The browser carries all data of a flow, so no master stores it, and any master can complete it.
+
+- The browser has a secret in a cookie, which all its tabs share.
+- `state` contains the flow's expiry and target page, and is signed together with that secret.
+- The nonce and the PKCE verifier are derived from the secret and the payload of `state`. An attacker who sees only the
+  flow's URLs lacks the secret, and so cannot complete the flow.
 
 `state` is `PAYLOAD.SIGNATURE`, both in unpadded base64url. The payload is `EXPIRY_MS RANDOM PAGE`, followed by ` link`
 if the flow links an account instead of logging in.
@@ -64,7 +66,9 @@ class SsoFlows:
         `secret` comes from the browser's cookie, and ties the login to that browser. `page` is the path to open after
         the login, and must have been validated by `checked_page`.
         """
-        payload = f"{self._now_ms() + 1000 * FLOW_S} {secrets.token_urlsafe(16)} {page}{' link' if is_link else ''}"
+        ends_at = self._now_ms() + 1000 * FLOW_S
+        link_mark = " link" if is_link else ""
+        payload = f"{ends_at} {secrets.token_urlsafe(16)} {page}{link_mark}"
         return self._flow(secret, _encoded(payload.encode()), page, is_link=is_link)
 
     def resume(self, secret: str, state: str) -> SsoFlow:
@@ -73,22 +77,25 @@ class SsoFlows:
         Raises PistageError `unauthenticated` unless this browser started the flow and it has not expired.
         """
         parts = _STATE.fullmatch(state)
-        if not (
-            parts
-            and _SECRET.fullmatch(secret)
-            and hmac.compare_digest(parts["signature"], self._derive("state", secret, parts["said"]))
-        ):
+        if parts is None or not self._is_signed(secret, parts["said"], parts["signature"]):
             raise PistageError(
                 Code.UNAUTHENTICATED,
                 "this login was not started in this browser, or has expired",
                 hint="log in again; the browser must accept cookies",
             )
-        ends_at, _, page, *marks = urlsafe_b64decode(parts["said"] + "==").decode().split(" ")
+        payload = urlsafe_b64decode(parts["said"] + "==").decode()  # "==" restores the padding; any excess is ignored
+        ends_at, _random, page, *link_mark = payload.split(" ")
         if int(ends_at) <= self._now_ms():
             raise PistageError(
                 Code.UNAUTHENTICATED, f"this login took over {FLOW_S // 60} minutes", hint="log in again"
             )
-        return self._flow(secret, parts["said"], page, is_link=bool(marks))
+        return self._flow(secret, parts["said"], page, is_link=bool(link_mark))
+
+    def _is_signed(self, secret: str, payload: str, signature: str) -> bool:
+        """Return whether `signature` was made for this encoded payload and for the browser with this `secret`."""
+        if not _SECRET.fullmatch(secret):
+            return False
+        return hmac.compare_digest(signature, self._derive("state", secret, payload))
 
     def _flow(self, secret: str, payload: str, page: str, *, is_link: bool) -> SsoFlow:
         return SsoFlow(

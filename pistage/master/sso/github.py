@@ -23,7 +23,7 @@ _GROUPS_S: Final = 30.0  # forwarding a login to the leader times out after a mi
 
 
 class _Token(Model):
-    """GitHub reports a rejected code with the status 200."""
+    """The response of GitHub's token endpoint. A rejected code also has the status 200, and sets `error`."""
 
     access_token: Hidden[Annotated[str, Meta(pattern=r"^[ -~]*$")]] = ""
     error: str = ""
@@ -93,9 +93,10 @@ class GitHubLogin(IdentityProvider):
             return replace(user, why_no_groups=f"GitHub did not list them within {_GROUPS_S:g} s")
 
     async def _fetch_groups(self, headers: Mapping[str, str]) -> tuple[str, ...]:
+        """Return the user's organizations and teams, such as ("acme", "acme:backend")."""
         memberships = await self._fetch_all(list[_Membership], "organizations", "user/memberships/orgs", headers)
         teams = await self._fetch_all(list[_Team], "teams", "user/teams", headers)
-        # Invited people and billing managers have a membership too.
+        # Invited people and billing managers have a membership too, but do not count as members.
         joined = [one.organization for one in memberships if one.state == "active" and one.role in {"admin", "member"}]
         return (*(one.login for one in joined), *(f"{one.organization.login}:{one.slug}" for one in teams))
 

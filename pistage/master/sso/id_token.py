@@ -19,6 +19,7 @@ from pistage.errors import Code, PistageError
 ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA")
 _CLOCK_SKEW_S: Final = 60
 _CLOCKS: Final = "compare the clocks of the masters and the provider"
+#: For each error of PyJWT that users commonly meet: its class, the reason to show, and a hint.
 _REASONS: Final[tuple[tuple[type[jwt.PyJWTError], str, str], ...]] = (
     (jwt.ExpiredSignatureError, "it has expired", _CLOCKS),
     (jwt.ImmatureSignatureError, "it is dated in the future", _CLOCKS),
@@ -73,8 +74,11 @@ def _keys_for(header: Mapping[str, Any], keys: Sequence[Mapping[str, Any]]) -> I
         reason = "it is not signed" if algorithm == "none" else f"it is signed with {str(algorithm)[:20]!r}"
         raise refusal(reason, f"let the provider sign with one of {', '.join(ALGORITHMS)}")
     for key in keys:
+        # The key's id (`kid`), purpose (`use`) and algorithm (`alg`) must match wherever they are specified.
         is_named = "kid" not in header or key.get("kid") == header["kid"]
-        if is_named and key.get("use", "sig") == "sig" and key.get("alg", algorithm) == algorithm:
+        is_for_signatures = key.get("use", "sig") == "sig"
+        has_same_algorithm = key.get("alg", algorithm) == algorithm
+        if is_named and is_for_signatures and has_same_algorithm:
             try:
                 yield jwt.PyJWK(dict(key), algorithm)
             except (jwt.PyJWTError, ValueError, TypeError):  # unsupported or malformed key (RFC 7517, section 5)

@@ -41,7 +41,10 @@ Answer = TypeVar("Answer")
 
 
 class StoredClient(Frozen):
-    """The client secret and trusted CAs of a Git provider's login, which replace the files of `sso`."""
+    """The client secret and trusted CAs for logging in with a Git provider.
+
+    They are stored with the Git provider, and are used instead of the files `sso.client_secret_file` and `sso.ca`.
+    """
 
     secret: Hidden[str]
     tls: ssl.SSLContext | bool
@@ -160,7 +163,7 @@ class IdentityProvider:
         # Discovery lists all methods that the provider supports, but a client is registered for only one (section 9).
         listed = metadata.token_endpoint_auth_methods_supported or ()
         supported = [one for one in self._methods if one in listed]
-        *earlier, last = supported or self._methods
+        *earlier, last = supported or self._methods  # if discovery lists neither method, try both
         for method in earlier:
             try:
                 return await self._redeem_by(method, metadata.token_endpoint, form)
@@ -210,7 +213,8 @@ class IdentityProvider:
         issuer = self.settings.issuer
         url = issuer.removesuffix("/") + "/.well-known/openid-configuration"
         found = await self._ask(ProviderMetadata, "its configuration", url)
-        # Versions of Gitea differ in the trailing slash, and an upgrade must not change its users' subjects.
+        # Only some versions of Gitea report their issuer with a trailing slash. Users are identified by the configured
+        # issuer, so it must keep working after an upgrade of Gitea.
         reported_issuer = found.issuer.removesuffix("/") if self.is_git_provider else found.issuer
         if reported_issuer != issuer:
             setting = "the Git provider's URL" if self.is_git_provider else "sso.issuer of the masters"

@@ -51,7 +51,10 @@ def sync_command(
 
 
 def organization_of(group: str) -> str:
-    """Return the lowercase name of the organization or top-level group to which a Git provider's group belongs."""
+    """Return the lowercase name of the organization or top-level group to which a Git provider's group belongs.
+
+    For example, both "Acme:backend" and "acme/platform/ci" give "acme".
+    """
     return re.split("[:/]", group.lower())[0]
 
 
@@ -75,6 +78,7 @@ def _user_name(name: str) -> str:
     Returns "" if letters would be lost, or if an email address would turn into a different one.
     """
     decomposed = unicodedata.normalize("NFKD", name[:1000]).casefold().translate(_LETTERS)
+    # "ë" is now "e" followed by a combining accent. The conversion to ASCII in the last line drops the accent.
     if "@" in decomposed:
         return name.lower() if name.isascii() else ""
     if any(char.isalnum() and not char.isascii() for char in decomposed):

@@ -77,6 +77,7 @@ _PUT: Final = """
 INSERT INTO member (name, pack, start, size, crc32) VALUES (?, ?, ?, ?, ?) ON CONFLICT (name)
 DO UPDATE SET pack = excluded.pack, start = excluded.start, size = excluded.size, crc32 = excluded.crc32
 """
+# Adds the part that links an item and a member, given their names.
 _ATTACH: Final = """
 INSERT OR IGNORE INTO part SELECT item.id, member.id FROM item, member WHERE item.name = ? AND member.name = ?
 """
@@ -167,7 +168,10 @@ class BackupCatalog:
         return self.db.execute("SELECT id, size, mtime_ns, due_in <= 0 FROM pack ORDER BY id").fetchall()
 
     def add_pack(self) -> int:
-        """Return the id of a new pack. The first checks of consecutive packs are spread over the period."""
+        """Add a pack, and return its id.
+
+        Consecutive packs get their first check in different backups, so that no single backup has to check them all.
+        """
         pack: int = self.db.execute("INSERT INTO pack DEFAULT VALUES").lastrowid or 0
         self.db.execute("UPDATE pack SET due_in = ? WHERE id = ?", (CHECK_PERIOD - pack % CHECK_PERIOD, pack))
         return pack
@@ -190,6 +194,6 @@ class BackupCatalog:
         self.db.execute("DELETE FROM pack WHERE id = ?", (pack,))
 
     def finish(self) -> None:
-        """Count this backup towards the next check of each pack, and commit."""
+        """End this backup: bring each pack's next check one backup closer, and commit."""
         self.db.execute("UPDATE pack SET is_checked = 0, due_in = due_in - 1")
         self.db.commit()

@@ -21,7 +21,9 @@ from typing import Final
 from pistage.errors import Code, PistageError
 
 _DIGEST_BYTES: Final = 32
-# A power failure may undo the last transactions. The comparison with the state at startup repeats them.
+_NOTHING_COMPARED: Final = ""  # sorts before the name of every bundle
+# With `synchronous = NORMAL`, a power failure may undo the last transactions. That is harmless, because the index is
+# compared with the cluster's state at every startup, which restores what is missing.
 _SCHEMA: Final = """
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
@@ -37,9 +39,11 @@ CREATE TABLE IF NOT EXISTS queued (queue INTEGER, digest BLOB, since_s REAL, PRI
 CREATE INDEX IF NOT EXISTS queued_by_time ON queued (queue, since_s);
 CREATE TABLE IF NOT EXISTS listed (digest BLOB PRIMARY KEY) WITHOUT ROWID; -- the latest listing of the archive
 """
+# These two add and drop one reference to a block. The column `bundles` counts the references.
 _REFER: Final = "INSERT INTO block VALUES (?, 1) ON CONFLICT (digest) DO UPDATE SET bundles = bundles + 1"
 _RELEASE: Final = "UPDATE block SET bundles = bundles - 1 WHERE digest = ?"
 _ENQUEUE: Final = "INSERT OR REPLACE INTO queued (queue, digest, since_s) VALUES (?, ?, ?)"
+# Selects the incomplete bundles. `{}` is the place for a further condition.
 _FAILED: Final = "SELECT name FROM bundle WHERE failed_s IS NOT NULL {} ORDER BY failed_s LIMIT ?"
 
 
@@ -63,14 +67,14 @@ class BlockIndex:
         self.has_archive = has_archive
         self._db: sqlite3.Connection | None = None
         self._lock = threading.Lock()
-        #: The bundle up to which the index has been compared with the state; None once all have been.
-        #: It is "" before the comparison starts.
-        self.compared_to: str | None = ""
+        #: The index is compared with the state in the order of bundle names. This is the last name compared so far, or
+        #: None once the comparison is complete. Until then, the index may lack bundles.
+        self.compared_to: str | None = _NOTHING_COMPARED
         self.invalidations = 0  # lets a comparison notice that it was restarted
 
     def invalidate(self) -> None:
         """Note that the index may lack bundles, until it has been compared with the state again. Does not block."""
-        self.compared_to = ""
+        self.compared_to = _NOTHING_COMPARED
         self.invalidations += 1
 
     def close(self) -> None:
@@ -113,7 +117,10 @@ class BlockIndex:
             return [name for (name,) in rows]
 
     def failed(self, count: int, *, is_unread: bool = False) -> list[str]:
-        """Return the incomplete bundles that were tried longest ago; with `is_unread`, those with unknown blocks."""
+        """Return up to `count` bundles that lack blocks, starting with the one whose repair failed longest ago.
+
+        With `is_unread`, return only bundles whose root was never read, so that their list of blocks is empty.
+        """
         with self._transaction() as db:
             sql = _FAILED.format("AND blocks = x''" if is_unread else "")
             return [name for (name,) in db.execute(sql, (count,))]

@@ -34,13 +34,22 @@ from pistage.master.state.progress import ProgressLog
 # followed by one checksum per page and a checksum of the whole file.
 _HEAD = struct.Struct("<8sIQI")
 _MAGIC = b"pistage1"
-# https://www.sqlite.org/fileformat2.html#walformat
-# The WAL's header has its magic number at offset 0, the page size at 8, a salt at 16 and a checksum at 24. Each frame
-# is a header and one page. That header has the page number at offset 0, the salt at 8 and a running checksum at 16. At
-# offset 4, the last frame of a transaction has the database's size in pages, and any other frame has 0.
+_CRC_BYTES = 4
+# The WAL is a header followed by frames: https://www.sqlite.org/fileformat2.html#walformat
 _WAL_MAGIC = 0x377F0682  # with the lowest bit set, the checksums read big-endian words
+# The size and the fields of the WAL's header.
 _WAL_HEAD = 32
+_WAL_MAGIC_FIELD = slice(0, 4)
+_WAL_PAGE_SIZE = slice(8, 12)
+_WAL_SALT = slice(16, 24)
+_WAL_CHECKSUM = slice(24, 32)  # of all the bytes before it
+# A frame is a header and one page. The header starts with two numbers. The first is the page's number. The second is
+# the database's size in pages if this is the last frame of a transaction, and otherwise 0.
 _FRAME_HEAD = 24
+_FRAME_NUMBERS = slice(0, 8)
+_FRAME_SALT = slice(8, 16)  # equals the WAL's salt, unless the frame is left over from earlier
+_FRAME_CHECKSUM = slice(16, 24)  # continues the previous checksum over the frame's two numbers and its page
+_NO_FILE = -1  # not a file descriptor
 _PAGES_PER_READ = 256
 _NOT_DAMAGE = {
     sqlite3.SQLITE_CANTOPEN,
@@ -75,7 +84,7 @@ class ChecksummedConnection(sqlite3.Connection):
     """
 
     sums_path: Path | None = None  # checksum file to delete on close; None if it is up to date
-    file = -1  # descriptor for reading the database file directly; see `PageChecksums.opened`
+    file = _NO_FILE  # descriptor for reading the database file directly; see `PageChecksums.opened`
 
     def close(self) -> None:
         self._drop_sums()
@@ -87,9 +96,9 @@ class ChecksummedConnection(sqlite3.Connection):
         self._close_file()
 
     def _close_file(self) -> None:
-        if self.file >= 0:
+        if self.file != _NO_FILE:
             os.close(self.file)
-            self.file = -1
+            self.file = _NO_FILE
 
     def _drop_sums(self) -> None:
         if self.sums_path is not None:
@@ -134,8 +143,8 @@ class PageChecksums:
             file_bytes = os.fstat(file.fileno()).st_size
             file_pages = (file_bytes + self._page_size - 1) // self._page_size  # rounded up
             last = max(pages, file_pages)
-            # A checkpoint may already have cut off the pages that a vacuum freed. Any that are in use again are in the
-            # WAL.
+            # Pages beyond `min_pages` are skipped. A vacuum has freed them, so a checkpoint may already have cut them
+            # off the file. If such a page is in use again, its current content is in the WAL.
             for number, found in self._computed(file.fileno(), 1, min(last, min_pages), progress):
                 is_mismatch = number > pages or found != self._sums[number - 1]
                 if is_mismatch and number not in in_log:
@@ -297,9 +306,9 @@ class PageChecksums:
     def _read(self) -> int:
         """Load the checksum file, and return its progress marker."""
         raw = self._sums_path.read_bytes()
-        body = raw[:-4]
-        check = raw[-4:]
-        if len(raw) < _HEAD.size + 4 or zlib.crc32(body).to_bytes(4, "little") != check or body[:8] != _MAGIC:
+        body = raw[:-_CRC_BYTES]
+        check = raw[-_CRC_BYTES:]
+        if len(body) < _HEAD.size or _crc_of(body) != check or not body.startswith(_MAGIC):
             raise damaged(self._sums_path, "its header or checksum is invalid")
         _, self._page_size, mark, pages = _HEAD.unpack_from(body)
         self._sums = array("I")
@@ -312,10 +321,14 @@ class PageChecksums:
         body = _HEAD.pack(_MAGIC, self._page_size, mark, len(self._sums)) + self._sums.tobytes()
         fresh = self._sums_path.with_name(f"{self._sums_path.name}.new")
         with fresh.open("wb") as file:
-            file.write(body + zlib.crc32(body).to_bytes(4, "little"))
+            file.write(body + _crc_of(body))
             file.flush()
             platforms.sync_file(file.fileno())
         fresh.replace(self._sums_path)
+
+
+def _crc_of(body: bytes) -> bytes:
+    return zlib.crc32(body).to_bytes(_CRC_BYTES, "little")
 
 
 def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
@@ -328,23 +341,25 @@ def _pages_sqlite_reads(wal_path: Path) -> tuple[set[int], int]:
         raw = wal_path.read_bytes()
     except FileNotFoundError:
         return set(), sys.maxsize
-    magic = int.from_bytes(raw[:4], "big")
-    page_size = int.from_bytes(raw[8:12], "big")
+    magic = int.from_bytes(raw[_WAL_MAGIC_FIELD], "big")
+    page_size = int.from_bytes(raw[_WAL_PAGE_SIZE], "big")
     if magic not in {_WAL_MAGIC, _WAL_MAGIC | 1} or len(raw) < _WAL_HEAD:
         return set(), sys.maxsize
-    sums_are_big = bool(magic & 1)  # big-endian; the comment at `_WAL_MAGIC` explains this and the offsets below
-    running = _wal_checksum((0, 0), raw[:24], sums_are_big)
+    is_big_endian = bool(magic & 1)
+    running = _wal_checksum((0, 0), raw[: _WAL_CHECKSUM.start], is_big_endian)
     pages: set[int] = set()
     pending: set[int] = set()  # the pages of a transaction whose last frame has not been seen yet
     min_pages = sys.maxsize
-    if raw[24:32] != struct.pack(">II", *running):  # the header is corrupt, so SQLite ignores the whole WAL
+    if raw[_WAL_CHECKSUM] != struct.pack(">II", *running):  # the header is corrupt, so SQLite ignores the whole WAL
         return pages, min_pages
-    for at in range(_WAL_HEAD, len(raw) - _FRAME_HEAD - page_size + 1, _FRAME_HEAD + page_size):
-        number, pages_after_commit = struct.unpack_from(">II", raw, at)
-        page = raw[at + _FRAME_HEAD : at + _FRAME_HEAD + page_size]
-        running = _wal_checksum(running, raw[at : at + 8] + page, sums_are_big)
-        has_same_salt = raw[at + 8 : at + 16] == raw[16:24]
-        has_valid_checksum = raw[at + 16 : at + 24] == struct.pack(">II", *running)
+    frame_size = _FRAME_HEAD + page_size
+    for at in range(_WAL_HEAD, len(raw) - frame_size + 1, frame_size):  # the offset of each complete frame
+        head = raw[at : at + _FRAME_HEAD]
+        page = raw[at + _FRAME_HEAD : at + frame_size]
+        number, pages_after_commit = struct.unpack(">II", head[_FRAME_NUMBERS])
+        running = _wal_checksum(running, head[_FRAME_NUMBERS] + page, is_big_endian)
+        has_same_salt = head[_FRAME_SALT] == raw[_WAL_SALT]
+        has_valid_checksum = head[_FRAME_CHECKSUM] == struct.pack(">II", *running)
         if not has_same_salt or not has_valid_checksum:
             break
         pending.add(number)

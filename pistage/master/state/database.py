@@ -270,8 +270,8 @@ class StateDatabase:
                 machine.delete_former_masters(self._db, raft.Membership.decode(entry.payload).members)
             case raft.EntryKind.NOOP:
                 pass
-        # Before `REASON_CODES_SINCE`, the digest covers the wording of messages, as older masters compute it. Most
-        # outcomes have no text, so check that first, which avoids the query for the version.
+        # Masters older than `REASON_CODES_SINCE` include the wording of messages in the digest, so this master must do
+        # the same until all are upgraded. Most outcomes have no text, and testing that first saves the version query.
         has_message = _has_text(outcome) and machine.command_version(self._db) < REASON_CODES_SINCE
         digest = _digest(position.digest, entry, outcome, has_message=has_message)
         position = machine.Position(index=entry.index, term=entry.term, digest=digest, at=at, membership=membership)
@@ -307,19 +307,24 @@ class StateDatabase:
         Do not call this between `prepare` and `apply`.
         """
         mode, pages, free, _ = read_layout(self._db)
-        if mode != INCREMENTAL:
-            return VacuumResult.NEEDS_REBUILD if free >= max(_FREE_PAGES_MIN, pages // 2) else VacuumResult.DONE
+        if mode != INCREMENTAL:  # the file of an earlier release, which cannot shrink in place
+            is_half_empty = free >= max(_FREE_PAGES_MIN, pages // 2)
+            return VacuumResult.NEEDS_REBUILD if is_half_empty else VacuumResult.DONE
         # A few free pages are left alone, because new rows will soon fill them. Once there are enough, the vacuum
         # continues over several calls until none is left.
-        self._is_vacuuming = self._is_vacuuming or free >= max(_FREE_PAGES_MIN, pages // 20)
+        if free >= max(_FREE_PAGES_MIN, pages // 20):
+            self._is_vacuuming = True
         if not self._is_vacuuming:
             return VacuumResult.DONE
+        # Checkpoint at the end of the vacuum, and whenever its steps have made the WAL large.
         if not free or self._sums.log_bytes >= _CHECKPOINT_BYTES:
             self.checkpoint()  # shrinks the file
             if self._sums.log_bytes:  # a reader or a full disk prevents it, and the WAL must not keep growing
                 return VacuumResult.BLOCKED
-        self._is_vacuuming = free > 0
-        return self._free_some_pages(free) if free else VacuumResult.DONE
+        if not free:
+            self._is_vacuuming = False
+            return VacuumResult.DONE
+        return self._free_some_pages(free)
 
     def _free_some_pages(self, free: int) -> VacuumResult:
         until_s = time.monotonic() + _VACUUM_STEP_S
@@ -441,8 +446,10 @@ class Snapshot:
 
     A short query may complete without yielding to the event loop.
 
-    The details of a compacted run are missing from the ordinary tables. A view from `of_runs` has a scope: it unpacks
-    the details of those runs, and redirects its queries to them. With an empty scope, queries run unchanged.
+    The details of an old run, such as its tasks and attempts, may be "compacted": compressed, and removed from the
+    ordinary tables. To query them, get a view from `of_runs`. If one of those runs is compacted, the view has a scope.
+    It unpacks the details of the runs in its scope, and redirects its queries to them. Otherwise its scope is empty,
+    and queries run unchanged.
     """
 
     def __init__(self, db: ReadConnection) -> None:

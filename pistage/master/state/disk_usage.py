@@ -81,7 +81,7 @@ class DiskMeter:
     async def _measure(self) -> None:
         measured_at = rfc3339(self._now_ms())
         async with self._reader.snapshot() as snapshot:
-            free_page_bytes = (await snapshot.rows(_FREE_PAGE_BYTES))[0][0]
+            [(free_page_bytes,)] = await snapshot.rows(_FREE_PAGE_BYTES)
         used, estimated, cpu_s = await run_in_thread(_measure_files, self._data_dir)
         self._fresh_until_s = time.monotonic() + cpu_s / _CORE_SHARE
         reusable = min(free_page_bytes, used["state"])  # the file may have shrunk in between
@@ -118,7 +118,7 @@ class TreeSize:
         names.sort(key=lambda name: zlib.crc32(os.fsencode(name)))
         size = 0
         for visited, name in enumerate(names):
-            if visited and self._files_left <= 0:
+            if visited > 0 and self._files_left <= 0:  # extrapolate from the visited entries, which needs at least one
                 self.is_estimate = True
                 return size * len(names) // visited
             size += self.of(f"{directory}/{name}")
@@ -136,7 +136,8 @@ def _measure_files(data_dir: Path) -> tuple[dict[str, int], list[str], float]:
         # Only these kinds grow with the history. The others have few files of very different sizes.
         tree = TreeSize(_SAMPLE_FILES if kind in {"logs", "artifacts_and_caches"} else math.inf)
         # An operator may have moved a known directory to another place, and left a link.
-        used[kind] = sum(tree.of(str(root) if kind == "other" else os.path.realpath(root)) for root in roots)
+        follows_link = kind != "other"
+        used[kind] = sum(tree.of(os.path.realpath(root) if follows_link else str(root)) for root in roots)
         if tree.is_estimate:
             estimated.append(kind)
     return used, estimated, time.thread_time() - began_s

@@ -34,8 +34,8 @@ class FullCheck:
         self._file = file
         self._interval_s = interval_s
         self._share = share
-        self.position = ""
-        self._completed_s = 0.0
+        self.position = ""  # the last item that was checked, or "" if no pass is under way
+        self._completed_s = 0.0  # the Unix time at which the last pass ended; 0 makes the first pass due at once
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             saved = json.loads(file.read_bytes())
             self.position, self._completed_s = str(saved["position"]), float(saved["completed_s"])
@@ -45,7 +45,13 @@ class FullCheck:
         """Return the seconds until the next pass is due, or 0 if one is due or under way."""
         age_s = time.time() - self._completed_s
         # A completion in the future was recorded by a wrong clock, and must not postpone the check.
-        return 0.0 if self.position or age_s < 0 else max(0.0, self._interval_s - age_s)
+        if self._is_under_way or age_s < 0:
+            return 0.0
+        return max(0.0, self._interval_s - age_s)
+
+    @property
+    def _is_under_way(self) -> bool:
+        return bool(self.position)
 
     async def run(self, step: CheckStep) -> None:
         """Wait until a pass is due, then complete it at the configured pace.
@@ -54,15 +60,16 @@ class FullCheck:
         """
         await asyncio.sleep(self.due_in_s)
         while True:
-            await asyncio.sleep(await self.advance(step))
-            if not self.position:
+            pause_s = await self.advance(step)
+            await asyncio.sleep(pause_s)
+            if not self._is_under_way:
                 return
 
     async def advance(self, step: CheckStep) -> float:
         """Run one step and save the new position. Return the seconds for which the caller must then pause."""
         began_s = time.monotonic()
         self.position = await step(self.position)
-        if not self.position:
+        if not self._is_under_way:
             self._completed_s = time.time()
         await asyncio.to_thread(
             save_progress, self._file, {"position": self.position, "completed_s": self._completed_s}

@@ -11,7 +11,8 @@ An attempt receives only the secrets that its steps use. `secrets_for` checks, i
 
 The `refuse_unless_…` functions apply the same rules at other times. Throughout, `row` describes a task and its run,
 and `target` is the environment that the task deploys to, if any. `row["spec"]` is the task as JSON, and `row["late"]`
-holds the values of its runtime expressions. A "use" is one step's request for one secret.
+holds the values of its runtime expressions. A "use" is one step's request for one secret. A "bound" secret is one
+that is restricted to certain repositories, branches, actions or agents, and its `SecretRule` holds the restrictions.
 """
 
 from __future__ import annotations
@@ -136,7 +137,8 @@ async def secrets_for(
 
 async def refuse_unless_for_attempt(snapshot: Snapshot, attempt: Row, name: str, rule: SecretRule) -> None:
     """Apply the checks of `secrets_for` to a secret that a running attempt requests later, on no action's behalf."""
-    # No step declares this use, so it has no variable. Marking it as exposed rules out secrets restricted to an action.
+    # No step declares this use, so it has no variable. It is marked as exposed, so that it cannot get a secret that is
+    # restricted to an action.
     use = StepSecret(variable="", name=name, is_exposed=True)
     _refuse_if_out_of_time(attempt)
     _refuse_unless_same_repository(attempt)
@@ -172,7 +174,8 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     Raises the PistageError that `secrets_for` would raise later, with the code `unavailable` if the cause is temporary.
     It ignores what is not known yet: the agent, the environment's lock, and an approval that is still to come.
 
-    It also rejects a suspended branch that the environment's rule names, even if the task uses no secret.
+    It also raises if the environment's rule admits the run only because it names the run's branch, and that branch is
+    suspended. This applies even if the task uses no secret.
     """
     row = await attempt_queries.unplaced_task(snapshot, run_id, position)
     task = json.loads(row["spec"])
@@ -195,7 +198,8 @@ async def refuse_unless_grantable(snapshot: Snapshot, run_id: str, position: int
     approval = await approval_queries.given_to(snapshot, run_id, row["task_name"])
     if environment_grants.is_approved(approval, approvers):
         await guarded_code.refuse_unless_as_approved(snapshot, row)
-    elif approvers or task.get("approval"):  # the approval that is still to come may satisfy the secrets' approvers
+    elif approvers or task.get("approval"):
+        # An approval is still to come. It may be from someone whom the secrets require, so skip that requirement.
         rules = {name: replace(rule, approved_by=()) for name, rule in rules.items()}
     await _refuse_unless_usable(snapshot, row, target, uses, rules)
 
@@ -330,9 +334,10 @@ async def _refuse_unless_of_environment(
 def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
     """Check that the attempt's agent has the labels that the secret requires."""
     labels = codec.from_json(AgentInfo, row["info"]).labels
-    # The agent's join token must also have granted the label. A label such as `os` is only self-reported.
-    # `row["granted"]` is None if the agent has no credential from a join token.
-    granted = labels if row["granted"] is None else json.loads(row["granted"])
+    # An agent reports its own labels, so they prove nothing. If it has joined with a join token, that token must also
+    # have granted the label.
+    has_join_token = row["granted"] is not None
+    granted = json.loads(row["granted"]) if has_join_token else labels
     for constraint in rule.agents:
         if not (is_met(constraint, labels) and is_met(constraint, granted)):
             wanted = constraint_text(constraint)
@@ -340,7 +345,7 @@ def _refuse_unless_labelled(name: str, rule: SecretRule, row: Row) -> None:
             raise PistageError(Code.FORBIDDEN, reason, hint=f"make the task require such an agent: agent: {wanted!r}")
     # `row["asker"]` is the `agent_id` that was passed to `secrets_for`. It is None if the request itself was not made
     # with an agent's own credential.
-    uses_cluster_token = row["granted"] is None or row["asker"] is None
+    uses_cluster_token = not has_join_token or row["asker"] is None
     if row["is_strict"] and uses_cluster_token:
         reason = (
             f"project {row['project']} is strict, so the secret {name!r} needs labels that a join token granted,"

@@ -138,16 +138,20 @@ def _write(path: Path, lines: list[str]) -> None:
                 file.write("".join(f"{line}\n" for line in lines))
                 file.flush()
                 platforms.sync_file(file.fileno())
-            if path.exists():  # keep the file's owner
-                old = path.stat()
-                new = scratch.stat()
-                if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
-                    os.chown(scratch, old.st_uid, old.st_gid)
+            if path.exists():
+                _copy_owner(path, scratch)
             scratch.replace(path)
         finally:
             scratch.unlink(missing_ok=True)
     except OSError as error:
         raise PistageError(Code.STORAGE, f"cannot write {path}: {error.strerror}") from None
+
+
+def _copy_owner(source: Path, target: Path) -> None:
+    old = source.stat()
+    new = target.stat()
+    if (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
+        os.chown(target, old.st_uid, old.st_gid)
 
 
 def _unusable(path: Path, problem: str) -> PistageError:

@@ -3,6 +3,9 @@
 Any master that receives a webhook delivery must be able to verify its signature. The credentials therefore stay in
 plain text while any master lacks the cluster key or is not known to have it, just as in a cluster without a key. The
 leader encrypts them later.
+
+To "seal" a value is to encrypt it. `SecretStore.sealing` provides the function that does so, or None if the value must
+stay in plain text for now.
 """
 
 from __future__ import annotations
@@ -60,8 +63,9 @@ class Credentials:
                 return await self._replica.propose(command)
             async with self._replica.reader.single() as snapshot:
                 is_new = await webhook_queries.signing(snapshot, command.project, command.name) is None
+            # Without a given secret, a new webhook gets `secret_if_new`, and an existing one keeps its stored secret.
             secret = command.secret_if_new if is_new and command.secret is None else command.secret
-            command = replace(command, secret=None, secret_if_new="")
+            command = replace(command, secret=None, secret_if_new="")  # no plain text may enter the Raft log
             if secret is not None:
                 sealed, new_key = seal(secret.encode())
                 command = replace(command, sealed=sealed, new_key=new_key)
@@ -133,8 +137,9 @@ class Credentials:
     async def _seal_all(self) -> None:
         if await self._next_in_clear() is None:
             return
-        # Purge the plaintext from the Raft log first. If this leader fails midway, the next one may find no plaintext
-        # in the state, and would then not purge the log.
+        # The plaintext is in the state and in old entries of the Raft log. Purge the log first. If it were purged only
+        # at the end, this leader could fail just before that. The next leader would find nothing left to encrypt, and
+        # would never purge the log.
         await self._replica.propose(ForgetLog())
         while (found := await self._next_in_clear()) is not None:
             await (self.put_webhook(found) if isinstance(found, PutWebhook) else self.put_receiver(found))

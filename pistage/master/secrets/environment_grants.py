@@ -72,22 +72,7 @@ def bound_to(rule: SecretRule, names: Sequence[str], known: Sequence[Row]) -> Se
     identities = []
     for name in names:
         rows = {row["scope"]: row for row in known if row["name"] == name}
-        scopes = list(rows)
-        if rule.repositories:
-            scopes = [scope for scope in scopes if scope in {SHARED, *rule.repositories}]
-        if not scopes:
-            owners = " or ".join(rule.repositories)
-            message = f"there is no environment {name!r}"
-            if owners:
-                message += f" of {owners}"
-            remedy = _how_to_set_rule(name, next(iter(rule.repositories), None), is_new=True)
-            raise PistageError(Code.INVALID, message, remedy=remedy)
-        if len(scopes) > 1 and not rule.repositories:
-            message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"
-            raise PistageError(
-                Code.CONFLICT, message, hint="select one with --repo", remedy=RemedyCode.NAME_REPOSITORY.of()
-            )
-        for scope in scopes:
+        for scope in _selected_scopes(name, list(rows), rule.repositories):
             if not codec.from_json(EnvironmentRule, rows[scope]["rule"]).repositories:
                 message = f"the environment {name!r} has no rule, so it would not protect the secret"
                 raise PistageError(Code.INVALID, message, remedy=_how_to_set_rule(name, scope))
@@ -119,22 +104,19 @@ async def refuse_unless_owned(
     snapshot: Snapshot, task: Row, target: DeploymentTarget | None, name: str, rule: SecretRule
 ) -> None:
     """Raise PistageError `forbidden` unless a task is an admitted deployment to an environment of the secret `name`."""
-    if target is not None and target.rule.repositories and target.name not in rule.environments:
-        message = f"{environments_text(name, rule)}, and this task deploys to {target.name}"
-        raise PistageError(Code.FORBIDDEN, message, remedy=how_to_add(name, task["repository"] or "", target.name))
     if target is None or target.name not in rule.environments:
-        why = "this task does not" if target is None else f"this task deploys to {target.name}"
-        hint = f"use it only in a task with `deploys: {rule.environments[0]}`; an older commit may lack that"
+        refusal = _deploys_elsewhere(task, target, name, rule)
     elif target.identity not in rule.environment_ids:
         why = f"this is another {target.name}: it belongs to another repository, or was removed and created again"
         hint = "use a secret of this environment; if it was created again, an admin must bind this one to it again"
+        refusal = PistageError(Code.FORBIDDEN, f"{environments_text(name, rule)}, and {why}", hint=hint)
     elif not target.rule.repositories:
         message = f"{environments_text(name, rule)}, and that environment has no rule"
-        raise PistageError(Code.FORBIDDEN, message, remedy=_how_to_set_rule(target.name, task["repository"]))
+        refusal = PistageError(Code.FORBIDDEN, message, remedy=_how_to_set_rule(target.name, task["repository"]))
     else:
         await refuse_unless_admitted(snapshot, task, target, f"the secret {name!r}")
         return
-    raise PistageError(Code.FORBIDDEN, f"{environments_text(name, rule)}, and {why}", hint=hint)
+    raise refusal
 
 
 async def refuse_unless_admitted(snapshot: Snapshot, task: Row, target: DeploymentTarget, what: str) -> None:
@@ -180,6 +162,39 @@ def refuse_unless_approved(approval: Row | None, approved_by: tuple[str, ...], r
     if not is_approved(approval, approved_by):
         who: Approver = codec.from_json(Approver, approval["approver"])
         raise PistageError(Code.FORBIDDEN, f"{reason}, and {who.name} gave it", hint=_ASK_AGAIN)
+
+
+def _selected_scopes(name: str, scopes: list[str], repositories: Sequence[str]) -> list[str]:
+    """Choose among the environments called `name`, which belong to `scopes`, for a secret of `repositories`.
+
+    A secret of certain repositories gets their environments and the shared one. For any other secret, the name must be
+    unique. Raises PistageError if no environment is found, or if the name is ambiguous.
+    """
+    if repositories:
+        scopes = [scope for scope in scopes if scope in {SHARED, *repositories}]
+    elif len(scopes) > 1:
+        message = f"several repositories have an environment {name!r}, such as {scopes[0]} and {scopes[1]}"
+        raise PistageError(
+            Code.CONFLICT, message, hint="select one with --repo", remedy=RemedyCode.NAME_REPOSITORY.of()
+        )
+    if not scopes:
+        owners = " or ".join(repositories)
+        message = f"there is no environment {name!r}"
+        if owners:
+            message += f" of {owners}"
+        remedy = _how_to_set_rule(name, next(iter(repositories), None), is_new=True)
+        raise PistageError(Code.INVALID, message, remedy=remedy)
+    return scopes
+
+
+def _deploys_elsewhere(task: Row, target: DeploymentTarget | None, name: str, rule: SecretRule) -> PistageError:
+    """Build the error for a task that deploys to none of the environments of the secret `name`."""
+    if target is not None and target.rule.repositories:  # this environment has a rule, so it can get its own value
+        message = f"{environments_text(name, rule)}, and this task deploys to {target.name}"
+        return PistageError(Code.FORBIDDEN, message, remedy=how_to_add(name, task["repository"] or "", target.name))
+    why = "this task does not" if target is None else f"this task deploys to {target.name}"
+    hint = f"use it only in a task with `deploys: {rule.environments[0]}`; an older commit may lack that"
+    return PistageError(Code.FORBIDDEN, f"{environments_text(name, rule)}, and {why}", hint=hint)
 
 
 def _how_to_set_rule(environment: str, repository: str | None, *, is_new: bool = False) -> Remedy:

@@ -24,6 +24,8 @@ from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import action_queries, approval_queries
 
+_NO_ACTION = ""  # in place of an action's name
+
 
 async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecret, rule: SecretRule) -> None:
     """Raise PistageError `forbidden` if unreviewed action code could get access to a restricted secret.
@@ -32,25 +34,13 @@ async def refuse_unless_guarded(snapshot: Snapshot, attempt: Row, use: StepSecre
     review. A task is denied the secret if a version that no admin has accepted can influence the task. Without this
     check, an editor alone could choose the code that runs with the secret.
 
-    Only secrets that are restricted to certain repositories, environments or actions are checked. A secret that
-    only needs approval is denied to a ref of another repository, whose pusher might be the approver.
+    That check applies to secrets that are restricted to certain repositories, environments or actions. A secret that
+    only needs approval gets a weaker check, and any other secret gets none.
     """
-    if not rule.needs_repository and not rule.actions:
-        if not rule.approved_by:
-            return
-        for file, pin in (await _influences(snapshot, attempt)).items():
-            if pin.startswith(AT_COMMIT):
-                raise await _refusal(snapshot, attempt["project"], f"the secret {use.name!r}", file, pin)
-        return
-    askers = await actions_requesting(snapshot, attempt, use) if rule.actions else {}
-    # The actions that the secret is bound to, that request it, and whose newest version the run uses.
-    current = [one for one in rule.actions if askers.get(one)]
-    name = use.action if use.action in current else ""  # the step's own action is preferred
-    if not name and current:
-        name = current[0]
-    is_isolated = not rule.needs_repository and name == use.action
-    if action := await _unaccepted(snapshot, attempt, name, is_isolated=is_isolated):
-        raise await _refusal(snapshot, attempt["project"], f"the bound secret {use.name!r}", *action)
+    if rule.needs_repository or rule.actions:
+        await _refuse_unaccepted_actions(snapshot, attempt, use, rule)
+    elif rule.approved_by:
+        await _refuse_files_of_other_repositories(snapshot, attempt, use)
 
 
 async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) -> str:
@@ -61,12 +51,16 @@ async def action_for_token(snapshot: Snapshot, attempt: Row, use: StepSecret) ->
     ref.
     """
     askers = await actions_requesting(snapshot, attempt, use)
-    name = next((name for name, is_newest in askers.items() if is_newest), "")
-    is_of_ref = attempt["repository_id"] is not None
-    action = await _unaccepted(snapshot, attempt, name, is_isolated=not is_of_ref and name == use.action)
-    if action and is_of_ref:
-        raise await _refusal(snapshot, attempt["project"], "an identity token of its repository", *action)
-    return "" if action else name
+    asker = next((name for name, is_newest in askers.items() if is_newest), _NO_ACTION)
+    has_repository = attempt["repository_id"] is not None
+    is_isolated = not has_repository and asker == use.action
+    unaccepted = await _unaccepted(snapshot, attempt, asker, is_isolated=is_isolated)
+    if unaccepted is None:
+        return asker
+    if has_repository:
+        action, pin = unaccepted
+        raise await _refusal(snapshot, attempt["project"], "an identity token of its repository", action, pin)
+    return _NO_ACTION
 
 
 async def refuse_unless_as_approved(snapshot: Snapshot, attempt: Row) -> None:
@@ -98,6 +92,37 @@ def accept_command(project: str, action: str) -> str:
     if action.startswith("-"):
         flags.append("--")  # keeps the name from being read as an option
     return shlex.join(["pistage", "action", "accept", *flags, action])
+
+
+async def _refuse_unaccepted_actions(snapshot: Snapshot, attempt: Row, use: StepSecret, rule: SecretRule) -> None:
+    """Deny a bound secret to a task that an unaccepted version of an action can influence."""
+    asker = await _bound_asker(snapshot, attempt, use, rule) if rule.actions else _NO_ACTION
+    is_isolated = not rule.needs_repository and asker == use.action
+    if unaccepted := await _unaccepted(snapshot, attempt, asker, is_isolated=is_isolated):
+        action, pin = unaccepted
+        raise await _refusal(snapshot, attempt["project"], f"the bound secret {use.name!r}", action, pin)
+
+
+async def _bound_asker(snapshot: Snapshot, attempt: Row, use: StepSecret, rule: SecretRule) -> str:
+    """Return an action that the secret is bound to, that requests it, and whose newest version the run uses.
+
+    The step's own action is preferred. Return `_NO_ACTION` if no action meets these conditions.
+    """
+    is_newest_by_asker = await actions_requesting(snapshot, attempt, use)
+    candidates = [action for action in rule.actions if is_newest_by_asker.get(action)]
+    if use.action and use.action in candidates:
+        return use.action
+    return candidates[0] if candidates else _NO_ACTION
+
+
+async def _refuse_files_of_other_repositories(snapshot: Snapshot, attempt: Row, use: StepSecret) -> None:
+    """Deny a secret that needs approval to a task that relies on a branch or tag of another repository.
+
+    The approver might be the person who pushed to that branch, and would then approve their own code.
+    """
+    for file, pin in (await _influences(snapshot, attempt)).items():
+        if pin.startswith(AT_COMMIT):
+            raise await _refusal(snapshot, attempt["project"], f"the secret {use.name!r}", file, pin)
 
 
 async def _unaccepted(
@@ -132,8 +157,14 @@ async def _refusal(snapshot: Snapshot, project: str, what: str, action: str, sha
     message = f"this task does not get {what}: it relies on a version of the action {action!r} that no admin accepted"
     newest = await action_queries.newest_mark(snapshot, project, action)
     hint = f"an admin must review and accept it: {accept_command(project, action)}; then pistage retry"
-    newest_sha256 = None if newest is None else newest[1]
-    is_replaced = sha256 is not None and sha256 != newest_sha256
-    if newest is None or is_replaced:
+    if _is_replaced_or_removed(sha256, newest):
         hint = "that version was replaced or removed since: start a new run"
     return PistageError(Code.FORBIDDEN, message, hint=hint)
+
+
+def _is_replaced_or_removed(sha256: str | None, newest: tuple[int, str] | None) -> bool:
+    """Return whether the version `sha256` is gone. `newest` describes the action's newest version, if it exists."""
+    if newest is None:
+        return True
+    _, newest_sha256 = newest
+    return sha256 is not None and sha256 != newest_sha256

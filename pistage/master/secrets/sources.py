@@ -72,21 +72,8 @@ class SecretSources:
 
     async def read_login(self, stored: StoredLogin, registry: str) -> RegistryLogin:
         """Complete a login from its source. Raises PistageError, but never `not_found`, which means "no login"."""
-        username = stored.username
-        password = stored.password
-        kind, _, name = stored.source.partition(":")
         try:
-            if kind == "helper":
-                if name not in self._settings.credential_helpers:
-                    _refuse_unconfigured(stored.source, "credential_helpers")
-                from_helper = await self._helpers.fetch(name, registry)
-                # "<token>" stands for an OAuth 2 refresh token, which has no user.
-                username = username or from_helper.username.replace("<token>", "")
-                password = from_helper.password
-            elif stored.source and username:
-                password = await self.read(stored.source)
-            elif stored.source:
-                raise PistageError(Code.INVALID, "its user name is missing", hint="pass it with -u")
+            username, password = await self._username_and_password(stored, registry)
             if not (username and password):
                 hint = "if the registry accepts its token as a password, pass the user name for that with -u"
                 raise PistageError(Code.CONFLICT, "the helper gave no user name or no password", hint=hint)
@@ -94,6 +81,20 @@ class SecretSources:
             code = Code.CONFLICT if error.code is Code.NOT_FOUND else error.code
             raise PistageError(code, f"the login for {registry}: {error.message}", hint=error.hint) from None
         return RegistryLogin(username=username, password=password)
+
+    async def _username_and_password(self, stored: StoredLogin, registry: str) -> tuple[str, str]:
+        if not stored.source:
+            return stored.username, stored.password
+        kind, _, name = stored.source.partition(":")
+        if kind == "helper":
+            if name not in self._settings.credential_helpers:
+                _refuse_unconfigured(stored.source, "credential_helpers")
+            from_helper = await self._helpers.fetch(name, registry)
+            # A helper gives "<token>" as the user name of an OAuth 2 refresh token, which has no user.
+            return stored.username or from_helper.username.replace("<token>", ""), from_helper.password
+        if not stored.username:
+            raise PistageError(Code.INVALID, "its user name is missing", hint="pass it with -u")
+        return stored.username, await self.read(stored.source)
 
     async def _read(self, document: str) -> str | Mapping[str, Any]:
         """Read a secret from an external address: a file, an environment variable or a Vault path.

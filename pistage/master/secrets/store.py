@@ -42,6 +42,7 @@ from pistage.value import Frozen
 _WRAPS: Final = "data keys"
 _NAMES: Final = "names of given values"
 _NO_RULE: Final = codec.to_json(SecretRule, SecretRule())
+_SECRETS_SINCE: Final = versions.FIRST + 1  # the first version of the Raft command format that has secrets
 
 #: Encrypts a value. It also returns the data key if a new one was created, which must be proposed with the value.
 Seal = Callable[[bytes], tuple[SealedSecret, DataKey | None]]
@@ -86,7 +87,7 @@ class SecretStore:
         """Return whether every master is known to have the current cluster key, and so can decrypt the secrets that
         this master encrypts.
         """
-        supports_secrets = self._replica.command_version > versions.FIRST
+        supports_secrets = self._replica.command_version >= _SECRETS_SINCE
         if not supports_secrets or not self._keys:
             return False
         return self._others_have(self._current_key.fingerprint)
@@ -118,23 +119,28 @@ class SecretStore:
         If `value` is None, the existing value is retained. The callback `rule` receives the secret's current access
         rule and returns the new access rule.
 
-        `is_renewal` gives the secret back to a repository or branch that was suspended because its name may have been
-        reused. A `create_key` makes the request create-only, and identifies its retries, which have no effect.
+        A repository or branch loses access to the secret if its name may have been reused, for example after the branch
+        was deleted. `is_renewal` restores that access.
+
+        If `create_key` is not empty, the secret may only be created, not replaced. The key also identifies the request,
+        so that a retry of a successful request does nothing.
 
         Raises PistageError `conflict` if this master has no cluster key, or if a request with a `create_key` would
         replace the secret. Raises `not_found` if a new secret has no value.
         """
         self.refuse_unless_ready()
+        # Each check of `command_version` below leaves a field at its default while some master is too old to read it.
         keeps_value = value is None and self._replica.command_version >= versions.GUARDED_CODE_SINCE
         async with self._changing:
             async with self._replica.reader.snapshot() as snapshot:
                 known = (await secret_queries.sealed(snapshot, project, [name])).get(name)
                 newest = await secret_queries.newest_data_key(snapshot)
                 floor = await counted_from(snapshot)
-                if create_key and await create_only_queries.has_created(snapshot, create_key):
-                    return  # this is a retry of a request that has succeeded
-                if create_key and known is not None:
-                    raise _exists(name)
+                if create_key:
+                    if await create_only_queries.has_created(snapshot, create_key):
+                        return  # this is a retry of a request that has succeeded
+                    if known is not None:
+                        raise _exists(name)
                 if value is None:
                     if known is None:
                         raise PistageError(Code.NOT_FOUND, f"no secret {name!r}", hint="give a value to create it")
@@ -151,8 +157,8 @@ class SecretStore:
                     new_key=new_key,
                     is_renewal=is_renewal,
                     keeps_value=keeps_value,
-                    # Older masters lack this field. If the secret was created meanwhile, they still reject the
-                    # command, because its version number is then no longer the next one.
+                    # Even without this field, the command cannot replace a secret that was created meanwhile: it is
+                    # rejected because the version in `sealed` is then no longer the next one.
                     create_key=create_key if self._replica.command_version >= versions.REPOSITORY_VALUES_SINCE else "",
                 )
             )
@@ -237,7 +243,8 @@ class SecretStore:
         `newest` is the database row of the latest encryption key. If that key is missing or unusable, the returned
         function creates a new key.
         """
-        version = max(0 if known is None else known["version"], floor) + 1
+        current_version = 0 if known is None else known["version"]
+        version = max(current_version, floor) + 1
 
         def seal_next(value: bytes) -> tuple[SealedSecret, DataKey | None]:
             key_id, new_key = self._newest_key(newest)
@@ -307,6 +314,7 @@ class SecretStore:
         """Raise PistageError if the cluster cannot store secrets yet.
 
         This master must have a cluster key, and all masters must support version `since` of the Raft command format.
+        The default is the version that introduced secrets.
         """
         if not self._keys:
             raise self.missing_key()

@@ -1,7 +1,10 @@
 """Migrates plaintext registry passwords in stored pipeline files and tasks to encrypted storage.
 
-These passwords were stored while a master or an agent was too old to support password references. The state records
-up to which run the search has come, so that a new leader reads only the newer runs.
+Normally a password is encrypted, and the stored text has only a reference to it. Plaintext passwords were stored while
+a master or an agent was too old to support such references.
+
+After a search, a `RecordRedacted` command saves a run id: all runs before that id are free of plaintext passwords. The
+next search, even on a new leader, reads only the newer runs.
 """
 
 from __future__ import annotations
@@ -33,6 +36,7 @@ log = logging.getLogger(__name__)
 _LOOK_EVERY_S: Final = 60.0
 _RECORD_EVERY_S: Final = 3_600.0
 _COMMITTED_WITHIN_MS: Final = 600_000  # a run gets its id shortly before it is committed
+_BEFORE_ALL_RUNS: Final = ""  # sorts before every run id
 _OWNER: Final = "pistage"
 _AT_ONCE: Final = 100  # documents per Raft command
 
@@ -68,7 +72,9 @@ class PasswordMigration:
         record_at_s = time.monotonic() + _RECORD_EVERY_S
         while True:
             try:
-                is_due = self._given.has_passwords_left or (self._may_record and time.monotonic() >= record_at_s)
+                # Even if no passwords are expected, search every hour, to save how far the runs are free of them.
+                is_time_to_record = self._may_record and time.monotonic() >= record_at_s
+                is_due = self._given.has_passwords_left or is_time_to_record
                 if is_due and await self._given.may_take_passwords():
                     self._given.has_passwords_left = False
                     record_at_s = time.monotonic() + _RECORD_EVERY_S
@@ -80,16 +86,18 @@ class PasswordMigration:
 
     @property
     def _may_record(self) -> bool:
+        """Return whether all masters support the command that saves the progress of the search."""
         return self._replica.command_version >= versions.SINCE[RecordRedacted]
 
     async def _search(self) -> None:
-        """Encrypt the passwords that were stored since the recorded search, or record that there are none."""
+        """Encrypt the passwords that were stored since the saved position. If there are none, advance the position."""
         # Run ids sort by time, and every run with an id below this one has been committed by now.
-        before = ids.make_id(max(0, wire.now_ms() - _COMMITTED_WITHIN_MS), bytes(10))
+        before = ids.make_id(at_ms=max(0, wire.now_ms() - _COMMITTED_WITHIN_MS), entropy=bytes(10))
         async with self._replica.reader.snapshot() as snapshot:
             recorded = await secret_queries.redacted_before(snapshot)
-            # A position in the future, from a clock that was ahead, would hide new runs. Search all runs ("") then.
-            first_run = "" if recorded and ids.time_of(recorded) > wire.now_ms() else recorded
+            # A clock that was ahead may have saved a position in the future, which would hide new runs.
+            is_in_future = bool(recorded) and ids.time_of(recorded) > wire.now_ms()
+            first_run = _BEFORE_ALL_RUNS if is_in_future else recorded
             has_new_runs = await secret_queries.has_runs_between(snapshot, first_run, before)
         if await self._take_all(first_run):  # search again: more passwords may have been stored meanwhile
             self._given.has_passwords_left = True
@@ -108,7 +116,8 @@ class PasswordMigration:
                 row = found.row
                 if not found.texts:
                     continue
-                if not count:
+                is_first_change = count == 0
+                if is_first_change:
                     # Purge the passwords from the Raft log first. If this leader fails midway, the next one may find no
                     # password in the state, and would then not purge the log.
                     await self._replica.propose(ForgetLog())
@@ -130,9 +139,9 @@ class PasswordMigration:
         found = _Found(after)
         size = 0
         with closing(connect_reader(self._replica.reader.path)) as db:
-            for row, text, owner, *key in secret_queries.texts_with_passwords(db, of, after, first_run):
+            for row, text, project, *key in secret_queries.texts_with_passwords(db, of, after, first_run):
                 found.row = row
-                passwords_of_project = found.passwords.setdefault(owner, {})
+                passwords_of_project = found.passwords.setdefault(project, {})
                 changed = _without(of, text, partial(self._name, passwords_of_project))
                 if changed != text:
                     found.texts.append(StoredText(of=of, key=tuple(map(str, key)), text=changed))

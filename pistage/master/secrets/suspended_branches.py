@@ -1,8 +1,13 @@
 """Denies secrets, identity tokens and environments to runs of a suspended branch or repository.
 
 A branch is suspended when its name can no longer be trusted: it was deleted, lost its protection, or moved to a commit
-that no known push explains. An admin lifts a suspension by "renewing" it. A suspension whose `branch` is "" covers the
-whole repository.
+that no known push explains. An admin lifts a suspension by "renewing" it. The row of a suspension has these columns:
+
+- `branch`: the branch's name, or "" if the whole repository is suspended.
+- `at` and `renewed_at`: when the suspension began, and when it was renewed (NULL until then).
+- `is_move`: the Git provider has yet to explain a move of the branch, or to confirm that it is still protected.
+- `lacks_protection`: the branch is not known to be protected any more.
+- `is_named`: the branch was the default branch, or an access rule named it exactly instead of by a wildcard.
 """
 
 from __future__ import annotations
@@ -33,38 +38,52 @@ async def refuse_if_suspended(
 ) -> None:
     """Raise PistageError `forbidden` if `what` is suspended for a run, or `unavailable` if that may end by itself.
 
-    `branches` are the patterns of the rule that grants it. `remedy` replaces the command that the hint suggests.
+    `what` describes the secret, identity or environment for the error message. `branches` are the branch patterns of
+    the access rule that grants it, such as `main` or `release/*`. `remedy` replaces the command that the hint suggests.
     """
     for one in await suspension_queries.blocking_suspensions(snapshot, run["run_id"], secret):
         if one["lacks_protection"] and branches:
             raise _refusal(run, one, what)
-        # Otherwise, a branch's suspension matters only if the rule grants access by its exact name and by no other
-        # pattern. A wildcard would also grant it to anyone who creates a matching branch.
-        other_patterns = [pattern for pattern in branches if pattern != one["branch"]]
         is_whole_repository = not one["branch"]
-        is_granted_only_by_name = one["branch"] in branches and not is_among(run["ref"], other_patterns, ())
-        if is_whole_repository or is_granted_only_by_name:
-            raise _refusal(run, one, what, remedy, secret)
+        if is_whole_repository or _is_granted_only_by_name(one["branch"], run["ref"], branches):
+            raise _refusal(run, one, what, command=remedy, secret=secret)
 
 
 async def branch_suffix(snapshot: Snapshot, run: Row) -> str:
     """Return what to append to a run's branch in an identity token, or "" if the branch is not suspended.
 
-    Feature branches reuse names all the time. With the suffix, they still match the wildcards of a trust policy, but
-    not an exact name. A branch whose exact name is known to be trusted gets the errors of `refuse_if_suspended`.
+    Feature branches are often deleted and created again, so a suspension does not always deny the token. Instead, the
+    token names the branch `feature/x:suspended`. That still matches `feature/*` in the trust policy of the service that
+    checks the token, but not the exact name `feature/x`.
+
+    If the suspension `is_named`, or the Git provider may still explain it, raise the errors of `refuse_if_suspended`.
     """
-    suspensions = await suspension_queries.blocking_suspensions(snapshot, run["run_id"], "")
+    suspensions = await suspension_queries.blocking_suspensions(snapshot, run["run_id"], "")  # "": no secret
     for one in suspensions:
         if one["is_named"] or _is_awaited(run, one):
             raise _refusal(run, one, f"the identity of {ref_text(run['ref'])} in {run['repository']}")
     return _SUFFIX if suspensions else ""
 
 
+def _is_granted_only_by_name(branch: str, ref: str, patterns: Sequence[str]) -> bool:
+    """Return whether a rule's `patterns` name `branch` exactly, and no other pattern matches the run's `ref`.
+
+    Only then does a suspension matter. A wildcard such as `release/*` already grants access to anyone who creates a
+    matching branch, so reusing an old name gains nothing.
+    """
+    other_patterns = [pattern for pattern in patterns if pattern != branch]
+    return branch in patterns and not is_among(ref, other_patterns, tags=())
+
+
 def _is_awaited(run: Row, suspension: Row) -> bool:
     """Return whether tasks still wait for the Git provider to explain a move, or to confirm a protection."""
-    is_early = run["standing"] == RepositoryStanding.UNCONFIRMED or wire.now_ms() < suspension["at"] + MOVE_WAIT_MS
-    is_open_move = suspension["is_move"] and suspension["renewed_at"] is None
-    return bool(is_open_move and (is_early or suspension["lacks_protection"]))
+    if not suspension["is_move"] or suspension["renewed_at"] is not None:
+        return False
+    # `MOVE_WAIT_MS` does not apply while the repository's identity or the branch's protection is unconfirmed.
+    if run["standing"] == RepositoryStanding.UNCONFIRMED or suspension["lacks_protection"]:
+        return True
+    deadline_ms: int = suspension["at"] + MOVE_WAIT_MS
+    return wire.now_ms() < deadline_ms
 
 
 def _refusal(run: Row, suspension: Row, what: str, command: str = "", secret: str = "") -> PistageError:

@@ -72,17 +72,18 @@ class VaultReader:
         """
         if not self._settings.vault or self._settings.vault_token_file is None:
             return
-        renewed = None  # the headers, and thus the token, of the last renewal attempt
+        last_headers = None  # they contain the token of the last renewal attempt
         due_s = 0.0
         warning = ""
         while True:
             try:
                 headers = await asyncio.to_thread(self._headers)
-                if headers != renewed or time.monotonic() >= due_s:
-                    if headers != renewed:
-                        self.token_lifetime = None
-                    renewed = headers
-                    due_s = time.monotonic() + _RENEW_AGAIN_S
+                is_new_token = headers != last_headers
+                if is_new_token:
+                    self.token_lifetime = None
+                    last_headers = headers
+                if is_new_token or time.monotonic() >= due_s:
+                    due_s = time.monotonic() + _RENEW_AGAIN_S  # in case `_renew` raises
                     wait_s, warning = await self._renew()
                     due_s = time.monotonic() + wait_s
             except PistageError as error:
@@ -99,12 +100,11 @@ class VaultReader:
         match status, body:
             case 200, {"auth": {"lease_duration": int(left_s)}}:
                 # Vault warns if it grants less time than requested. Renewing at a third of the TTL allows two failures.
-                warning = (
-                    "Vault limits its lifetime; a token created with -period can be renewed indefinitely"
-                    if body.get("warnings")
-                    else ""
-                )
-                self.token_lifetime = await self._fetch_lifetime(is_final=bool(warning))
+                is_capped = bool(body.get("warnings"))
+                warning = ""
+                if is_capped:
+                    warning = "Vault limits its lifetime; a token created with -period can be renewed indefinitely"
+                self.token_lifetime = await self._fetch_lifetime(is_final=is_capped)
                 return min(left_s / 3, _RENEW_EVERY_MAX_S), warning
             case 400, _:  # not renewable: the token never expires, or something else replaces the file
                 self.token_lifetime = await self._fetch_lifetime(is_final=True)

@@ -6,6 +6,8 @@ also runs the leader's services. On shutdown, its components are closed in rever
 A trial is a master that was started from a backup as a test restore. It only serves reads, so it starts no background
 work and few of the leader's services. The `_…Parts` dictionaries are groups of arguments for `ApiContext`.
 
+`running(...)` runs coroutines as background tasks until its context exits.
+
 Two callbacks go to many components. `directory.is_lone` tells whether a project is the only one, and so may use the
 whole of a shared limit. `clock.earliest_ms` is a lower bound on the time, for irreversible decisions such as deletions.
 """
@@ -204,7 +206,8 @@ class Master:
         on_waiting: Callable[[], None] = lambda: None,
     ) -> None:
         self._on_waiting = on_waiting  # called if the start waits for other masters to form the cluster
-        self._opened_trees = opened_trees  # working trees whose files the master may read for `reuse`
+        # Returns the working trees whose files the master may read for `reuse`. The default returns an empty tuple.
+        self._opened_trees = opened_trees
         self._settings = settings
         self._takes_working_trees = takes_working_trees  # not configurable: only `pistage run` and `dev` enable it
         self._token = token
@@ -262,6 +265,8 @@ class Master:
         settings = self._settings
         token = self._token
         stack.enter_context(locked(settings.data_dir))
+
+        # Set up TLS.
         port_tls = None
         to_masters = None  # the TLS context for connections to the other masters
         certificates = self._certificates
@@ -270,6 +275,8 @@ class Master:
             port_tls = PortTls(context=certificates.server, takes_plain=settings.tls == "migrate")
             to_masters = certificates.to_masters
             await stack.enter_async_context(running(certificates.serve()))
+
+        # Open the Raft log, which may first have to be created with the other founders, and connect to the peers.
         fingerprints = tuple(key.fingerprint for key in self._cluster_keys)
         founder = bootstrap.founder_of(settings, token, port_tls, to_masters)
         founder = replace(founder, cluster_keys=fingerprints, key_proofs=self._key_proofs())
@@ -285,22 +292,19 @@ class Master:
         replica = await stack.enter_async_context(self._replica(durable_log, peers).running())
         peers.on_message(replica.receive)
         peers.on_duplicate(lambda url: replica.stop(duplicate_id_error(url)))
+
+        # Create the other components, and start their background tasks.
         context = self.context = self._context(stack, replica, peers)
         await context.secrets.refuse_foreign_key()
         if certificates is not None:
             certificates.last_keys.remember()
-        await stack.enter_async_context(
-            running(
-                context.clock.serve(), context.output_store.serve(), context.members.serve(), context.logins.serve()
-            )
-        )
-        await context.directory.load()
-        await stack.enter_async_context(running(context.directory.serve(), context.gate.serve()))
-        await stack.enter_async_context(running(context.snapshots.serve(), context.disk_meter.serve()))
+        await _start_basic_services(stack, context)
         is_trial = context.audit.is_trial = await _is_trial(replica)
         if not is_trial:
             context = self.context = _with_sso(stack, context, self._identity_provider)
             await _start_background_work(stack, context)
+
+        # Serve requests, and run the leader's services when elected.
         bound_port = await stack.enter_async_context(self._listening(context, host, port, port_tls, is_trial=is_trial))
         stack.push_async_callback(context.sessions.close)
         await stack.enter_async_context(running(context.feed.serve()))  # closes its streams before the server stops
@@ -376,7 +380,9 @@ class Master:
                     self._key_proofs(), lambda: replica.command_version >= _KEY_PROOFS_SINCE, permissions
                 )
             )
-        return [*checks, refuse_in_trial(self.routes, permissions)] if is_trial else checks
+        if is_trial:
+            checks.append(refuse_in_trial(self.routes, permissions))
+        return checks
 
     def _replica(self, durable_log: RaftLog, peers: Peers) -> Replica:
         settings = self._settings
@@ -668,11 +674,22 @@ def _with_sso(stack: AsyncExitStack, context: ApiContext, provider: IdentityProv
     public_url = context.settings.public_url
     if provider is not None:
         stack.push_async_callback(provider.close)
-    elif context.has_token and public_url:
+        return replace(context, identity_provider=provider)
+    if context.has_token and public_url:
         stored = StoredSso(context.replica, context.remotes, public_url)
         stack.push_async_callback(stored.close)
         return replace(context, stored_sso=stored)
-    return replace(context, identity_provider=provider)
+    return replace(context, identity_provider=None)
+
+
+async def _start_basic_services(stack: AsyncExitStack, context: ApiContext) -> None:
+    """Start the background tasks that every master needs, even a test restore."""
+    await stack.enter_async_context(
+        running(context.clock.serve(), context.output_store.serve(), context.members.serve(), context.logins.serve())
+    )
+    await context.directory.load()
+    await stack.enter_async_context(running(context.directory.serve(), context.gate.serve()))
+    await stack.enter_async_context(running(context.snapshots.serve(), context.disk_meter.serve()))
 
 
 async def _start_background_work(stack: AsyncExitStack, context: ApiContext) -> None:

@@ -3,8 +3,12 @@
 The shares are stored with the jobs, so neither new timings nor a retry can change them. These tasks do not pass through
 `RuntimeExpressionResolver`, because listing a commit may wait for a Git server.
 
-A leg is a matrix job. A unit is a file, or a directory that goes to one job as a whole. A partition lists the job
-number of each unit, counting from 1: with (1, 2, 1), job 1 gets the first and the third unit.
+These terms are used:
+
+- A leg is a matrix job. A resolution holds the legs of one task, or the reason why the task fails.
+- A unit is a file, or a directory that goes to one job as a whole.
+- A partition lists the job number of each unit, counting from 1. With (1, 2, 1), job 1 gets the first and third unit.
+- A share is the list of units that one job gets.
 """
 
 from __future__ import annotations
@@ -98,9 +102,10 @@ class SplitResolver:
                 run = await split_queries.run(snapshot, run_id)
                 if row is None or run is None:
                     return False
-                due = await load_due_task(snapshot, row, await asyncio.to_thread(groups_read, row["spec"]))
-                pipeline = tuple(run[1:])  # (repository id, project, pipeline name)
-                repository_id = pipeline[0]
+                dependencies_read = await asyncio.to_thread(groups_read, row["spec"])
+                due = await load_due_task(snapshot, row, dependencies_read)
+                _plan_json, repository_id, project, pipeline_name = run
+                pipeline = (repository_id, project, pipeline_name)
                 repository = await repository_queries.with_id(snapshot, repository_id) if repository_id else None
             resolution = await asyncio.to_thread(resolution_of, due)
             try:
@@ -130,15 +135,15 @@ class _Source:
         self._contents = contents
         self._git = git
         self._repository = repository
-        self._paths: list[str] = []
+        self._paths: list[str] = []  # caches the listing of an upload or a commit
 
     async def files_of(self, task: Task) -> tuple[list[str], str]:
         """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
         assert task.split is not None and task.checkout is not None, "the planner has checked this"
         patterns = task.reuse.paths if task.reuse else task.split.patterns
-        if self._git.remote is not None:
+        if self._git.remote is not None:  # a working tree that was uploaded with `pistage run --remote`
             paths, digest = await self._read_upload(self._git.remote.bundle, task)
-        elif self._repository is None:
+        elif self._repository is None:  # a working tree on this machine
             has_submodules = task.checkout.has_submodules
             digests = await self._contents.of_tree(self._git.directory, patterns, has_submodules=has_submodules)
             paths = list(digests)
@@ -180,7 +185,9 @@ class _Divider:
 
     async def with_shares(self, made: Resolution, task: Task) -> Resolution:
         """Return the resolution `made` with a share in each job, skipping jobs without files. Raises PistageError."""
-        shares: dict[str, Sequence[Share]] = {}  # by the matrix values other than the job's number
+        # A task can have both a `matrix` and a `split`. With two Python versions and three jobs, there are six legs.
+        # The files are divided once for each version, which is a "combination" of the other matrix values.
+        shares: dict[str, Sequence[Share]] = {}  # by combination
         legs: list[Leg] = []
         size = 0
         for leg in made.legs:
@@ -189,15 +196,13 @@ class _Divider:
                 continue
             job = task_of_job(task, leg.variant)
             values = loads(leg.matrix)
-            # `leg.values` has one value for each runtime expression in `job.late`. The share replaces one of them.
-            place = [one.kind for one in job.late].index(LateKind.SHARE)
-            number = int(str(values.pop(SPLIT_NUMBER)))
+            number = int(str(values.pop(SPLIT_NUMBER)))  # the job's number within its combination, counting from 1
             combination = repr(values)
             if combination not in shares:
                 title = f"{task.name}:{LegValues(values=values).label}" if values else task.name
                 shares[combination] = await self._shares(with_runtime_values(job, leg.values), title)
             share = shares[combination][number - 1]
-            filled = (*leg.values[:place], codec.to_json(Share, share), *leg.values[place + 1 :])
+            filled = _with_share(leg.values, job, share)
             size += sum(len(one.encode()) for one in filled)
             if size > limits.LATE_VALUES_BYTES_MAX:
                 most = limits.LATE_VALUES_BYTES_MAX // limits.MIB
@@ -207,11 +212,12 @@ class _Divider:
         return replace(made, legs=tuple(legs), partitions=self._partitions)
 
     async def _shares(self, task: Task, title: str) -> list[Share]:
+        """Divide the files of one combination, and return the share of each job. `title` names the combination."""
         assert task.split is not None and task.matrix is not None, "the planner has checked this"
-        files, inputs = await self._source.files_of(task)
+        files, checkout_digest = await self._source.files_of(task)
         units = await asyncio.to_thread(units_of, task.split, files)
         jobs = task.matrix.split_jobs
-        key = hashlib.sha256(json.dumps([self._pipeline, title, inputs, jobs, units]).encode()).hexdigest()
+        key = hashlib.sha256(json.dumps([self._pipeline, title, checkout_digest, jobs, units]).encode()).hexdigest()
         async with self._replica.reader.snapshot() as snapshot:
             times_ms = await split_queries.times_ms(snapshot, self._pipeline, title)
             # A job's share is part of its reuse key, so a new partition would prevent reuse. While no file changes, the
@@ -224,5 +230,12 @@ class _Divider:
         divided: list[list[str]] = [[] for _ in range(jobs)]
         for unit, number in zip(units, numbers, strict=True):
             divided[number - 1].append(unit)
-        listing = listing_of(files)
+        listing = listing_of(files)  # a digest, by which an agent detects that its workspace has other files
+        # `max(numbers)` is the number of jobs that have files, which is lower than `jobs` if there are too few files.
         return [Share(files=tuple(one), listing=listing, title=title, jobs=max(numbers)) for one in divided]
+
+
+def _with_share(values: Sequence[str], job: Task, share: Share) -> tuple[str, ...]:
+    """Return a job's `values` with its share filled in. There is one value per runtime expression in `job.late`."""
+    place = [expression.kind for expression in job.late].index(LateKind.SHARE)
+    return (*values[:place], codec.to_json(Share, share), *values[place + 1 :])

@@ -42,24 +42,20 @@ def user_in(
     claims = {**userinfo, **token}
     email = _text(claims, _EMAIL)
     name = _text(claims, settings.name_claim)
-    # `email_verified` applies only to the address in the same set of claims. Some providers send it as a string.
-    verdicts = {str(one.get(_VERIFIED)).lower() for one in (token, userinfo) if _text(one, _EMAIL) == email}
-    address = email if "true" in verdicts and "false" not in verdicts else ""
-    # An unverified address must not serve as a name if the provider marks it as unverified, or if users are named by
-    # their addresses. If the provider says nothing, another claim with the same text is still accepted.
-    rejects_email_as_name = not address and ("false" in verdicts or settings.name_claim == _EMAIL)
+    is_verified = _is_verified(email, token, userinfo)
+    address = email if is_verified else ""
+
     texts = (name, address, *(_text(claims, claim) for claim in _LOGIN_CLAIMS))
     candidates = [one for one in texts if one]
-    if rejects_email_as_name:
+    if not _may_serve_as_name(settings, is_verified=is_verified):
         candidates = [one for one in candidates if one.lower() != email.lower()]
     logins = tuple(dict.fromkeys(candidates))
+
     if name:
         why_no_name = "" if name in logins else f"the provider has not verified the address {name[:70]!r}"
     else:
         why_no_name = failure or f"the provider sends no claim {settings.name_claim!r} (sso.name_claim)"
-    sent = claims.get(settings.groups_claim)
-    listed = sent if isinstance(sent, list) else [sent]
-    groups = tuple(one for one in listed if isinstance(one, str))
+    groups = _groups_in(claims, settings.groups_claim)
     return ProviderUser(
         subject=token["sub"],
         name="" if why_no_name else name,
@@ -69,6 +65,31 @@ def user_in(
         why_no_name=why_no_name,
         why_no_groups="" if groups else _why_no_groups(settings.groups_claim, claims, failure),
     )
+
+
+def _is_verified(email: str, token: Mapping[str, Any], userinfo: Mapping[str, Any]) -> bool | None:
+    """Return whether the provider has verified an address, or None if it does not say. If in conflict, return False."""
+    # `email_verified` applies only to the address in the same set of claims. Some providers send it as a string.
+    verdicts = {str(one.get(_VERIFIED)).lower() for one in (token, userinfo) if _text(one, _EMAIL) == email}
+    if "false" in verdicts:
+        return False
+    return True if "true" in verdicts else None
+
+
+def _may_serve_as_name(settings: SingleSignOn, *, is_verified: bool | None) -> bool:
+    """Return whether the user's email address is accepted as a name, in whichever claim it appears."""
+    if is_verified is None:
+        # The provider says nothing. That is enough, for example, if `preferred_username` happens to equal the address,
+        # but not if users are named by their addresses.
+        return settings.name_claim != _EMAIL
+    return is_verified
+
+
+def _groups_in(claims: Mapping[str, Any], claim: str) -> tuple[str, ...]:
+    """Return the groups in a claim, which holds either a list of strings or a single string."""
+    sent = claims.get(claim)
+    listed = sent if isinstance(sent, list) else [sent]
+    return tuple(one for one in listed if isinstance(one, str))
 
 
 def _why_no_groups(claim: str, claims: Mapping[str, Any], failure: str) -> str:

@@ -51,7 +51,7 @@ class CachedDocument(Generic[Content]):
     def __init__(self, fetch: Callable[[], Awaitable[Content]]) -> None:
         self._fetch = fetch
         self._lock = asyncio.Lock()
-        self._tried_s = -math.inf
+        self._tried_s = -math.inf  # when the last fetch began; before the first fetch, that is infinitely long ago
         self._copy: tuple[float, Content] | None = None  # with the time of the request
         self._failure: tuple[float, PistageError] | None = None  # with the time of the failure
 
@@ -71,14 +71,20 @@ class CachedDocument(Generic[Content]):
                 failed_s, failure = self._failure
                 if failed_s >= asked_s:  # that request failed while this caller waited for the lock
                     raise PistageError(failure.code, failure.message, hint=failure.hint)
-            await asyncio.sleep(max(0.0, self._tried_s + _PAUSE_S - time.monotonic()))
-            self._tried_s = time.monotonic()
-            try:
-                self._copy = (self._tried_s, await self._fetch())
-            except PistageError as error:
-                self._failure = (time.monotonic(), error)
-                raise
-            return self._copy[1]
+            return await self._refresh()
+
+    async def _refresh(self) -> Content:
+        """Fetch the document as soon as the rate limit allows, and record the copy or the failure. Hold the lock."""
+        allowed_at_s = self._tried_s + _PAUSE_S
+        await asyncio.sleep(max(0.0, allowed_at_s - time.monotonic()))
+        self._tried_s = time.monotonic()
+        try:
+            content = await self._fetch()
+        except PistageError as error:
+            self._failure = (time.monotonic(), error)
+            raise
+        self._copy = (self._tried_s, content)
+        return content
 
     def _copy_since(self, oldest_s: float) -> Content | None:
         if self._copy is None:

@@ -20,7 +20,8 @@ from pistage.master.state.database import Snapshot
 async def load_claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | None, use: StepSecret) -> dict[str, Any]:
     """Return the claims of a step's identity token: where it runs, and its registered action and environment, if any.
 
-    `row` describes the step's task and run. Raises PistageError if the step may have no token, as in an untrusted run.
+    `row` describes the step's task and run. `target` is the environment to which the task deploys, if any, and `use` is
+    the step's request for the token. Raises PistageError if the step may have no token, as in an untrusted run.
     """
     if row["is_untrusted"]:
         reason = "runs that are marked untrusted get no identity tokens"
@@ -44,10 +45,12 @@ async def load_claims(snapshot: Snapshot, row: Row, target: DeploymentTarget | N
         claims |= dict.fromkeys(CLAIMS_OF_COMMIT, "")
     else:
         claims |= _claims_of_commit(row, suffix)
-    if target is None or not target.rule.repositories:  # without a rule, nobody has vouched for the environment
+    # Any pipeline can name an environment. The token claims it only if its rule says which repositories may deploy.
+    if target is None or not target.rule.repositories:
         return claims
     await environment_grants.refuse_unless_admitted(snapshot, row, target, "this identity token")
     claims["environment"] = target.name
+    # An environment from an older release may not own the subject. Its tokens keep the subject that they always had.
     if target.rule.owns_subject:
         claims["sub"] = target.subject(project)
     return claims
@@ -57,8 +60,11 @@ def _claims_of_commit(row: Row, suffix: str) -> dict[str, str]:
     """Return the identity token claims that describe a run's repository and commit.
 
     These include the subject (`sub`). It names the repository and ref even for a step of an action, because any branch
-    may use that action. `suffix` is empty unless the branch is suspended. It is appended to each claim that names the
-    branch, so that a cloud's trust policy for that exact name no longer matches.
+    may use that action.
+
+    `suffix` is empty unless the branch is suspended: its name is no longer trusted, for example because the branch was
+    deleted and created again. The suffix is appended to each claim that names the branch, so that a cloud's trust
+    policy for that exact name no longer matches.
     """
     if not row["has_repository"]:
         reason = f"the repository {row['repository']} of this run was removed, so it gets no identity tokens"

@@ -123,7 +123,7 @@ class IdTokenSigner:
     def _signing_key(self) -> tuple[str, EllipticCurvePrivateKey | RSAPrivateKey]:
         """Return the id and the private key for signing."""
         if self._algorithm != "RS256":
-            return next(iter(self._signers.items()))
+            return next(iter(self._signers.items()))  # the first key belongs to the current cluster key
         key = next(iter(self._loaded_rsa_keys()), None)
         if key is None:
             raise PistageError(

@@ -1,4 +1,8 @@
-"""Offline checks of a state file: which cluster keys its secrets need, and whether given keys decrypt them."""
+"""Offline checks of a state file: which cluster keys its secrets need, and whether given keys decrypt them.
+
+Secrets are encrypted with data keys. The state stores each data key encrypted with a cluster key (`wrapped`), together
+with the fingerprint of that cluster key (`wrapped_by`).
+"""
 
 from __future__ import annotations
 

@@ -68,7 +68,8 @@ async def login_for(
 
     Raises PistageError:
 
-    - `stale_fence` unless the agent holds that attempt. An `agent_id` of None may request any attempt.
+    - `stale_fence` unless the agent holds that attempt. `agent_id` is None for an agent that uses the cluster token,
+      which may ask about any attempt.
     - `not_found` if no credentials are stored.
     - `forbidden` if they are not allowed for this run, or the attempt cannot use an image from that registry.
     """
@@ -78,7 +79,8 @@ async def login_for(
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")
     registry = request.registry
     # A task with its own Docker engine or with `publish` may use any registry: its images are known only when it runs.
-    if registry not in registries_of(task) and not (task.needs_engine or task.has_publish):
+    may_use_registry = registry in registries_of(task) or task.needs_engine or task.has_publish
+    if not may_use_registry:
         raise PistageError(Code.FORBIDDEN, f"this attempt uses no image from the registry {registry[:100]!r}")
     found = await store.read(snapshot, row["project"], SECRET_OF_REGISTRY + registry)
     if found is None:
@@ -116,6 +118,7 @@ async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, n
             raise PistageError(Code.FORBIDDEN, "runs that are marked untrusted get no login for pushes", hint=hint)
         await refuse_unless_for_attempt(snapshot, attempt, name, found.rule)
     except PistageError as refusal:
+        # Raise the same refusal with other details: its remedy, if it has one, and the name of the secret.
         details = {key: value for key, value in refusal.details.items() if key == "remedy"} | {"secret": name}
         raise PistageError(refusal.code, refusal.message, hint=refusal.hint, details=details) from None
     username, _, password = found.value.decode().partition(":")

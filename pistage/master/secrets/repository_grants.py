@@ -1,6 +1,11 @@
 """Decides whether a run's repository and ref get a secret, and what to do if they do not.
 
-A remedy never binds the value of one repository to another. It adds a value for the run's own repository.
+A secret can have several values, each with a rule that binds it to certain repositories, refs or environments. A
+refusal comes with a hint or a remedy, which is a suggested fix. A remedy never suggests sharing another repository's
+value. It suggests adding a value for the run's own repository.
+
+A `run` is a database row. Its `repository_id` is None if the run belongs to no repository. If the id is set but
+`has_repository` is false, the repository was removed.
 """
 
 from __future__ import annotations
@@ -50,7 +55,10 @@ def refuse_if_unbound(run: Row, name: str, rule: SecretRule) -> None:
 
 
 async def refuse_unless_bound(snapshot: Snapshot, run: Row, name: str, rule: SecretRule) -> None:
-    """Raise PistageError unless a run is of a repository and a ref that `rule` names, and neither is suspended."""
+    """Raise PistageError unless `rule` allows the run's repository and ref.
+
+    A suspended repository or branch, whose name is no longer trusted, is refused too.
+    """
     if not run["has_repository"] or run["repository_id"] not in rule.repository_ids:
         rules = await secret_queries.rules_of_values(snapshot, run["project"], name)
         # The secret may have a value for each of several repositories, and the error then names them all.
@@ -98,7 +106,7 @@ def _fields_of_ref(ref: str) -> dict[str, str]:
 
 
 def _of_other_repository(run: Row, name: str, rules: list[SecretRule]) -> PistageError:
-    """Build the refusal for a run whose repository has none of the values with these `rules`."""
+    """Build the refusal for a run whose repository has no value of the secret. `rules` has one rule for each value."""
     shown = rules[0]
     if len(rules) > 1:
         shown = SecretRule(repositories=tuple(repository for rule in rules for repository in rule.repositories))
@@ -123,7 +131,7 @@ def _of_other_repository(run: Row, name: str, rules: list[SecretRule]) -> Pistag
     elif shown.environments:
         hint = "use a secret of this repository"
     else:
-        # The new value is for the run's ref alone if the other repositories restrict theirs too.
+        # If every existing value is limited to some branches or tags, suggest limiting the new one to the run's ref.
         is_narrow = all(rule.branches or rule.tags for rule in rules)
         remedy = how_to_add(name, run["repository"], ref=run["ref"] if is_narrow else "")
     return PistageError(Code.FORBIDDEN, f"{repositories_text(name, shown)}, and {why}", hint=hint, remedy=remedy)

@@ -39,6 +39,7 @@ class RsaKeys:
     def __init__(self, replica: Replica, store: SecretStore, cluster_keys: Sequence[ClusterKey]) -> None:
         self._replica = replica
         self._store = store
+        # The RSA keys by the name of the secret that stores them, the current one first. None means not loaded yet.
         self._keys: dict[str, RSAPrivateKey | None] = {SECRET_OF_ISSUER + key.fingerprint: None for key in cluster_keys}
         self._loading = asyncio.Lock()
 
@@ -61,7 +62,7 @@ class RsaKeys:
         If the current key does not exist yet and this master is the leader, the key is generated first.
         """
         current = next(iter(self._keys), None)
-        if current is None:
+        if current is None:  # this master has no cluster key, so there is nothing to load
             return True
         async with self._loading:
             try:
@@ -81,13 +82,14 @@ class RsaKeys:
             self._keys[name] = await asyncio.to_thread(_parsed, secret.value)
 
     async def _make(self, name: str) -> None:
+        """Generate an RSA key, and store it encrypted as the secret `name`."""
         made = await asyncio.to_thread(_generated)
         async with self._store.sealing(_PROJECT, name) as seal:
-            if seal is None:
+            if seal is None:  # some master may lack the cluster key, and could not decrypt the secret
                 return
             sealed, new_key = seal(made)
-            # A higher version means that another leader has stored a key already, and cloud providers may know that
-            # key.
+            # Store only a first version. If the version is higher, another leader has stored a key already. That key
+            # must stay, because cloud providers may have fetched it.
             if sealed.version == 1:
                 await self._replica.propose(PutSecret(owner=_OWNER, secret=sealed, rule=SecretRule(), new_key=new_key))
 

@@ -61,7 +61,8 @@ class SecretInputStore:
         """
         if not values:
             return
-        # A value that was stored recently has at least half of its retention left. Others are stored to renew it.
+        # An unreferenced value is deleted a day after it was stored. Skip the values that were stored in the last half
+        # day. Store the others again, so that they cannot be deleted before the new reference to them exists.
         async with self._replica.reader.single() as snapshot:
             fresh = await secret_queries.set_after(snapshot, project, values, wire.now_ms() - _KEPT_MS // 2)
         new = {name: value for name, value in values.items() if name not in fresh}
@@ -108,8 +109,9 @@ class SecretInputStore:
         """
         check = FullCheck(checks / "secret-inputs", interval_s=_SEARCH_EVERY_S)
 
-        # The search is a single step, because a reference could move between rows during a pause and be missed.
-        async def search(_: str) -> str:
+        # `FullCheck` normally works in steps, with pauses between them. This search takes only one step, because a
+        # reference could move between rows during a pause and be missed.
+        async def search(_position: str) -> str:
             await self.forget(wire.now_ms() - _KEPT_MS)
             return ""  # tells `FullCheck` that the pass is complete
 

@@ -1,11 +1,13 @@
 """Decides which value of a secret a request means, since each environment or each repository can have its own.
 
-For example, TOKEN may have one value for `staging` and another for `production`. The first matching rule applies:
+For example, TOKEN may have one value for `staging` and another for `production`. A request, such as `pistage secret set
+TOKEN --environment staging`, must select one value. The first matching rule applies:
 
-1. A request that may only create gets a new value.
-2. If repositories have their own values, the repositories in the request select their value, or get a new one.
-3. If the request names environments, these select their value, or get a new one.
-4. Any other request means the only value, and is refused if there are several.
+1. A request that is only allowed to create a secret (`--new`) adds a new value.
+2. If each repository has its own value, the request means the value of the repositories that it names. If they have no
+   value yet, it adds one.
+3. If the request names environments, it means their value. If they have no value yet, it adds one.
+4. Any other request means the secret's only value, and is refused if there are several.
 
 No change may give a task two values. See "Values of repositories" and "Values of environments" in
 docs/reference/secrets.md. Each value is identified by its storage key: `NAME`, `NAME#1`, `NAME#2` and so on.
@@ -58,9 +60,9 @@ class SecretValues(Frozen, kw_only=False):
 
         `has_value` says whether the request contains a new secret value. There are three cases:
 
-        - Without one, the request changes the restrictions of the repositories' stored value.
-        - With one, and if the repositories have no stored value yet, the request adds it.
-        - Otherwise the request rotates their stored value, and must name all the repositories that share it.
+        - A request without a new value changes the restrictions of the repositories' stored value.
+        - If the repositories have no stored value yet, the new value is added.
+        - Otherwise the new value replaces the stored value. The request must name all the repositories that share it.
         """
         own = self.of_repositories(names)
         if not has_value:
@@ -82,8 +84,9 @@ class SecretValues(Frozen, kw_only=False):
     def of_environments(self, names: Sequence[str], repositories: Sequence[str], known: Sequence[Row]) -> list[str]:
         """Return the keys of the values of the environments `names`, or else of removed ones with these names.
 
-        `known` has the existing environments with these names, from `secret_queries.environments`. Several repositories
-        can each have an environment of one name, so `repositories`, if there are any, select among them.
+        `known` has a row for each existing environment with one of these names. A row's `scope` is the repository that
+        owns the environment, or `SHARED`. Several repositories can each own a `staging`, for example. If `repositories`
+        is not empty, only their environments and the shared ones count.
         """
         selected = known
         if repositories:
@@ -114,7 +117,8 @@ class SecretValues(Frozen, kw_only=False):
         If the environments have no value yet, there are two cases:
 
         - With `may_add`, they get a new value, provided that every existing value is bound to environments.
-        - Otherwise the secret's only value moves to them. An unbound value thus never remains as a broader copy.
+        - Otherwise the secret's only value is bound to them. Adding a second value instead could leave the first one
+          available to every run.
         """
         if own:
             return self.only(own)

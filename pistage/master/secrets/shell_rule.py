@@ -28,7 +28,6 @@ from pistage.master.secrets.requesting_actions import actions_requesting
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries import secret_queries
 from pistage.master.state.queries.access import shell_queries
-from pistage.value import replace
 
 _SHARES: Final = "shares a volume or a network with it"
 _RETRY_HINT: Final = (
@@ -45,8 +44,9 @@ async def refuse_shell(snapshot: Snapshot, attempt: Row, person: str) -> None:
     stored = await secret_queries.rules(snapshot, attempt["project"])
     for task in await shell_queries.reachable_tasks(snapshot, attempt["run_id"], attempt["position"]):
         logins = push_logins_of(codec.from_json(Task, task["spec"]), stored)
-        pushes = [StepSecret(variable="", name=name) for name in logins]
-        for use in (*secret_uses_of(json.loads(task["spec"]), task["late"]), *pushes):
+        pushes = [StepSecret(variable="", name=name) for name in logins]  # these are in no environment variable
+        step_secrets = secret_uses_of(json.loads(task["spec"]), task["late"])
+        for use in (*step_secrets, *pushes):
             what = await _description_if_forbidden(snapshot, attempt, use, person, given_since=task["began_at"])
             if what:
                 has = "it has" if task["name"] == attempt["task_name"] else f"{task['name']} {_SHARES}, and has"
@@ -75,8 +75,8 @@ async def refuse_if_debugged(snapshot: Snapshot, attempt: Row, uses: Sequence[St
 
 async def _description_if_forbidden(
     snapshot: Snapshot, run: Row, use: StepSecret, person: str, *, given_since: int | None = None
-) -> str:
-    """Describe a secret that the user `person` must not see in a debug shell, or return "" if they may.
+) -> str | None:
+    """Describe a secret that the user `person` must not see in a debug shell, or return None if they may.
 
     The description is for an error message. A user may see a secret if they could obtain it in a run of their own,
     assuming that they have the editor role. A restriction to an agent label is no obstacle, since any task can request
@@ -88,20 +88,34 @@ async def _description_if_forbidden(
     if use.name.startswith((ID_TOKEN, PROVIDER_TOKEN)) and run["repository_id"] is not None:
         return f"{'an identity' if use.name.startswith(ID_TOKEN) else 'a provider'} token of its repository"
     if use.name.startswith(ID_TOKEN):
-        return (
-            "an identity token of a registered action"
-            if use.action or await actions_requesting(snapshot, run, use)
-            else ""
-        )
-    use = replace(use, name=stored_name_of(use.name))
-    known = await secret_queries.rule_and_owner(snapshot, run["project"], use.name)
-    if use.name.startswith(SECRET_GIVEN):
+        is_of_action = use.action or await actions_requesting(snapshot, run, use)
+        return "an identity token of a registered action" if is_of_action else None
+    name = stored_name_of(use.name)
+    known = await secret_queries.rule_and_owner(snapshot, run["project"], name)
+    if name.startswith(SECRET_GIVEN):  # a value that someone submitted with the run
         is_own = known is not None and known["owner"] == person
-        return "" if is_own else f"the secret input in ${use.variable}, which {person} has not given"
+        return None if is_own else f"the secret input in ${use.variable}, which {person} has not given"
+    return _description_if_changed(name, known, given_since) or _description_if_bound(name, known)
+
+
+def _description_if_changed(name: str, known: Row | None, given_since: int | None) -> str | None:
+    """Describe a secret if it was removed or changed after a task received it at the time `given_since`.
+
+    `known` is the secret's current row, or None if the secret does not exist.
+    """
+    if given_since is None:  # the secret has not been handed out yet
+        return None
     if known is None:
-        return f"the secret {use.name!r}, which was removed" if given_since is not None else ""
-    if given_since is not None and known["at"] > given_since:
-        return f"the secret {use.name!r} as it was before a change"
+        return f"the secret {name!r}, which was removed"
+    if known["at"] > given_since:
+        return f"the secret {name!r} as it was before a change"
+    return None
+
+
+def _description_if_bound(name: str, known: Row | None) -> str | None:
+    """Describe a secret if its access rule keeps it from the runs that any editor can start."""
+    if known is None:
+        return None
     rule: SecretRule = codec.from_json(SecretRule, known["rule"])
     restrictions = {
         "an action": rule.actions,
@@ -110,4 +124,4 @@ async def _description_if_forbidden(
         "an environment": rule.environments,
     }
     bound_to = " and ".join(kind for kind, names in restrictions.items() if names)
-    return f"the secret {use.name!r}, which is bound to {bound_to}" if bound_to else ""
+    return f"the secret {name!r}, which is bound to {bound_to}" if bound_to else None

@@ -17,15 +17,15 @@ class AgentUp(Frozen, kw_only=False):
     """An agent that is up, meaning that it has not been declared lost."""
 
     agent_id: str
-    epoch: int
+    epoch: int  # identifies the agent's current registration
     name: str
-    lease_s: int = 0  # the lease duration that the agent requested
+    lease_s: int = 0  # the lease duration that the agent requested; 0 if it requested none
 
 
 async def agents_up(snapshot: Snapshot) -> list[AgentUp]:
     """Return all agents that have not been declared lost."""
     rows = await snapshot.rows(_UP)
-    return [AgentUp(row[0], row[1], row[2], row[3] or 0) for row in rows]
+    return [AgentUp(agent_id, epoch, name, lease_s or 0) for agent_id, epoch, name, lease_s in rows]
 
 
 _UP = """
@@ -44,7 +44,8 @@ async def resolve_agent(snapshot: Snapshot, reference: str) -> tuple[str, str]:
 
     Raise PistageError `not_found` if there is none, or `conflict` if the name is ambiguous.
     """
-    # `id != ?1` sorts a match by id first. Two rows are enough to detect an ambiguous name.
+    # ?1 is `reference`. `id != ?1` is 0 for the agent with that id, so that agent comes first. Two rows are enough to
+    # detect an ambiguous name.
     rows = await snapshot.rows(
         "SELECT id, name FROM agent WHERE ?1 IN (id, name) ORDER BY id != ?1, id LIMIT 2", (reference,)
     )
@@ -65,6 +66,9 @@ async def held_tasks(snapshot: Snapshot) -> list[Row]:
     return await snapshot.rows(_TASKS)
 
 
+# - `is_invited`: the agent joined with a join token, and its credential is still valid.
+# - `projects`: the JSON list of the projects to which the agent is dedicated, or NULL for a shared agent.
+# - `once`: 'fresh' or 'spent' for an agent that takes only one task, and otherwise NULL.
 _AGENTS = f"""
 SELECT agent.id, agent.name, agent.state, agent.reason, agent.is_draining, agent.drain_until, agent.epoch, agent.info,
   COALESCE(SUM(task.cpus_milli), 0) AS used_cpus_milli, COALESCE(SUM(task.memory_bytes), 0) AS used_memory_bytes,
@@ -104,6 +108,7 @@ async def all_have(snapshot: Snapshot, feature: Feature) -> bool:
     return await snapshot.row("SELECT 1 FROM agent WHERE instr(info, ?) = 0 LIMIT 1", (f'"{feature}"',)) is None
 
 
+# `at` is the time of the agent's last change. The parameters are the cutoff times for ephemeral and for other agents.
 _LOST = """
 SELECT id, epoch FROM agent WHERE state = 'lost' AND is_draining = 0
 AND at <= CASE WHEN json_valid(info) AND json_extract(info, '$.is_ephemeral') THEN ? ELSE ? END ORDER BY id

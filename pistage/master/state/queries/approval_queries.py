@@ -61,6 +61,7 @@ LEFT JOIN approval ON approval.run_id = task.run_id AND approval.position = task
 WHERE task.run_id = ? AND name = ? AND leg_of IS NULL
 """
 # Selects a page of a project's waiting approvals. `declared` is the JSON of the inputs that the approver can set.
+# The parameters are the project, the run id and position to start after, the last run id to include, and the page size.
 _WAITING: Final = f"""
 SELECT {_COLUMNS}, {CAPTION_COLUMNS}, deployment.environment,
   CASE WHEN json_valid(task.spec) AND NOT {_IS_CONFIRMING} THEN json_extract(task.spec, '$.approval.inputs') END
@@ -70,7 +71,7 @@ WHERE approval.state = 'waiting' AND approval.project = ? AND (approval.run_id, 
 AND approval.run_id <= ? ORDER BY approval.run_id, approval.position LIMIT ?
 """
 _ONE: Final = f"SELECT {_COLUMNS} FROM {_WITH_TASK} WHERE approval.run_id = ? AND approval.position = ?"
-# A task that was carried over shows the approval of its original run.
+# If a retry has kept a task's result from an earlier run, the task shows the approval that was given in that run.
 _OF_RUN: Final = f"""
 SELECT {_COLUMNS} FROM task
 JOIN approval ON (approval.run_id, approval.position) = {ORIGINAL_TASK}
@@ -82,7 +83,8 @@ SELECT approval.approver, approval.terms FROM task
 JOIN approval ON approval.run_id = task.run_id AND approval.position = COALESCE(task.leg_of, task.position)
 WHERE task.run_id = ? AND task.name = ? AND approval.state = 'approved'
 """
-# Finds nothing for the approval of a fork's commit.
+# Selects who pushed the commit of a run whose task waits for approval. It finds no row if the approval is the one that
+# a commit from a fork needs before it may run.
 _CAUSES: Final = """
 SELECT causes, repository_id FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.id = ? AND task = ? AND approval.state = 'waiting' AND NOT json_extract(terms, '$.is_of_fork')
@@ -95,10 +97,11 @@ FROM task, json_each(IIF(json_valid(task.spec), task.spec, '{}'), '$.approval.by
 WHERE task.run_id = ? AND task.state = 'pending' AND task.late_state IS NOT NULL
 """
 _GUARDED: Final = "SELECT name FROM environment WHERE project = ? AND json_array_length(rule, '$.approved_by')"
-# Follows a chain of retries backwards from the run ?1. If C retries B, and B retries A, then C gets a row for B and
-# one for A. The id and the title are those of the retried run (`earlier`, such as B). `earlier_owners`, which lists
-# the inherited starters, and `created_at` are those of its retry (`run`, such as C).
-# A rollback gets no rows, because it does not inherit those starters.
+# Follows a chain of retries backwards from the run ?1, with one row for each link of the chain. If C retries B, and B
+# retries A, the rows for C are "C retries B" and "B retries A". In the row "C retries B":
+# - `id` and `title` are those of B, the retried run (`earlier`);
+# - `earlier_owners` lists the starters that C inherited from B, and `created_at` is when C was created (`run`).
+# A rollback gets no rows, because it inherits no starters.
 _RETRIED: Final = """
 WITH RECURSIVE chain (id, depth) AS (
   SELECT ?1, 0 UNION ALL SELECT retry_of, depth + 1 FROM chain JOIN run USING (id) WHERE depth < 10)
@@ -119,9 +122,9 @@ async def waiting(
     snapshot: Snapshot, project: str, after: tuple[str, int], count: int, *, run_id: str | None = None
 ) -> list[Row]:
     """Return a page of the pending approvals of a project or of one run, oldest run first."""
-    # The query takes a range of (run id, position). For one run, it starts before that run's first task at the
-    # earliest, and ends with that run.
-    start_after = after if run_id is None else max(after, (run_id, -1))
+    # The query takes a range of (run id, position). With `run_id`, the range is narrowed to that run.
+    before_first_task = -1  # positions start at 0
+    start_after = after if run_id is None else max(after, (run_id, before_first_task))
     last_run_id = run_id or "~"  # "~" sorts after every id
     return await snapshot.rows(_WAITING, (project, *start_after, last_run_id, count))
 
@@ -228,8 +231,9 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
         named.update(one.terms.by, *one.demands.values())
     users = await pool(snapshot, rows[0]["project"], named)
     for index, one in open_approvals.items():
-        # This is narrower than `one.takes_two`, which is also true if the task's reason asks for two approvals. Only in
-        # that other case can a cleared user approve alone.
+        # Two approvals can be needed for two causes, and `one.takes_two` covers both:
+        # - The column `takes_two` is set. Two users must then approve, whoever they are.
+        # - The task's reason asks for two. A user who cannot be a starter ("cleared") may then still approve alone.
         always_takes_two = bool(rows[index]["takes_two"])
         cleared = frozenset[str]() if always_takes_two else await _cleared_users(snapshot, one, users)
         explanation = explain_approval(users, replace(one, cleared=cleared))
@@ -264,8 +268,11 @@ async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
 async def _retried_runs(snapshot: Snapshot, row: Row, terms: ApprovalTerms) -> tuple[RetriedRun, ...]:
     """Return the runs whose retries led to the run of an approval, latest first.
 
-    Each comes with the users who might count as starters if it were retried again. Those are the starters that its
-    last retry inherited, the users who had a debug shell, and the starters who have linked an account since that retry.
+    Each run comes with the users who might count as starters if that run were retried again:
+
+    - the starters that its last retry inherited;
+    - the users who had a debug shell;
+    - the starters who have linked a Git provider account since that retry.
     """
     mark = mark_in(row["debugged"])
     debuggers = mark.by if mark else ()

@@ -37,7 +37,9 @@ class StoredArtifact(Frozen):
     reused_from: str | None = None  # name and number of the original run, if the result was reused
 
 
-# The artifacts and reports of a task that was carried over or reused belong to its original run.
+# A task may have its result from an earlier run, because a retry kept it or because it was reused. Its artifacts and
+# reports then belong to that run. `ORIGINAL_TASK` is the run id and position under which they are stored.
+# `kept_from` is the earlier run in both cases, and `kept_position` is set only for a reused result.
 _SELECT: Final = f"""
 SELECT artifact.run_id, artifact.position, task.name AS task, task.position AS task_position, artifact.name,
   artifact.bundle, artifact.files, artifact.size, artifact.at, artifact.kept_until,
@@ -45,6 +47,7 @@ SELECT artifact.run_id, artifact.position, task.name AS task, task.position AS t
 FROM task JOIN artifact
   ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 """
+# Leaves out the internal artifacts that hold a checkout or a built image.
 _PAGE: Final = f"""
 {_SELECT} WHERE task.run_id = ? AND (task.position, artifact.name) > (?, ?) AND NOT {IS_CHECKOUT} AND NOT {IS_IMAGE}
 ORDER BY task.position, artifact.name LIMIT ?
@@ -125,5 +128,5 @@ async def test_reports(snapshot: Snapshot, run_id: str) -> list[TestReport]:
 @reads_details
 async def counts_of_tests(snapshot: Snapshot, run_id: str) -> dict[str, TestCounts]:
     """Return each task's counts of passed, failed and skipped tests, from its last attempt that reported any."""
-    rows = await snapshot.rows(_COUNTS, (run_id,))
+    rows = await snapshot.rows(_COUNTS, (run_id,))  # in the order of attempts, so a later one replaces an earlier one
     return {row["task"]: json.loads(row["counts"]) for row in rows if row["counts"] is not None}

@@ -3,7 +3,10 @@
 Tasks form a tree. A matrix has jobs (`leg_of`). A call has members (`call_of`), which are either the tasks of the
 called pipeline, or "items": one call for each combination of matrix values. Only the leaves have artifacts.
 
-In the queries, ?1 is the run id, ?2 a task's name and ?3 an artifact's name.
+For example, if `build` is a matrix with two jobs, the entry `build.wheel` stands for the artifact `wheel` of both jobs.
+
+In the queries, ?1 is the run id, ?2 a task's name and ?3 an artifact's name. `POSITION_OF` looks up the position of a
+task by its name. `CROSS JOIN` and `INDEXED BY` only fix the order in which SQLite reads the tables.
 """
 
 from __future__ import annotations
@@ -18,19 +21,24 @@ from pistage.core.plans.resolved_tasks import texts_of
 from pistage.core.values.parameters import loads
 from pistage.master.state.database import Snapshot
 
-# The matrix values of `task` as JSON: those of a matrix job, or else those of an item, or else none.
+# SQL expression: the matrix values of `task` as JSON. A matrix job has them in `task_values`, and an item has them in
+# its definition (`spec`). Any other task gives '{}'.
 _VALUES: Final = """COALESCE(
   (SELECT matrix FROM task_values WHERE run_id = ?1 AND position = task.position),
   IIF(task.call_kind IS NULL, NULL, NULLIF(json_extract(task.spec, '$.call.values'), '')), '{}')"""
-# `source.jobs` with one entry appended, for the descent from `parent` to `task`. See `ArtifactSource.jobs`.
+# SQL expression: the JSON list `source.jobs`, with an entry for `task`, the child of `parent`, appended ('$[#]').
+# See `ArtifactSource.jobs`.
 _CHILD_JOBS: Final = f"json_insert(source.jobs, '$[#]', json_array(parent.name, task.name, {_VALUES}))"
+# Joins each row that the recursion has found so far (`source`) to its task, named `parent`.
 _PARENT: Final = "source CROSS JOIN task AS parent ON parent.run_id = ?1 AND parent.position = source.position"
-# Starts at the named task and descends. The three recursive branches lead:
+# Starts at the named task and descends the tree. Each row of `source` is a task's position, the name of the artifact
+# to look for in that task, and the `jobs` on the way there. The three `UNION ALL` branches lead:
 # 1. from a matrix to its jobs;
 # 2. from a call with items to those items;
-# 3. from a call to the member whose artifact it exports. `call.artifacts` maps a name to [task, artifact].
-# `legs_max IS NULL` keeps only the leaves. The artifacts of a task that was carried over or reused belong to its
-# original run.
+# 3. from a call to the member whose artifact it exports. If the call `ci` has {"dist": ["build", "wheel"]} in
+#    `call.artifacts`, then its artifact `dist` is the artifact `wheel` of the task `ci/build`.
+# `legs_max IS NULL` keeps only the leaves. If a task has its result from an earlier run, `ORIGINAL_TASK` finds its
+# artifacts in that run.
 _SOURCES: Final = f"""
 WITH RECURSIVE source (position, artifact, jobs) AS (
   SELECT {POSITION_OF.format("?2")}, ?3, '[]'
@@ -71,13 +79,20 @@ class ArtifactSource(NamedTuple):
 
     @property
     def values(self) -> Mapping[str, str]:
-        return {name: text for *_, values in self.jobs for name, text in texts_of(loads(values)).items()}
+        """Return the matrix values of all `jobs` together. The innermost value of a name wins."""
+        merged: dict[str, str] = {}
+        for _matrix_name, _job_name, values_json in self.jobs:
+            merged.update(texts_of(loads(values_json)))
+        return merged
 
 
 async def sources_of(snapshot: Snapshot, run_id: str, task: str, artifact: str) -> list[ArtifactSource]:
     """Return what `TASK.ARTIFACT` stands for in an unfinished run."""
     rows = await snapshot.rows(_SOURCES, (run_id, task, artifact))
-    return [ArtifactSource(name, own, bundle or "", json.loads(jobs)) for name, own, bundle, jobs in rows]
+    return [
+        ArtifactSource(task_name, artifact_name, bundle or "", json.loads(jobs))
+        for task_name, artifact_name, bundle, jobs in rows
+    ]
 
 
 async def matrix_values_of(snapshot: Snapshot, run_id: str, task: str) -> Mapping[str, str]:

@@ -83,27 +83,17 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         mismatch = _mismatch(row["demand"], row["info"], is_untrusted=bool(row["is_untrusted"]))
         if mismatch is not None:
             return Result(state=State.LOST, failure=FailureClass.LOST, reason=f"its agent has changed: {mismatch}")
-        assign = _assignment(row)
-        if row["retry_of"] and assign.git is not None and assign.task.reuse is None:
-            # In a retry, the triggering actor of `compat: github` is the user who started the retry.
-            actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
-            assign = replace(assign, task=with_triggering_actor(assign.task, actor))
+        assign = await _with_actor_of_retry(snapshot, _assignment(row), row)
         if assign.volumes and row["checks_volumes"] and _supports(row["info"], Feature.VOLUME_CHECKS):
             assign = replace(assign, used_volumes=await _used_volumes(snapshot, row, assign))
         if row["has_deployment"] and _supports(row["info"], Feature.STORED_CHECKOUTS):
-            name = await checkout_queries.name_to_store(snapshot, row["id"], assign.task)
-            bundle = await checkout_queries.stored_bundle(snapshot, row["id"], assign.task)
-            assign = replace(assign, stores_checkout_as=name, stored_checkout=bundle)
+            assign = await _with_stored_checkout(snapshot, assign, row)
         if assign.task.has_build:
             assign = await _with_build_storage(snapshot, assign, row)
-        run_url = (
-            url_of_run(row["project"], assign.run_id) if url_of_run and _supports(row["info"], Feature.FACTS) else ""
-        )
-        files = await files_at_start(snapshot, assign.run_id, assign.task)
-        needs_release_0_7 = any(one.alias or one.is_foreign for one in files)
-        if needs_release_0_7 and not _supports(row["info"], Feature.RELEASE_0_7):
-            files = tuple(_for_older_agent(files))
-        return replace(assign, run_url=run_url, files=files)
+        run_url = ""
+        if url_of_run and _supports(row["info"], Feature.FACTS):
+            run_url = url_of_run(row["project"], assign.run_id)
+        return replace(assign, run_url=run_url, files=await _input_files(snapshot, assign, row))
     except (MissingArtifactError, ReservedNameError) as refusal:
         return Result(state=State.FAILED, failure=FailureClass.REFUSED, reason=str(refusal))
     except PistageError as error:  # one unreadable row must not block the other assignments
@@ -111,6 +101,30 @@ async def _assignment_or_end(snapshot: Snapshot, row: Row, url_of_run: UrlOfRun 
         return Result(
             state=State.FAILED, failure=FailureClass.REFUSED, reason=f"the stored task cannot be read: {error}"
         )
+
+
+async def _with_actor_of_retry(snapshot: Snapshot, assign: wire.Assign, row: Row) -> wire.Assign:
+    """In a retry, make the user who started the retry the triggering actor of the steps with `compat: github`."""
+    if not row["retry_of"] or assign.git is None or assign.task.reuse is not None:
+        return assign
+    actor = await login_of(snapshot, row["project"], assign.git.repository, row["owner"])
+    return replace(assign, task=with_triggering_actor(assign.task, actor))
+
+
+async def _with_stored_checkout(snapshot: Snapshot, assign: wire.Assign, row: Row) -> wire.Assign:
+    """Tell the agent under which name to store the task's checkout, and which stored checkout it can use."""
+    name = await checkout_queries.name_to_store(snapshot, row["id"], assign.task)
+    bundle = await checkout_queries.stored_bundle(snapshot, row["id"], assign.task)
+    return replace(assign, stores_checkout_as=name, stored_checkout=bundle)
+
+
+async def _input_files(snapshot: Snapshot, assign: wire.Assign, row: Row) -> tuple[wire.StoredFiles, ...]:
+    """Return the stored files that an attempt starts with, in a form that its agent understands."""
+    files = await files_at_start(snapshot, assign.run_id, assign.task)
+    needs_release_0_7 = any(one.alias or one.is_foreign for one in files)
+    if needs_release_0_7 and not _supports(row["info"], Feature.RELEASE_0_7):
+        return tuple(_for_older_agent(files))
+    return files
 
 
 def _for_older_agent(files: Sequence[wire.StoredFiles]) -> Iterator[wire.StoredFiles]:
@@ -156,8 +170,8 @@ async def _with_build_storage(snapshot: Snapshot, assign: wire.Assign, row: Row)
 async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
     """Return the name of an attempt's data root, which is shared by the tasks that write to the same layer caches.
 
-    Return "" if the run may not store caches; see `store_cache`. A ref gets a new name once it is recreated,
-    or its layers are removed.
+    Return "" if the run may not store caches; see `store_cache`. The name changes when the run's branch or tag is
+    deleted and created again, or when its layers are removed, so that the agent then starts with an empty data root.
     """
     if (run := await snapshot.row(_CACHING_RUN, (assign.run_id,))) is None:
         return ""
@@ -259,10 +273,7 @@ def _assignment(row: Row) -> wire.Assign:
     """Build the part of an assignment that needs no further query."""
     plan = _plan_from(row["plan"])
     task = with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
-    # Older agents know neither field, and a field at its default is not sent. `item` matters only for storage.
-    task = replace(task, called_by=None, item=task.item if task.has_storage else 0)
-    if task.matrix is not None and task.matrix.computed:  # only the leader reads it
-        task = replace(task, matrix=replace(task.matrix, computed=()))
+    task = _without_fields_of_leader(task)
     if row["has_walls"]:
         plan, task = with_external_names(plan, task, row["project"])
     # Send the resolved agent labels, because the agent may use them to select a Kubernetes pod template.
@@ -272,10 +283,9 @@ def _assignment(row: Row) -> wire.Assign:
         task = as_approved(task, variables_of(row["decided_by"], json.loads(row["inputs"])))
     is_probe = task.wait is not None and bool(task.wait.every_s)
     if task.wait is not None:
-        # Older agents reject the field `wait`. A probe, which is repeated until it succeeds, is expected to fail, so it
-        # is not paused for debugging.
-        task = replace(task, wait=None, hold_s=0 if is_probe else task.hold_s)
-    if task.hold_s and row["is_never_held"]:
+        task = replace(task, wait=None)  # older agents reject this field
+    # A probe is repeated until it succeeds. It is expected to fail, so it is not paused for debugging (`hold_s`).
+    if task.hold_s and (is_probe or row["is_never_held"]):
         task = replace(task, hold_s=0)
     if row["is_untrusted"]:
         task = with_shared_mounts_read_only(task, plan.volumes)
@@ -306,6 +316,17 @@ def _assignment(row: Row) -> wire.Assign:
         image_owner=_image_owner(row, task),
         is_probe=is_probe and _supports(row["info"], Feature.RELEASE_0_7),
     )
+
+
+def _without_fields_of_leader(task: Task) -> Task:
+    """Reset the fields that the agent does not need. A field at its default is not sent, so older agents accept it.
+
+    An agent needs `item`, which tells the items of a matrix call apart, only if the task has volumes or networks.
+    """
+    task = replace(task, called_by=None, item=task.item if task.has_storage else 0)
+    if task.matrix is not None and task.matrix.computed:
+        task = replace(task, matrix=replace(task.matrix, computed=()))
+    return task
 
 
 def _with_dates_for_older_agent(plan: Plan, task: Task, info: str) -> tuple[Plan, Task]:

@@ -2,6 +2,8 @@
 
 A state with incremental vacuum has always been written with `secure_delete`, so its pages are copied as they are. The
 file of an earlier release may hold deleted rows anywhere. It is rebuilt with `VACUUM INTO`, which is much slower.
+
+Either way, the copy is then read in "parts" of `PART_BYTES`, and each part is hashed.
 """
 
 from __future__ import annotations
@@ -48,19 +50,23 @@ def copy_verified(state_path: Path, to: Path, report: Report) -> tuple[int, tupl
     with closing(open_read_only(state_path)) as db:
         db.execute("BEGIN")
         index = machine.position(db).index
-        mode, _, _, page_bytes = read_layout(db)
-        can_copy_pages = mode == INCREMENTAL and page_bytes == _PAGE_BYTES
+        vacuum_mode, _pages, _free_pages, page_bytes = read_layout(db)
+        can_copy_pages = vacuum_mode == INCREMENTAL and page_bytes == _PAGE_BYTES
         sums = PageChecksums(state_path).of_open_read() if can_copy_pages else None
         if sums is not None:
             _copy_pages(db, to, report)
-    if sums is None:  # without page checksums, SQLite's own check verifies a rebuilt copy
+    if sums is not None:
+        checksums, pages_in_wal = sums
+        page_check = _PageCheck(state_path, checksums, pages_in_wal)
+    else:  # without page checksums, SQLite's own check verifies a rebuilt copy
+        page_check = None
         rebuild(state_path, to, lambda done: report(done // 2))
         with closing(open_read_only(to)) as db:
             db.set_progress_handler(lambda: report(to.stat().st_size // 2), _STEPS_PER_REPORT)
             if db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
                 raise damaged(state_path, "quick_check found a fault")
             index = machine.position(db).index
-    return index, _hash_parts(to, _PageCheck(state_path, *sums) if sums else None, report)
+    return index, _hash_parts(to, page_check, report)
 
 
 def rebuild(state_path: Path, to: Path, report: Report) -> None:
@@ -126,10 +132,10 @@ def _hash_parts(path: Path, check: _PageCheck | None, report: Report) -> tuple[s
 class _PageCheck:
     """Verifies copied pages in order, and erases their unallocated space.
 
-    SQLite may leave a stale copy of a row there when it rebalances a b-tree, even with `secure_delete`.
+    SQLite may leave a stale copy of a row in that space when it rebalances a b-tree, even with `secure_delete`.
 
-    `sums` has the CRC-32 of each page of the database file. They do not apply to the pages `in_log`, which are in the
-    WAL.
+    `sums` has the CRC-32 of each page of the database file. `in_log` has the numbers of the pages that are in the
+    write-ahead log (WAL). Those pages are not verified.
     """
 
     def __init__(self, state_path: Path, sums: Sequence[int], in_log: set[int]) -> None:
@@ -143,21 +149,39 @@ class _PageCheck:
         view = memoryview(part)
         erased = []
         # The first page is skipped: it holds only the schema, and the copy has a header of its own.
-        for at in range(0 if offset else _PAGE_BYTES, len(part), _PAGE_BYTES):
-            number = (offset + at) // _PAGE_BYTES + 1
+        first_page_at = _PAGE_BYTES if offset == 0 else 0
+        for at in range(first_page_at, len(part), _PAGE_BYTES):
+            number = (offset + at) // _PAGE_BYTES + 1  # pages are numbered from 1
             page = view[at : at + _PAGE_BYTES]
-            has_checksum = number <= len(self._sums) and number not in self._in_log
-            if has_checksum and zlib.crc32(page) != self._sums[number - 1]:
-                raise damaged(self._state_path, f"page {number} does not match its checksum")
+            self._verify(number, page)
             pages_after_map = (number - _FIRST_MAP_PAGE) % _MAP_EVERY
-            if pages_after_map == 0:
+            if pages_after_map == 0:  # this page is a pointer map
                 self._types = bytes(page[::_MAP_ENTRY_BYTES])  # the type is the first byte of each entry
-            elif self._types[pages_after_map - 1] in _BTREE_TYPES:
-                # A b-tree page holds a header, one pointer per cell, unallocated space, and then the cells.
-                flags, cells, end = _BTREE_HEAD.unpack_from(page)
-                header_bytes = _LEAF_HEADER_BYTES if flags & _LEAF_FLAG else _INTERIOR_HEADER_BYTES
-                start = header_bytes + _CELL_POINTER_BYTES * cells
-                if start < end and not _ZEROS.startswith(page[start:end]):  # the space has a byte that is not zero
-                    page[start:end] = _ZEROS[start:end]
-                    erased.append(slice(at + start, at + end))
+                continue
+            page_type = self._types[pages_after_map - 1]  # the map's entry 0 describes the page right after the map
+            if page_type not in _BTREE_TYPES:
+                continue
+            start, end = _unallocated_range(page)
+            if start < end and not _is_all_zeros(page[start:end]):
+                page[start:end] = _ZEROS[start:end]
+                erased.append(slice(at + start, at + end))
         return erased
+
+    def _verify(self, number: int, page: memoryview) -> None:
+        has_checksum = number <= len(self._sums) and number not in self._in_log
+        if has_checksum and zlib.crc32(page) != self._sums[number - 1]:
+            raise damaged(self._state_path, f"page {number} does not match its checksum")
+
+
+def _unallocated_range(page: memoryview) -> tuple[int, int]:
+    """Return the start and end of the unallocated space in a b-tree page.
+
+    The page holds a header, one pointer per cell, the unallocated space, and then the cells.
+    """
+    flags, cells, cells_start = _BTREE_HEAD.unpack_from(page)
+    header_bytes = _LEAF_HEADER_BYTES if flags & _LEAF_FLAG else _INTERIOR_HEADER_BYTES
+    return header_bytes + _CELL_POINTER_BYTES * cells, cells_start
+
+
+def _is_all_zeros(data: memoryview) -> bool:
+    return _ZEROS.startswith(data)

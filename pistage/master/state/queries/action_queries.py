@@ -39,10 +39,9 @@ async def newest_mark(snapshot: Snapshot, project: str, name: str) -> tuple[int,
 
 
 async def is_accepted(snapshot: Snapshot, project: str, name: str, version: int | None = None) -> bool:
-    """Return whether a version of a registered action counts as reviewed, because an admin either registered it or
-    accepted it later.
+    """Return whether a version of a registered action counts as reviewed. `version` defaults to the latest.
 
-    `version` defaults to the latest.
+    A version counts as reviewed if an admin registered it, or accepted it later.
     """
     return bool(await snapshot.value(_IS_ACCEPTED, (project, name, version)))
 
@@ -91,7 +90,8 @@ SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE 
 UNION SELECT definition FROM schedule WHERE project = ? AND file IS NULL
 UNION SELECT definition FROM after_rule WHERE project = ?
 """
-# ?1 is the project, ?2 the action's name and ?3 the word. Only the latest version of each action is searched.
+# ?1 is the project, ?2 the action's name and ?3 the word. `source` is the text of a pipeline file, and `instr` tests
+# whether it contains the word. Only the latest version of each action is searched.
 _MENTIONS: Final = """
 SELECT 'schedule' AS kind, name, action, source FROM schedule
 WHERE project = ?1 AND (action = ?2 OR instr(source, ?3))

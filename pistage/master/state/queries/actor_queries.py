@@ -21,6 +21,7 @@ from pistage.core.machine.access.linked_accounts import provider_of
 from pistage.master.state.database import Snapshot
 
 _NO_LOGIN: Final = "[pistage]"  # the suffix for a user without a known login, as in `ann[pistage]`
+_NO_PROVIDER: Final = ("", "")  # stands in for the row of `_FORGE` if a repository has no Git provider
 # The id of one repository, and the URL of its Git provider.
 _FORGE: Final = """
 SELECT repository.id, json_extract(forge.spec, '$.url') AS url FROM repository
@@ -34,8 +35,12 @@ FROM repository JOIN forge ON forge.project = repository.project AND forge.name 
 WHERE repository.project = ? GROUP BY 1
 """
 
-# In the queries for a login, ?1 is the user's name, ?2 the provider, and ?3 a JSON list of repository ids.
-# `_LOGIN` names the results of `_LINKS` and `_SSO_ACCOUNT` `link` and `sso`, and the queries between them read those.
+# The following fragments make up the queries `_LOGIN` and `_IS_NAME_A_LOGIN`. In all of them, ?1 is the user's name,
+# ?2 is the provider's URL, and ?3 is a JSON list of repository ids.
+# The table `link` is the result of `_LINKS`, and the table `sso` is the result of `_SSO_ACCOUNT`. The WITH clause of
+# `_LOGIN` defines both.
+
+# True for a push to one of the repositories, if the pusher is known. `account` is JSON with an `id` and a `login`.
 _IS_PUSH_WITH_ACCOUNT: Final = "repository_id IN (SELECT value FROM json_each(?3)) AND json_valid(account)"
 # The user's linked accounts at the provider. `is_self` marks a link that the user made themselves.
 _LINKS: Final = "SELECT account_id, login, is_self, at FROM linked_account WHERE user = ?1 AND provider = ?2"
@@ -102,7 +107,7 @@ async def login_of(snapshot: Snapshot, project: str, repository: str, user: str)
     """
     if not repository:
         return user
-    repository_id, url = await snapshot.row(_FORGE, (project, repository)) or ("", "")  # "" without a Git provider
+    repository_id, url = await snapshot.row(_FORGE, (project, repository)) or _NO_PROVIDER
     login = await _login_at(snapshot, user, url, json.dumps([repository_id]))
     return login or user + _NO_LOGIN
 

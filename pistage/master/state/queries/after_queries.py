@@ -1,4 +1,8 @@
-"""Queries for `after` triggers and the upstream runs that activate them."""
+"""Queries for `after` triggers and the upstream runs that activate them.
+
+An `after` trigger, or rule, starts a pipeline when a run of another pipeline finishes. That finished run is "upstream".
+The table `after_due` has a row for each pair of a rule and an upstream run.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,8 @@ async def followed_runs(snapshot: Snapshot, rule_id: str, count: int) -> list[Ro
 
 
 _RULES: Final = "SELECT id, project, definition, owner, created_at, at, fence, spec FROM after_rule"
-# The finished runs that a rule has not yet acted on: rule id, run id, scheduled date as JSON, and `is_untrusted`.
+# The finished runs that a rule has not yet acted on, which `outcome = ''` marks. The columns are the rule's id, the
+# run's id, the run's scheduled date as JSON, and whether the run is untrusted.
 _DUE: Final = """
 SELECT after_id, run_id, (SELECT json_extract(plan, '$.scheduled') FROM run WHERE id = run_id AND json_valid(plan)),
   (SELECT is_untrusted FROM run WHERE id = run_id)
@@ -50,9 +55,12 @@ WHERE after_due.after_id = ? ORDER BY after_due.at DESC, after_due.run_id DESC L
 async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str, ...], str | None]]:
     """Return the oldest finished runs that should trigger a downstream run but have not done so yet.
 
-    The result is a list of (row of the triggering `after` rule, run ids, scheduled date as JSON). Runs share a tuple if
-    they have the same rule, scheduled date and trust, which the row has as `is_untrusted`. The date is None for runs
-    that no schedule started.
+    Runs form a group if they have the same rule and scheduled date, and are all trusted or all untrusted. The result
+    has one tuple for each group:
+
+    1. The row of the `after` rule, with an extra column `is_untrusted` that describes the group's runs.
+    2. The ids of the runs.
+    3. Their scheduled date as JSON, or None if no schedule started them.
     """
     runs: dict[tuple[str, str | None, bool], list[str]] = {}
     for rule_id, run_id, scheduled, is_untrusted in await snapshot.rows(_DUE, (count,)):
@@ -66,16 +74,16 @@ async def due_runs(snapshot: Snapshot, count: int) -> list[tuple[Row, tuple[str,
 
 
 async def source_of(snapshot: Snapshot, rule_id: str) -> str:
-    """Return the text of the pipeline file that an `after` rule runs, or "" if the rule was deleted.
-
-    An `after` rule is a trigger that starts a pipeline when another pipeline finishes.
-    """
+    """Return the text of the pipeline file that an `after` rule runs, or "" if the rule was deleted."""
     return str(await snapshot.value("SELECT source FROM after_rule WHERE id = ?", (rule_id,)) or "")
 
 
 @reads_details
 async def upstream(snapshot: Snapshot, run_id: str) -> tuple[Row, list[Row]]:
-    """Return a run and its tasks, for `.after` or `wait`. Raise PistageError if they are removed or too large."""
+    """Return an upstream run and its tasks, so that another pipeline can read their results through `.after` or `wait`.
+
+    Raise PistageError if the run was removed, or if its outputs are too large.
+    """
     if (run := await snapshot.row(_UPSTREAM, (run_id,))) is None:
         raise PistageError(Code.NOT_FOUND, "the upstream run was removed")
     if run["size"] > limits.READ_OUTPUTS_CHARS_MAX:
@@ -83,11 +91,14 @@ async def upstream(snapshot: Snapshot, run_id: str) -> tuple[Row, list[Row]]:
     return run, await snapshot.rows(_UPSTREAM_TASKS, (run_id,))
 
 
+# ?1 is the run's id. `size` is the total length of the outputs of its tasks.
 _UPSTREAM: Final = """
 SELECT name, number, state, plan, (SELECT TOTAL(LENGTH(outputs)) FROM task_values WHERE run_id = ?1) AS size
 FROM run WHERE id = ?1
 """
-# `values_of_tasks` reads these columns by position.
+# `values_of_tasks` reads these columns by position, and the NULL fills a column that is not needed here.
+# `legs_max IS NOT NULL` is true for a matrix or a call. `leg_of` and `call_of` are the positions of the matrix and the
+# call that the task belongs to.
 _UPSTREAM_TASKS: Final = """
 SELECT name, state, spec, outputs, position, legs_max IS NOT NULL, leg_of, matrix, NULL, call_of
 FROM task LEFT JOIN task_values USING (run_id, position) WHERE run_id = ? ORDER BY position

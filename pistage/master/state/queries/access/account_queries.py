@@ -13,6 +13,8 @@ from pistage.core.access import Role
 from pistage.master.state.database import Snapshot
 from pistage.master.web.caller import Caller
 
+#: Three columns are JSON lists: `roles` of [project, role], `former_names` of names, and `links`, the user's linked
+#: accounts, of [provider, account id, login, whether the user made the link themselves].
 _USERS: Final = """
 SELECT name, kind, is_operator, is_operator_by_group, password IS NOT NULL AS has_password, groups, owner, at,
   (SELECT json_group_array(json_array(project, role)) FROM member WHERE user = user.name) AS roles, subject,
@@ -29,11 +31,17 @@ SELECT member.user AS name, kind, project, is_operator OR is_operator_by_group A
   MAX(CASE WHEN is_by_group THEN role END) AS role_by_group
 FROM member JOIN user ON user.name = member.user
 """
-#: Selects the tokens that a caller could have created, as defined by `token_rules`. `_seen_by` supplies ?1 to ?5.
-#: These are:
-#: - all tokens, if the caller is a cluster administrator (?1);
-#: - the tokens of the caller (?2) within the project (?3) and the roles (?4) of the token in use, where NULL is any;
-#: - the tokens of service accounts that are no cluster administrators, in projects that the caller administers (?5).
+#: Selects the tokens that a caller may see, which are the tokens that they could have created (see `token_rules`).
+#: `_seen_by` supplies the parameters:
+#:
+#: - ?1: whether the caller is a cluster administrator
+#: - ?2: the caller's name
+#: - ?3: the project to which the caller's own token is limited, or NULL for no limit
+#: - ?4: a JSON list of the roles that the caller's own token allows, or NULL for no limit
+#: - ?5: a JSON list of the projects that the caller administers
+#:
+#: A cluster administrator sees all tokens. Other callers see their own tokens within the limits ?3 and ?4. They also
+#: see the tokens of service accounts in the projects ?5, unless the account is a cluster administrator.
 _TOKENS: Final = """
 SELECT id, name, user, project, role, owner, made_at, ends_at, used_at, scope FROM token
 WHERE (?1
@@ -74,9 +82,12 @@ async def tokens(
     snapshot: Snapshot, caller: Caller, of_user: str | None, after: tuple[str, str], count: int
 ) -> list[Row]:
     """Return a page of the tokens that the caller may view and revoke, ordered by user and id."""
-    user_filter = "?6 IS NULL" if of_user is None else "user = ?6"  # ?6 is `of_user`, so the first is always true
+    # ?6 is `of_user`, ?7 and ?8 are the user and id after which the page starts, and ?9 is `count`.
+    # Without `of_user`, the filter "?6 IS NULL" is always true, so all users match.
+    user_filter = "?6 IS NULL" if of_user is None else "user = ?6"
     sql = f"{_TOKENS} AND {user_filter} AND (user, id) > (?7, ?8) ORDER BY user, id LIMIT ?9"
-    return await snapshot.rows(sql, (*_seen_by(caller), of_user, *after, count))
+    after_user, after_id = after
+    return await snapshot.rows(sql, (*_seen_by(caller), of_user, after_user, after_id, count))
 
 
 async def token(snapshot: Snapshot, caller: Caller, token_id: str) -> Row | None:
@@ -85,6 +96,7 @@ async def token(snapshot: Snapshot, caller: Caller, token_id: str) -> Row | None
 
 
 def _seen_by(caller: Caller) -> tuple[object, ...]:
+    """Return the parameters ?1 to ?5 of `_TOKENS`."""
     project = None if caller.token is None else caller.token.project
     highest_role = None if caller.token is None else caller.token.role
     roles = None

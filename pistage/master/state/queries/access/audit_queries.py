@@ -49,7 +49,7 @@ async def _most_selective_index(snapshot: Snapshot, wanted: AuditFilter, values:
         return indexed[0]
     sizes: dict[str, int] = {}
     for column in indexed:
-        sql, parameters = _query("1", wanted, {column: values[column]}, column, _PROBED_MAX)
+        sql, parameters = _query("1", wanted, {column: values[column]}, index=column, count=_PROBED_MAX)
         sizes[column] = await snapshot.value(f"SELECT COUNT(*) FROM ({sql})", parameters) or 0
     return min(sizes, key=lambda name: sizes[name])
 
@@ -57,7 +57,11 @@ async def _most_selective_index(snapshot: Snapshot, wanted: AuditFilter, values:
 def _query(
     columns: str, wanted: AuditFilter, values: Mapping[str, str], index: str, count: int
 ) -> tuple[str, Sequence[object]]:
-    """Build the SQL and parameters that select the entries in the period of `wanted` whose columns have `values`."""
+    """Build the SQL and parameters that select up to `count` entries in the period of `wanted`, newest first.
+
+    `values` maps columns to their required values, such as `{"user": "ann"}`. `index` names the index that SQLite must
+    use: "user" stands for `audit_by_user`, and "time" for `audit_by_time`.
+    """
     terms = "".join(f" AND {column} = ?" for column in values)
     if index == "outcome":  # SQLite uses a partial index only if the query repeats its condition
         terms += " AND outcome != 'done'"
@@ -65,7 +69,8 @@ def _query(
     SELECT {columns} FROM audit INDEXED BY audit_by_{index}
     WHERE at >= ? AND (at, id) < (?, ?){terms} ORDER BY at DESC, id DESC LIMIT ?
     """
-    return sql, (wanted.since, *wanted.before, *values.values(), count)
+    before_at, before_id = wanted.before
+    return sql, (wanted.since, before_at, before_id, *values.values(), count)
 
 
 async def last_done(snapshot: Snapshot, action: str, target: str) -> int | None:

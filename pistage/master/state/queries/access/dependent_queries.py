@@ -11,8 +11,9 @@ from pistage.core.machine.access.owners import DependentKind
 from pistage.core.wording import displayed
 from pistage.master.state.database import Snapshot
 
-# `was_user`: whether ?1 is a former user name. `is_editor`: 1 or 0 for whether the user ?1 may edit the project ?2, or
-# NULL if there is no such user.
+# ?1 is a user name, and ?2 is a project. The result is one row:
+# - `was_user` is 1 if the name has belonged to a user in the past.
+# - `is_editor` is 1 if the user may edit the project, 0 if they may not, and NULL if no user has that name now.
 _STANDING: Final = """
 SELECT EXISTS (SELECT 1 FROM former_user WHERE name = ?1) AS was_user,
   (SELECT is_operator OR is_operator_by_group OR EXISTS (
@@ -33,20 +34,19 @@ async def of_user(snapshot: Snapshot, name: str, now: int) -> list[Row]:
 async def stop_reason(snapshot: Snapshot, kind: DependentKind, project: str, name: str, *makers: str) -> str:
     """Return a message if a trigger or notification channel is disabled because a user lost access.
 
-    `makers` are the users that the trigger or channel depends on, besides the creators of the API token that set it up.
-    Each must still exist and be an editor of the project, and the result is "" if they all are. The Raft state machine
-    applies the same rule.
+    The trigger or channel depends on the users `makers`, such as its owner. If it was set up with an API token, it also
+    depends on the creators of that token (`known_by`). Each of these users must still exist and be an editor of the
+    project. The result is "" if they all are. The Raft state machine applies the same rule.
     """
     known_by = await snapshot.value(owners.KNOWN_BY[kind], (project, name)) if kind in owners.KNOWN_BY else None
     for maker in (*makers, *json.loads(known_by or "[]")):
         ((was_user, is_editor),) = await snapshot.rows(_STANDING, (maker, project))
-        lacks_role = is_editor == 0
-        if lacks_role and await _is_kept(snapshot, kind, maker, project, name):
-            continue
-        # A name that never belonged to a user, as that of the cluster token, stops nothing.
-        is_removed = is_editor is None and was_user
-        if lacks_role or is_removed:
-            return displayed(owners.stop_message(kind, name, maker, is_removed=is_editor is None))
+        is_user = is_editor is not None
+        if not is_user:
+            if was_user:  # a name that never belonged to a user, as that of the cluster token, stops nothing
+                return displayed(owners.stop_message(kind, name, maker, is_removed=True))
+        elif not is_editor and not await _is_kept(snapshot, kind, maker, project, name):
+            return displayed(owners.stop_message(kind, name, maker, is_removed=False))
     return ""
 
 
@@ -65,6 +65,7 @@ async def tokens_of_others(snapshot: Snapshot, maker: str) -> dict[str, Row]:
 
     For example, `maker` has seen the secret of a token that they created for a service account.
     """
+    # ?1 is `maker`, both in `HAS_SEEN` and in the condition that leaves out their own tokens.
     sql = f"SELECT id, user, project, role, ends_at, name, scope FROM token WHERE {owners.HAS_SEEN.format('token')}"
     return {row["id"]: row for row in await snapshot.rows(f"{sql} AND user != ?1", (maker,))}
 

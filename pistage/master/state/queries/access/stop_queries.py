@@ -1,9 +1,12 @@
 """Finds what has stopped because its owner lost their role, and what will stop when a role from a group lapses.
 
-A repository, trigger or notification channel works only while each of its holders is an editor of the project. Its
-holders are its `owner` and the users in `known_by`, who have seen the API token that set it up. A role from a single
-sign-on group lapses in a strict project if the user does not log in for a while. A stop says when an object stops
-working, and because of which holder.
+The "holders" of a repository, trigger or notification channel are its `owner` and the users in `known_by`, who have
+seen the API token that set it up. The object works only while each holder is an editor of the project.
+
+In a strict project, a role from a single sign-on group "lapses" if the user does not log in for a while.
+
+A "stop" says when an object stops working, and because of which holder. For example, Ann owns the schedule `nightly`,
+and her role lapses on Friday. The schedule then has a stop on Friday, because of Ann.
 """
 
 from __future__ import annotations
@@ -17,8 +20,9 @@ from pistage.core.machine.access.rows import GROUPS_UNTIL, credential_holders
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen, replace
 
-#: Selects the "standing" of the user ?1 in the project ?2, where the role ?3 or ?4 is needed:
-#: - `is_removed`: the user was deleted. The part after UNION ALL gives this row, which has no role.
+#: Selects a user's "standing": whether they have a needed role in a project, and for how long. ?1 is the user's name,
+#: ?2 is the project, and ?3 and ?4 are the roles that suffice (see `_SUFFICIENT`). The columns are:
+#: - `is_removed`: the user was deleted. The SELECT after UNION ALL gives the row for such a user, who has no role.
 #: - `lapses_at`: when the user's roles from groups lapse.
 #: - `has_role`: the user is a cluster administrator (`is_operator`), or a member with one of the two roles.
 #: - `is_lasting`: the user has such a role that never lapses. A member's role lapses if it comes from a group and the
@@ -45,13 +49,15 @@ UNION ALL SELECT 'webhook', name, owner, known_by FROM webhook WHERE project = ?
 UNION ALL SELECT 'after', definition, owner, known_by FROM after_rule WHERE project = ?1
 UNION ALL SELECT 'receiver', name, owner, known_by FROM receiver WHERE project = ?1
 """
+#: Selects one of those objects. ?1 is the project, ?2 the object's kind, and ?3 its name.
 _ONE_OWNED: Final = f"SELECT kind, name, owner, known_by FROM ({_OWNED}) WHERE kind = ?2 AND name = ?3"
 _REPOSITORY_OF_RUN: Final = """
 SELECT name FROM repository WHERE id = (SELECT repository_id FROM run WHERE id = ?) AND project = ?
 """
-#: The tokens of service accounts that work in the project ?1 at the time ?2. A token without a project works in all.
-#: `needs` is the role that a token's creators need: `admin` if the token is limited to a project and its account is no
-#: cluster administrator, and otherwise that of a cluster administrator.
+#: Selects the unexpired tokens of service accounts that work in a project. ?1 is the project, and ?2 the current time.
+#: A token without a project works in every project.
+#: `needs` is the role that the token's creators must keep. A project's `admin` suffices if the token is limited to that
+#: project and its account is not a cluster administrator. Otherwise the creators must be cluster administrators.
 _SERVICE_TOKENS: Final = f"""
 SELECT id, user, token.owner, known_by, ends_at,
   IIF(project IS NOT NULL AND NOT is_operator, 'admin', '{owners.OPERATOR}') AS needs
@@ -92,7 +98,7 @@ class StopFinder:
         """Return the stop of a run's repository, if that has stopped."""
         name = await self._snapshot.value(_REPOSITORY_OF_RUN, (run_id, self._project))
         stop = None if name is None else await self.of_one(DependentKind.REPOSITORY, name)
-        return stop if stop is not None and stop.at is None else None
+        return stop if stop is not None and _has_happened(stop) else None
 
     async def of_triggers(self) -> list[OwnerStop]:
         """Return the stops of all repositories, triggers and notification channels."""
@@ -135,20 +141,23 @@ class StopFinder:
         return replace(stop, is_outside=organization is None)
 
     async def _earliest(self, kind: DependentKind, name: str, holders: list[str], needs: str) -> OwnerStop | None:
-        """Return the first stop that a holder causes by lacking or losing the role `needs`. A past stop sorts first."""
+        """Return the earliest stop of an object whose `holders` must all have the role `needs`, or None."""
         stops = []
         for user in holders:
             standing = await self._standing(user, needs)
-            if standing is None or standing["is_lasting"] or await self._is_kept(kind, name, user):
+            if standing is None:  # the name never belonged to a user
+                continue
+            if standing["is_lasting"] or await self._is_kept(kind, name, user):
                 continue
             at = standing["lapses_at"] if standing["has_role"] else None
             stops.append(OwnerStop(kind=kind, name=name, user=user, at=at, is_removed=bool(standing["is_removed"])))
-        return min(stops, key=lambda one: one.at or 0, default=None)
+        return min(stops, key=lambda one: one.at or 0, default=None)  # a stop that has already happened comes first
 
     async def _standing(self, user: str, needs: str) -> Row | None:
         key = (user, needs)
         if key not in self._standings:
-            self._standings[key] = await self._snapshot.row(_STANDING, (user, self._project, *_SUFFICIENT[needs]))
+            role, other_role = _SUFFICIENT[needs]
+            self._standings[key] = await self._snapshot.row(_STANDING, (user, self._project, role, other_role))
         return self._standings[key]
 
     async def _is_kept(self, kind: DependentKind, name: str, user: str) -> bool:
@@ -156,3 +165,7 @@ class StopFinder:
         if kind is not DependentKind.REPOSITORY:
             return False
         return await self._snapshot.row(organizations.IS_KEPT, (user, self._project, name)) is not None
+
+
+def _has_happened(stop: OwnerStop) -> bool:
+    return stop.at is None

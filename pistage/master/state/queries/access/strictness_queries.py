@@ -14,14 +14,16 @@ from pistage.master.state.queries.run_queries import WARNINGS
 
 # In all queries of this module that use ?1, it is the project.
 
-# Among the runs of repositories that meet the condition `{}`, the latest run of the ref that sorts last.
+# A subquery of `_RECENT_RUNS`, which fills in the condition `{}`. Among the matching runs of repositories, it takes the
+# Git ref that comes last in alphabetical order, and selects that ref's latest run.
 _LATEST_OF_NEXT_REF: Final = """
 SELECT id FROM run INDEXED BY run_by_name_and_ref WHERE project = ?1 AND repository_id IS NOT NULL AND {}
 ORDER BY git_ref DESC, id DESC LIMIT 1
 """
-# The latest run of each pipeline and ref. The query steps from ref to ref, because GROUP BY would read every run. The
-# first SELECT starts at each pipeline's last ref, and the second moves to the ref before it. When no ref is left, the
-# id is NULL, which ends the recursion and is filtered out.
+# The latest run of each pipeline and ref. GROUP BY would read every run, so the query steps from ref to ref instead.
+# For a pipeline with runs on the branches `a`, `b` and `c`, the first SELECT finds the latest run of `c`. The recursive
+# SELECT then finds the latest run of `b`, and then of `a`. When no ref is left, the id is NULL, which ends the
+# recursion and is filtered out.
 _RECENT_RUNS: Final = f"""
 WITH RECURSIVE latest (id) AS (
   SELECT ({_LATEST_OF_NEXT_REF.format("name = pipeline.name")}) FROM pipeline WHERE project = ?1
@@ -46,8 +48,8 @@ SELECT repository, git_file, {WARNINGS} FROM run WHERE id IN (
 )
 ORDER BY repository, git_file
 """
-# An agent with a list of projects serves only those. Any other agent is shared, and serves the projects that allow it.
-# A project without a row counts as allowing it.
+# An agent that has a list of projects (`given.projects`) serves only those projects. An agent without a list is shared,
+# and serves the projects that have `uses_shared_agents`. That setting defaults to true if the project has no row.
 _AGENTS: Final = """
 SELECT agent.name, agent.info,
   EXISTS (SELECT 1 FROM agent_credential WHERE agent_id = agent.id AND revoked_at IS NULL) AS is_invited
@@ -74,7 +76,7 @@ async def repositories_by_secret(snapshot: Snapshot, project: str) -> dict[str, 
     run_ids = [run_id for (run_id,) in await snapshot.rows(_RECENT_RUNS, (project,))]
     with_details = await snapshot.of_runs(run_ids)  # has the tasks even of compacted runs
     for repository, spec in await with_details.rows(_RECENT_TASKS, (json.dumps(run_ids),)):
-        for use in secret_uses_of(json.loads(spec), None):
+        for use in secret_uses_of(json.loads(spec), late_values=None):
             found.setdefault(stored_name_of(use.name), set()).add(repository)
     return found
 
@@ -96,6 +98,7 @@ async def forges_in_use(snapshot: Snapshot, project: str) -> list[Row]:
 
 async def approval_rules(snapshot: Snapshot, project: str) -> list[Row]:
     """Return the kind, name and approvers of each secret and environment that requires an approval."""
+    # A `rule` is JSON, and requires an approval if its list `approved_by` is not empty.
     sql = """SELECT DISTINCT kind, name, json_extract(rule, '$.approved_by') FROM (
       SELECT 'secret' AS kind, name, rule FROM secret WHERE project = ?1
       UNION ALL SELECT 'environment', name, rule FROM environment WHERE project = ?1)

@@ -1,4 +1,8 @@
-"""Queries that the leader uses to manage the attempts assigned to agents."""
+"""Queries that the leader uses to manage the attempts assigned to agents.
+
+An attempt is one try at running a task. Its `fence` (fencing token) identifies its assignment to an agent. A task is
+identified by its run and its `position`. For a matrix job, `leg_of` is the position of its matrix.
+"""
 
 from __future__ import annotations
 
@@ -84,8 +88,10 @@ async def is_orphaned(snapshot: Snapshot, owner: WorkOwner) -> bool:
     return bool(await snapshot.value(_IS_ORPHANED, (owner.agent_id, owner.attempt_id, owner.run_id)))
 
 
-# ?1 is the agent, ?2 the attempt and ?3 the run. The attempt is '' for resources that belong to the whole run.
-# Only for those does the run's state matter, hence `?2 = ''`.
+# ?1 is the agent's id, ?2 the attempt's and ?3 the run's. Resources are orphaned if all three lines hold:
+# - The agent is not up.
+# - The attempt is not queued or running.
+# - If the resources belong to the whole run, which ?2 shows by being '', the run has finished.
 _IS_ORPHANED: Final = """
 SELECT NOT EXISTS (SELECT 1 FROM agent WHERE id = ?1 AND state = 'up')
   AND NOT EXISTS (SELECT 1 FROM attempt WHERE id = ?2 AND state IN ('queued', 'running'))
@@ -111,7 +117,8 @@ async def attempts_to_evict(snapshot: Snapshot, now: int, accept_ms: int) -> lis
     means that the agent is being drained and the deadline for draining has passed.
     """
     evictions = []
-    for attempt_id, agent_id, drain_until in await snapshot.rows(_TO_EVICT, (now, now - accept_ms)):
+    assigned_by = now - accept_ms  # an attempt that was assigned by this time should have been accepted
+    for attempt_id, agent_id, drain_until in await snapshot.rows(_TO_EVICT, (now, assigned_by)):
         is_drain_overdue = drain_until is not None and drain_until <= now
         is_unaccepted = not is_drain_overdue  # the query selects attempts for no other reason
         evictions.append((attempt_id, agent_id, is_unaccepted))
@@ -155,7 +162,13 @@ async def requesting_attempt(
     Raise PistageError `stale_fence` unless the attempt is unfinished and assigned to that agent. If `agent_id` is None,
     the attempt may belong to any agent.
     """
-    row = await snapshot.row(_ASKING, (request.attempt_id, request.fence, request.incarnation, agent_id))
+    parameters = (
+        request.attempt_id,  # ?1
+        request.fence,  # ?2
+        request.incarnation,  # ?3
+        agent_id,  # ?4
+    )
+    row = await snapshot.row(_ASKING, parameters)
     if row is None or State(row["state"]).is_terminal:
         raise PistageError(Code.STALE_FENCE, "this attempt has ended, as far as the masters know")
     return row
@@ -202,7 +215,9 @@ WHERE attempt.agent_id = ? AND attempt.state IN ('queued', 'running') ORDER BY a
 # The task and run columns that `_UNPLACED` and `_ASKING` share.
 # - `has_repository` is false if the run has no repository, or if that was removed.
 # - `standing` tells whether the repository's URL still leads to the same repository: same, unconfirmed or replaced.
-# - `is_rollback` is looked up at the matrix task (`leg_of`) for a matrix job.
+# - `is_rollback` tells whether the task's deployment is a rollback. A matrix job uses the deployment of its matrix.
+# - `git` is the JSON of the Git details in the run's plan, or NULL if the run has no repository.
+# - `spec` is the task as JSON.
 # - `late` is the JSON of the values of the task's runtime expressions.
 _OF_TASK: Final = f"""
 run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name AS task_name, run.debugged,
@@ -218,6 +233,7 @@ run.id AS run_id, run.name, run.number, run.project, run.is_untrusted, task.name
 """
 _UNPLACED: Final = f"SELECT {_OF_TASK} FROM task JOIN run ON run.id = task.run_id WHERE run.id = ? AND position = ?"
 # ?1 is the attempt's id, ?2 its fencing token, ?3 the agent's incarnation, and ?4 the agent's id or NULL for any agent.
+# `asker` returns ?4 unchanged, so that later checks know whether the agent used a credential of its own.
 # `granted` has the labels that the agent's join token granted, or is NULL if it has no credential from a join token.
 _ASKING: Final = f"""
 SELECT attempt.state, agent.info, agent.name AS agent_name, attempt.id AS attempt_id, ?4 AS asker,

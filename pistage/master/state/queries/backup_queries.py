@@ -20,6 +20,7 @@ from pistage.value import Frozen
 #: empty for the default project. `{0}` is the table that has the column `project`.
 _IN_PROJECT: Final = "CASE {0}.project WHEN 'default' THEN '' ELSE ' (project ' || {0}.project || ')' END"
 _RUN_PROJECT: Final = _IN_PROJECT.format("run")
+#: Selects a run's name such as "ci#12", its project suffix, and the time at which it finished.
 _RUN: Final = f"SELECT name || '#' || number, {_RUN_PROJECT}, finished_at FROM run WHERE id = ?"
 _RUNS: Final = "SELECT id, finished_at FROM run WHERE output_dropped_at IS NULL ORDER BY id"
 _ARTIFACTS: Final = "SELECT run_id, position, name, bundle FROM artifact ORDER BY run_id, position, name"
@@ -78,7 +79,8 @@ def artifacts(db: sqlite3.Connection, bundles: Collection[str] | None = None) ->
         for run_id, position, name, bundle in db.execute(_ARTIFACTS)
         if bundles is None or bundle in bundles
     )
-    for run_id, of_run in groupby(rows, itemgetter(0)):
+    run_id_of = itemgetter(0)
+    for run_id, of_run in groupby(rows, run_id_of):
         run_name, project_suffix, _ = db.execute(_RUN, (run_id,)).fetchone()
         [task_rows] = details.load_rows(db, run_id, "task")
         task_names = {task["position"]: task["name"] for task in task_rows}
@@ -121,7 +123,10 @@ def archived(db: sqlite3.Connection, among: Sequence[str] | None = None) -> dict
 
 def known_runs(db: sqlite3.Connection, among: Sequence[str] | None = None) -> set[str]:
     """Return the ids of all runs, including deleted runs that are still recorded. `among` limits the runs."""
-    return {row[0] for table in ("run", "removed_run") for row in _rows_among(db, f"SELECT id FROM {table}", among)}
+    known: set[str] = set()
+    for table in ("run", "removed_run"):
+        known.update(run_id for (run_id,) in _rows_among(db, f"SELECT id FROM {table}", among))
+    return known
 
 
 def _rows_among(db: sqlite3.Connection, select: str, among: Sequence[str] | None) -> sqlite3.Cursor:
@@ -207,6 +212,7 @@ SELECT run.name || '#' || run.number || '/' || approval.task || {_RUN_PROJECT}
 FROM approval JOIN run ON run.id = approval.run_id
 WHERE approval.state = 'waiting' ORDER BY run.id, approval.position
 """
+#: The agents with a valid credential, by name, or by id if the agent is not registered.
 _ADMITTED: Final = """
 SELECT DISTINCT COALESCE(agent.name, agent_credential.agent_id) FROM agent_credential
 LEFT JOIN agent ON agent.id = agent_credential.agent_id WHERE revoked_at IS NULL ORDER BY 1

@@ -37,6 +37,7 @@ async def counts_by_state(snapshot: Snapshot, table: Literal["run", "task", "age
 _COUNTS: Final = {
     "run": "SELECT state, count FROM run_total",
     # A task whose attempt waits for capacity on its agent ("unplaced") is stored as running, but counted as queued.
+    # The query therefore adds the number of such tasks to 'queued', and subtracts it from 'running'.
     "task": """
         WITH unplaced AS (SELECT COUNT(*) AS count FROM task WHERE unplaced_at IS NOT NULL)
         SELECT state, SUM(count) FROM (
@@ -65,15 +66,18 @@ async def backup_at(snapshot: Snapshot) -> int:
 async def failing_repositories(snapshot: Snapshot) -> list[tuple[str, str, str]]:
     """Return the project, name and kind of fault of each repository whose pushes cannot start runs."""
     found = []
-    # A repository stops if the users that it depends on have lost their role. Repositories with the same owner and
-    # `known_by` share one lookup, except that each repository of an organization is checked on its own.
-    stops: dict[tuple[str, str, str | None, str], str] = {}
+    # A repository is stopped if its owner, or a user in `known_by`, has lost their role. `stop_reasons` caches that
+    # lookup, whose result is "" if the repository is not stopped. Repositories with the same project and users share
+    # an entry. A repository of an organization must be checked on its own, so its id is part of the key.
+    stop_reasons: dict[tuple[str, str, str | None, str], str] = {}
     for project, name, owner, known_by, id_if_of_organization, has_problem in await snapshot.rows(_REPOSITORIES):
         key = (project, owner, known_by, id_if_of_organization)
-        if key not in stops:
-            stops[key] = await stop_reason(snapshot, DependentKind.REPOSITORY, project, name, owner)
-        if stops[key] or has_problem:
-            found.append((project, name, "stopped" if stops[key] else "unreadable"))
+        if key not in stop_reasons:
+            stop_reasons[key] = await stop_reason(snapshot, DependentKind.REPOSITORY, project, name, owner)
+        if stop_reasons[key]:
+            found.append((project, name, "stopped"))
+        elif has_problem:
+            found.append((project, name, "unreadable"))
     return found
 
 

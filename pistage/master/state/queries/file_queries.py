@@ -1,4 +1,10 @@
-"""Queries for artifacts, checkpoints and caches: a task's input files, size limits, and eviction."""
+"""Queries for artifacts, checkpoints and caches: a task's input files, size limits, and eviction.
+
+A "bundle" is the stored files of one artifact or cache, and is named by a digest. A checkpoint is an artifact from
+which the next attempt can resume. A cache is identified by the nine columns of `CACHE_KEY`: project, pipeline,
+is_untrusted, stranger, action, repository_id, git_ref, key and files_hash. `stranger` keeps the caches of different
+untrusted runs apart, and is '' for a trusted cache.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +36,8 @@ from pistage.value import Frozen, asdict
 from pistage.wire import StoredFiles
 
 # Finds a checkpoint stored by an earlier attempt, or by an earlier run in the chain of retries.
-# ?1 is the run, ?2 the task's name, ?3 the artifact's name, and ?4 how many retries to go back at most.
+# ?1 is the run, ?2 the task's name, ?3 the artifact's name, and ?4 how many retries to go back at most. `tried` lists
+# the run itself with the `age` 0, the run that it retries with the age 1, and so on. The lowest age wins.
 _RESUMED: Final = """
 WITH RECURSIVE tried (run_id, age) AS (
   SELECT ?1, 0 UNION ALL SELECT run.retry_of, age + 1 FROM tried JOIN run ON run.id = tried.run_id
@@ -150,6 +157,7 @@ async def storing_attempt(snapshot: Snapshot, attempt_id: str, fence: int, agent
     return StoringAttempt(run_id=row["run_id"], position=row["position"], **asdict(owner))
 
 
+# ?1 is the attempt's id, ?2 its fencing token, and ?3 the agent's id, or NULL to accept any agent.
 _ATTEMPT: Final = """
 SELECT attempt.state, attempt.run_id, attempt.position FROM attempt
 WHERE attempt.id = ?1 AND attempt.fence = ?2 AND attempt.agent_id = COALESCE(?3, attempt.agent_id)
@@ -165,6 +173,8 @@ async def artifact_bytes(snapshot: Snapshot, attempt: StoringAttempt, name: str)
     return int(await snapshot.value(_OTHER_BYTES, (attempt.run_id, attempt.position, name)))
 
 
+# The parameters are the run's id, and the task's position and the name of the artifact to leave out. A stored checkout
+# and an uploaded working tree are kept as artifacts too, but do not count.
 _OTHER_BYTES: Final = f"""
 SELECT TOTAL(size) FROM artifact WHERE run_id = ? AND NOT (position = ? AND name = ?)
 AND NOT {IS_CHECKOUT} AND NOT {IS_TREE}
@@ -215,10 +225,19 @@ async def best_cache(
 
     `older_than` is the id of an attempt. It excludes the caches that other runs have saved since its assignment.
     """
-    owner = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
-    return await snapshot.row(
-        _BEST_CACHE, (*owner, key, files_hash, attempt.repository_id, attempt.git_ref, older_than)
+    parameters = (
+        attempt.project,  # ?1
+        attempt.pipeline,  # ?2
+        attempt.is_untrusted,  # ?3
+        attempt.stranger,  # ?4
+        attempt.action,  # ?5
+        key,  # ?6
+        files_hash,  # ?7
+        attempt.repository_id,  # ?8
+        attempt.git_ref,  # ?9
+        older_than,  # ?10
     )
+    return await snapshot.row(_BEST_CACHE, parameters)
 
 
 # ?1 project, ?2 pipeline, ?3 is_untrusted, ?4 stranger, ?5 action, ?6 key, ?7 files_hash, ?8 repository id, ?9 Git ref,
@@ -262,10 +281,20 @@ async def caches(
     empty sequence for the first page.
     """
     start = after or (project, *_BEFORE_ALL)
-    return await snapshot.rows(_CACHES, (*start, project, pipeline, key, limit, repository, ref))
+    parameters = (
+        *start,  # ?1 to ?9
+        project,  # ?10
+        pipeline,  # ?11
+        key,  # ?12
+        limit,  # ?13
+        repository,  # ?14
+        ref,  # ?15
+    )
+    return await snapshot.rows(_CACHES, parameters)
 
 
-# The columns of `CACHE_KEY` after the project, with values that sort before every cache.
+# Values that sort before every cache, for the columns of `CACHE_KEY` after the project. The -1 is for `is_untrusted`,
+# which is 0 or 1. The other columns hold text.
 _BEFORE_ALL: Final = ("", -1, "", "", "", "", "", "")
 # In the following queries, ?1 to ?9 are the `CACHE_KEY` after which the page starts. Then come ?10 project, ?11
 # pipeline, ?12 key, ?13 limit, ?14 repository name and ?15 Git ref. A filter that is NULL matches everything.
@@ -283,9 +312,11 @@ SELECT {CACHE_KEY}, run_id, files, size, at, used_at, NULL AS until FROM cache
 WHERE {_IS_ASKED} AND key = COALESCE(?12, key) ORDER BY {CACHE_KEY} LIMIT ?13
 """
 # Lists reusable task results in the form of caches, with the task name as the cache key and the reuse key as the file
-# hash. The inner query leaves out the rows without a reuse key, which serve `paths`, and runs that had a debug shell.
-# Its last line repeats the start of the page in the columns of the index, so that SQLite can seek to it. With `instr`,
-# filtering by the name of a matrix also finds its jobs, which are named "MATRIX:…".
+# hash.
+# - The inner query leaves out the results without a reuse key, and those of runs that had a debug shell.
+# - Its last line repeats the start of the page, so that SQLite can seek to it in the index. ?2 is the pipeline, ?6 the
+#   repository's id, ?7 the Git ref, ?8 the key and ?9 the file hash of the previous page's last row.
+# - With `instr`, filtering by the name of a matrix (?12) also finds its jobs, which are named "MATRIX:…".
 _RESULTS: Final = f"""
 SELECT * FROM (
   SELECT run.project, file AS pipeline, 0 AS is_untrusted, '' AS stranger, '' AS action, result.repository_id,
@@ -296,8 +327,10 @@ SELECT * FROM (
 WHERE {_IS_ASKED} AND (key = COALESCE(?12, key) OR instr(key, ?12 || ':') = 1)
 ORDER BY pipeline, repository_id, git_ref, key, files_hash LIMIT ?13
 """
-# Merges both lists. A result's file count and size are those of its task's artifacts. It was last used when the newest
-# run that reused it did so, or else when it was stored.
+# Merges both lists. The second SELECT supplies the columns of `_STEP_CACHES` for a task result, in the same order:
+# - `files` and `size` are the totals of the task's artifacts.
+# - `at` is the time at which the task finished.
+# - `used_at` is the time of the latest reuse of the result. If it was never reused, this is the same as `at`.
 _CACHES: Final = f"""
 SELECT *, (SELECT name FROM repository WHERE id = repository_id) AS repository FROM (
   SELECT * FROM ({_STEP_CACHES})
@@ -326,6 +359,7 @@ async def stored_bundles(snapshot: Snapshot, names: Sequence[str]) -> dict[str, 
     return {name: at for name, at in await snapshot.rows(_STORED_BUNDLES, (json.dumps(names),))}  # noqa: C416 - rows are no tuples
 
 
+# ?1 is the name after which the page starts, and ?2 the size of the page.
 _BUNDLE_NAMES: Final = """
 SELECT bundle FROM artifact WHERE bundle > ?1 UNION SELECT bundle FROM cache WHERE bundle > ?1 ORDER BY 1 LIMIT ?2
 """
@@ -397,10 +431,12 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     that uses the most.
     """
     found: list[CacheKey] = []
-    if size <= 0 and count <= 0 and await snapshot.row(_IS_UNUSED, (unused_since,)) is None:
+    must_free_bytes = size > 0
+    is_within_limits = not must_free_bytes and count <= 0
+    if is_within_limits and await snapshot.row(_IS_UNUSED, (unused_since,)) is None:
         return found
     bytes_to_free = size
-    for row in await snapshot.rows(_LEAST_USED, (unused_since, size > 0, limits.STORED_REMOVALS_MAX)):
+    for row in await snapshot.rows(_LEAST_USED, (unused_since, must_free_bytes, limits.STORED_REMOVALS_MAX)):
         has_enough = bytes_to_free <= 0 and len(found) >= count
         if has_enough and row["used_at"] > unused_since:
             break
@@ -464,6 +500,7 @@ async def storing_since(snapshot: Snapshot) -> int | None:
     return since
 
 
+# The parameters are the run's id, the attempt's id, and the name, bundle and time of the reported artifact.
 _IS_RECORDED: Final = """
 SELECT 1 FROM artifact WHERE run_id = ? AND attempt_id = ? AND name = ? AND (bundle = ? OR at >= ?)
 """

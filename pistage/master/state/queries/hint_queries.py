@@ -1,4 +1,8 @@
-"""Loads the scheduler's hints from the latest runs of a pipeline."""
+"""Loads the scheduler's hints from the latest runs of a pipeline.
+
+Hints tell how long each task took and on which agent it ran. A run that reused a task's result did not execute that
+task, so the hints of the "original" run, which did, are loaded too.
+"""
 
 from __future__ import annotations
 
@@ -20,18 +24,24 @@ _ORIGINALS_MAX: Final = 10  # further runs, whose results the latest run reused
 _LOADS_AT_ONCE: Final = 15  # after reading this many runs, the dispatcher continues with other work
 _NEEDS_BYTES_MAX: Final = 512 * limits.KIB  # the needs of a denser graph are ignored, since they would delay dispatch
 _HINT_BYTES: Final = 300  # the estimated memory of one task's hint
-# The latest runs in the state `{}` of the pipeline of the run `own`.
+# A subquery of `_LATEST`, in which `own` is a waiting run. It selects the latest runs of the same pipeline that are in
+# one state. `format` inserts that state at `{}`.
 _LATEST_IN: Final = f"""SELECT * FROM (SELECT id, is_untrusted FROM run INDEXED BY run_by_name_and_state
   WHERE project = own.project AND name = own.name AND state = '{{}}' ORDER BY id DESC LIMIT {_RUNS})"""
-# Takes a JSON list of waiting runs, and returns one row for each of their pipelines, with two JSON lists of ids: the
-# pipeline's latest finished runs, and its waiting runs. Untrusted runs are left out of the former, so that they cannot
-# draw trusted tasks to an agent on which their code ran.
+# The parameter is a JSON list of the ids of waiting runs. There is one row for each of their pipelines, in the order of
+# that list (`asked.key` is an index in it). A row has two JSON lists of run ids:
+# - The pipeline's latest succeeded or failed runs. Only trusted runs count, for which `is_untrusted` is NULL. Otherwise
+#   an untrusted run could draw trusted tasks to an agent on which its code ran.
+# - The pipeline's runs among the waiting ones.
 _LATEST: Final = f"""
 SELECT (SELECT json_group_array(id) FROM ({_LATEST_IN.format("succeeded")} UNION ALL {_LATEST_IN.format("failed")})
   WHERE is_untrusted IS NULL), json_group_array(own.id)
 FROM json_each(?) AS asked CROSS JOIN run AS own ON own.id = asked.value
 GROUP BY own.project, own.name ORDER BY MIN(asked.key)
 """
+# Selects the tasks of the run ?1. `agent_id` and `duration_ms` are NULL unless the task succeeded in that run itself.
+# For a matrix job, `leg_of` is the position of its matrix, and `needs` is left empty. `kept_from` is the original run
+# of a task that was reused or carried over.
 _TASKS: Final = """
 SELECT task.position, task.name, IIF(leg_of IS NULL, needs, '[]') AS needs, leg_of,
   kept_from, attempt.agent_id, MAX(attempt.finished_at - attempt.started_at, 0) AS duration_ms
@@ -44,11 +54,14 @@ class HintLoader:
     """Finds the history of waiting runs. A finished run never changes, so its hints are cached."""
 
     def __init__(self) -> None:
-        self._known = BoundedCache[tuple[RunHints, list[str]]](48 * limits.MIB)
-        self._loads = 0
+        self._known = BoundedCache[tuple[RunHints, list[str]]](48 * limits.MIB)  # results of `_load_run`, by run id
+        self._loads = 0  # runs that the current call of `load` has read from the database
 
     async def load(self, snapshot: Snapshot, run_ids: Sequence[str]) -> dict[str, Sequence[RunHints]]:
-        """Return the history of each run, newest first. Ask again for runs that were omitted to limit the delay."""
+        """Map each waiting run to the hints of its pipeline's earlier runs, newest first.
+
+        One call reads only a limited number of runs, so the result may omit some of `run_ids`. Ask for those again.
+        """
         found: dict[str, Sequence[RunHints]] = {}
         self._loads = 0
         for earlier, waiting in await snapshot.rows(_LATEST, (json.dumps(run_ids),)):
@@ -75,7 +88,8 @@ class HintLoader:
             except (zlib.error, ValueError, TypeError) as error:  # one unreadable run must not stop the dispatcher
                 log.error("run=%s gives no scheduling hints: %s", run_id, error)
                 known = {}, []
-            self._known.keep(run_id, known, _HINT_BYTES * len(known[0]))
+            hints, _ = known
+            self._known.keep(run_id, known, _HINT_BYTES * len(hints))
         return known
 
 

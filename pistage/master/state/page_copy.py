@@ -55,11 +55,11 @@ def copy_verified(state_path: Path, to: Path, report: Report) -> tuple[int, tupl
         sums = PageChecksums(state_path).of_open_read() if can_copy_pages else None
         if sums is not None:
             _copy_pages(db, to, report)
+    page_check: _PageCheck | None = None
     if sums is not None:
         checksums, pages_in_wal = sums
         page_check = _PageCheck(state_path, checksums, pages_in_wal)
     else:  # without page checksums, SQLite's own check verifies a rebuilt copy
-        page_check = None
         rebuild(state_path, to, lambda done: report(done // 2))
         with closing(open_read_only(to)) as db:
             db.set_progress_handler(lambda: report(to.stat().st_size // 2), _STEPS_PER_REPORT)

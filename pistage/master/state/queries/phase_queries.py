@@ -13,12 +13,18 @@ from pistage.core.phases import AttemptTimes, PhaseInterval, phases_of
 from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.history_queries import reads_details
 
-# Selects one row for each task of the run ?1. The column `attempts` is a JSON list with one item per attempt:
+_NUMBER_INDEX: Final = 0  # where an item of the column `attempts` has the attempt's number
+# Selects one row for each task of a run. ?1 is the run's id. ?2 is the name of the only task whose attempts are wanted,
+# or NULL for all tasks.
+#
+# The column `attempts` is a JSON list with one item per attempt, which `_attempts_in` decodes:
 #
 #     [number, assigned_at, started_at, finished_at, steps, pauses, the phases that the agent reported]
 #
-# A step is [id, started_at, finished_at], and a pause for debugging is [start, end]. The list is empty for an
-# unfinished task. If ?2 is a task's name instead of NULL, it is also empty for all other tasks.
+# - A step is [id, started_at, finished_at].
+# - A pause for debugging is [start, end]. Pauses come from the table `hold`.
+# - The `IIF` gives an empty list for a task that is unfinished or not wanted.
+# - `json(...)` makes SQLite embed a value as nested JSON instead of as a quoted string.
 #
 # Steps that never started are left out, which includes services. So are attempts that their agent returned before they
 # started, because their time counts as waiting. A matrix job uses the approval of its matrix (`leg_of`).
@@ -59,18 +65,29 @@ class RunTimes:
         if window is None:
             return []
         row = self._rows[task_name]
-        by_number = sorted(json.loads(row["attempts"]), key=lambda attempt: attempt[0])
-        attempts = [
-            AttemptTimes(
-                assigned_at=assigned, started_at=start, finished_at=end, steps=steps, pauses=pauses, reported=reported
-            )
-            for _, assigned, start, end, steps, pauses, reported in by_number
-        ]
+        attempts = _attempts_in(row["attempts"])
         approval_wait = None if row["asked_at"] is None else (row["asked_at"], row["decided_at"])
-        return phases_of(*window, attempts, approval_wait)
+        ready_at, finished_at = window  # a task is ready when its last dependency has finished
+        return phases_of(ready_at, finished_at, attempts, approval_wait)
 
 
 @reads_details
 async def load_times(snapshot: Snapshot, run_id: str, task_name: str | None = None) -> RunTimes:
     """Load the times of a run. With `task_name`, the result knows only that task's phases."""
     return RunTimes(await snapshot.rows(_TIMES, (run_id, task_name)))
+
+
+def _attempts_in(attempts_json: str) -> list[AttemptTimes]:
+    """Decode the column `attempts` of `_TIMES`, and sort the attempts by their numbers."""
+    items = sorted(json.loads(attempts_json), key=lambda item: item[_NUMBER_INDEX])
+    return [
+        AttemptTimes(
+            assigned_at=assigned_at,
+            started_at=started_at,
+            finished_at=finished_at,
+            steps=steps,
+            pauses=pauses,
+            reported=reported,
+        )
+        for _number, assigned_at, started_at, finished_at, steps, pauses, reported in items
+    ]

@@ -54,10 +54,12 @@ async def fits_other_agent(snapshot: Snapshot, attempt_id: str) -> bool:
         return False
     task = waiting_task(tuple(row))
     demand = replace(demands.from_json(task.demand), is_untrusted=task.is_untrusted)
+    # A project without a row gives None, which counts as using shared agents.
     is_shared = await snapshot.value("SELECT uses_shared_agents FROM project WHERE name = ?", (task.project,)) != 0
     for other in await snapshot.rows(_OTHERS, (attempt_id,)):
         agent = agent_in(tuple(other))
-        if agent.info.id in task.refused_by or agent.once == "spent":
+        is_used_up = agent.once == "spent"  # a single-use agent that has already had its task
+        if agent.info.id in task.refused_by or is_used_up:
             continue
         serves_project = takes_tasks_of(agent.projects, task.project, uses_shared_agents=is_shared)
         if serves_project and not any(demands.mismatches(demand, agent.info)):
@@ -95,8 +97,11 @@ async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tu
     return [(agent_id, epoch, bool(is_up)) for agent_id, epoch, is_up in rows]
 
 
-# Selects the agents that no run needs, if they are in the JSON list of ids, or are one-task agents that have had their
-# task (`spent`) or were lost before they got one (`fresh`). The `IIF` adds 'fresh' to the list only for a lost agent.
+# Selects the agents that no run needs (`IS_IDLE`), and that meet one of these conditions:
+#
+# - The agent's id is in the parameter, a JSON list.
+# - It is a single-use agent that has had its task (`ONCE` is 'spent').
+# - It is a single-use agent that was lost before it got a task (`ONCE` is 'fresh'). The `IIF` expresses this.
 _UNUSED: Final = f"""
 SELECT id, epoch, state = 'up' FROM agent
 WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
@@ -109,14 +114,16 @@ WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT ag
 #: A template for an SQL expression: whether `task` may move to another agent. Suppose that `build` and `test` share a
 #: volume. Once `build` has run on an agent, `test` is tied to that agent.
 #:
-#: A task without a gang may always move. Otherwise the subquery looks for an attempt that ties it down. That attempt is
-#: `earlier`, its task is `other`, and all of the following are true of it:
+#: A task without a gang may always move. Otherwise the subquery looks for an attempt that ties the gang to an agent.
+#: It calls that attempt `earlier`, and the attempt's task `other`. All of the following must be true:
 #:
-#: - It belongs to the same gang, and its agent did not hand it back before it started (`is_returned`).
-#: - It is not the current attempt of `task` itself.
-#: - It is a past attempt of `other`, or else it meets the condition `holds`. That is a placeholder for `str.format`,
-#:   which `_IS_FREE` and `_NONE_BEGUN` fill in.
-#: - Its agent is up, and has not released its gangs in a drain (`PINS_TASKS`).
+#: - `other` is in the same gang as `task`.
+#: - The agent did not hand `earlier` back before it started (`is_returned`).
+#: - `earlier` is not the current attempt of `task` itself.
+#: - If `earlier` is the current attempt of `other`, it must meet the condition `holds`. A past attempt always counts.
+#: - The agent of `earlier` is up, and has not released its gangs in a drain (`PINS_TASKS`).
+#:
+#: `holds` is a placeholder for `str.format`. `_IS_FREE` and `_NONE_BEGUN` fill it in with different conditions.
 _IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
@@ -125,8 +132,9 @@ _IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
 """
 #: SQL expression: whether `task` may move. The other current attempts of its gang must all be waiting for capacity.
 _IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
-#: Like `_IS_FREE`, for a task that is waiting for capacity, but evaluated once per group of co-located tasks. The
-#: innermost query picks one unplaced attempt per gang and is aliased `task`, so that `_IS_FREE` applies to it.
+#: SQL expression: whether an unplaced `task` may move. This is a faster form of `_IS_FREE`, which gives the same answer
+#: for all unplaced tasks of a gang and so need only be evaluated once per gang. The innermost query picks one unplaced
+#: attempt of each gang. Its alias is also `task`, because that is the name to which `_IS_FREE` refers.
 _MAY_MOVE: Final = f"""(task.gang IS NULL OR (task.run_id, task.gang) IN (
   SELECT run_id, gang FROM (
     SELECT run_id, gang, MIN(attempt_id) AS attempt_id FROM task INDEXED BY task_unplaced
@@ -144,6 +152,7 @@ CROSS JOIN attempt ON attempt.id = task.attempt_id CROSS JOIN agent ON agent.id 
 WHERE task.unplaced_at IS NOT NULL AND instr(agent.info, '"{Feature.RECALLS}"') AND {_MAY_MOVE}
 ORDER BY task.run_id, task.position LIMIT {_MOVABLE_MAX}
 """
+# The query of `unplaced_work`. `GROUP BY 1, 2` refers to the first two columns, the project and the demand.
 _UNPLACED: Final = f"""
 SELECT run.project, task.demand, COUNT(*), MIN(task.unplaced_at)
 FROM task INDEXED BY task_unplaced CROSS JOIN run ON run.id = task.run_id

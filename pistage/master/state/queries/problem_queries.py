@@ -33,6 +33,8 @@ from pistage.master.state.queries.history_queries import reads_details
 from pistage.value import Frozen
 
 _TASKS_MAX: Final = 20
+_NOT_A_TEST: Final = ""  # the `test_id` of a contradiction
+# The id of the latest attempt of `task`. If the task kept or reused a result, `ORIGINAL_TASK` is the task that ran.
 _LATEST_ATTEMPT: Final = f"""
 (SELECT id FROM attempt WHERE (attempt.run_id, attempt.position) = {ORIGINAL_TASK} ORDER BY number DESC LIMIT 1)
 """
@@ -41,8 +43,10 @@ OF_LATEST_ATTEMPTS: Final = f"""
 FROM task CROSS JOIN test_report ON (test_report.run_id, test_report.position) = {ORIGINAL_TASK}
 AND test_report.attempt_id = {_LATEST_ATTEMPT}
 """
-#: Selects tasks of the run ?1: the one named ?2, or all if ?2 is NULL. If ?3 is true, it selects only those that made
-#: the run fail, which are failed or lost and have no `may_fail`. `_chosen` builds the parameters.
+#: SQL condition that chooses tasks. `_chosen` builds its parameters:
+#: - ?1 is the run's id.
+#: - ?2 is the name of one task, or NULL for all tasks.
+#: - If ?3 is true, only the tasks that made the run fail are chosen. These are failed or lost, and have no `may_fail`.
 _CHOSEN: Final = """
 task.run_id = ?1 AND task.name = COALESCE(?2, task.name)
 AND (NOT ?3 OR +task.state IN ('failed', 'lost') AND NOT COALESCE(task.may_fail, 0))
@@ -138,18 +142,22 @@ async def run_problems(snapshot: Snapshot, run_id: str, task: str | None = None)
     chosen = _chosen(run_id, task)
     rows = await snapshot.rows(_FIRST, chosen)
     commit = await snapshot.row(_COMMIT, (run_id,)) if rows else None
-    found = [_Found(one, test_id="") for one in await contradictions(snapshot, run_id, task)]
+    found = [_Found(one, test_id=_NOT_A_TEST) for one in await contradictions(snapshot, run_id, task)]
     found += [_Found(_problem(row["task"], json.loads(row["item"]), commit), row["test"]) for row in rows]
     found = _without_repeating_annotations(found)
     _mark_shared_tests(found)
     items = [one.problem for one in found]
-    tests = int(await snapshot.value(_DISTINCT_TESTS, chosen))
-    listed = len(rows) - sum("same_as" in one for one in items)  # like `tests`, this counts a repeated test once
+
+    # A test that fails in several tasks counts once, both in the total and among the listed problems.
+    test_count = int(await snapshot.value(_DISTINCT_TESTS, chosen))
+    repeated_count = sum("same_as" in one for one in items)
+    listed_count = len(rows) - repeated_count
     failed = await snapshot.rows(_FAILED_TASKS, chosen)
+    annotation_count = int(await snapshot.value(_ANNOTATIONS, chosen))
     return {
         "items": items,
-        "omitted": max(0, tests + int(await snapshot.value(_ANNOTATIONS, chosen)) - listed),
-        "failed_tests": tests,
+        "omitted": max(0, test_count + annotation_count - listed_count),
+        "failed_tests": test_count,
         "tasks": [await _failed_task(snapshot, run_id, row) for row in failed[:_TASKS_MAX]],
         "failed_tasks": len(failed),
     }
@@ -196,9 +204,11 @@ def _without_repeating_annotations(found: list[_Found]) -> list[_Found]:
 
 
 def _mark_shared_tests(found: list[_Found]) -> None:
-    """Set `same_as` on each failed test that an earlier task has too, to the index of that earlier problem.
+    """Mark each failed test that is already listed for another task: set `same_as` to the index of that problem.
 
-    If a task has several tests with one identity, its second matches the other task's second, and so on.
+    For example, if `test_login` fails in the tasks `linux` and `macos`, the second problem points to the first. One
+    task can have several tests with the same name and file. Its second such test then points to the other task's
+    second, and so on.
     """
     occurrences = Counter[object]()  # by task and test
     first = dict[object, int]()  # the index of the first problem, by test and occurrence

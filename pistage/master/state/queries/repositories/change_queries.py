@@ -2,6 +2,10 @@
 
 A task is skipped if its files have not changed. That must not turn the branch green if the task failed the last time
 that it ran, or has not finished yet. These queries find out whether it passed.
+
+If a task's files are unchanged since some commit, its `spec` has that commit as `unchanged_since`. The column
+`is_skip_planned` is 1 if the run's plan skipped the task, and 2 if the task was skipped at run time. `leg_of IS NULL`
+leaves out the jobs of a matrix. `snapshot.of_runs` gives access to the tasks of runs that may have been compressed.
 """
 
 from __future__ import annotations
@@ -16,7 +20,8 @@ from pistage.master.state.queries.repositories.head_queries import CHECKED_RUN, 
 from pistage.master.state.queries.repositories.result_queries import results_of_ref
 
 _RUNS_MAX: Final = 20  # the newest runs of two commits that are searched for a task's result
-# ?1 and ?2 are the repository's id and name, ?3 is the ref, and ?4 the pipeline file. A refused plan has no tasks.
+# Selects the latest push run of a pipeline file. ?1 and ?2 are the repository's id and name, ?3 is the ref, and ?4 the
+# file. Retries are left out, and so are runs that failed before they got any tasks (`refusal`).
 _LAST_PLANNED: Final = """
 SELECT id, git_commit FROM run INDEXED BY run_by_file
 WHERE project = (SELECT project FROM repository WHERE id = ?1) AND repository = ?2 AND git_ref = ?3 AND git_file = ?4
@@ -34,14 +39,17 @@ _OTHER_RUNS: Final = f"""{CHECKED_RUN} WHERE id IN (
   ORDER BY other.id DESC LIMIT {_RUNS_MAX})
 ORDER BY id DESC
 """
-# Selects a run's tasks that are unchanged since the commit `since`, but that have not been skipped for that reason.
+# Selects the tasks of a run whose files are unchanged, but that have not been skipped. `since` is the commit with which
+# their files were compared.
 _STILL_WAITING: Final = """
 SELECT name, json_extract(spec, '$.unchanged_since') AS since FROM task
 WHERE run_id = ? AND leg_of IS NULL AND NOT is_skip_planned AND since != ''
 """
-# A task's state, and whether that counts as passed. There is no row if the plan has skipped the task
-# (`is_skip_planned` is 1), or has marked it as unchanged. A task that was skipped at run time (2) has passed, and so
-# has a skipped task that only runs after a failure.
+# Selects a task's state, and whether the task counts as passed. It does in these cases:
+# - It succeeded, or is allowed to fail.
+# - It was skipped at run time.
+# - It was skipped, and only runs after a failure.
+# There is no row if the plan skipped the task or marked it as unchanged, because that run says nothing about the task.
 _TASK: Final = """
 SELECT state, state = 'succeeded' OR may_fail OR state = 'skipped' AND (is_skip_planned OR run_when = 'failure')
 FROM task WHERE run_id = ? AND name = ? AND leg_of IS NULL AND is_skip_planned IS NOT 1
@@ -57,12 +65,15 @@ async def last_push(snapshot: Snapshot, repository_id: str, git: GitFacts) -> Ro
 async def unpassed_tasks(snapshot: Snapshot, repository_id: str, git: GitFacts, last_id: str) -> dict[str, str]:
     """Return the tasks whose last run on `git.ref` has failed or is unfinished, each with that run's commit.
 
-    If that run was deleted, its failure is still known from `last_id`, the run of the last push.
+    A failed run may have been deleted. The failure is then inferred from `last_id`, the run of the last push: there,
+    the task was not skipped although its files were unchanged.
     """
     results = await results_of_ref(snapshot, repository_id, git.ref, git)
-    waiting = await (await snapshot.of_runs([last_id])).rows(_STILL_WAITING, (last_id,))
+    details = await snapshot.of_runs([last_id])
+    waiting = await details.rows(_STILL_WAITING, (last_id,))
     unpassed = {task: last.commit for task, last in results.items() if not (last.has_passed or last.was_not_needed)}
-    return {task: since for task, since in waiting if task not in results} | unpassed
+    inferred = {task: since for task, since in waiting if task not in results}
+    return inferred | unpassed
 
 
 async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: str) -> bool | None:
@@ -80,5 +91,7 @@ async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: s
         if has_passed or await state_of_check(snapshot, run) is State.SUCCEEDED:
             return run["debugged"] is None  # a success in a debugged run does not count
         is_newer = run["id"] > run_id
-        return False if State(state).is_terminal or is_newer else None
+        if State(state).is_terminal or is_newer:
+            return False
+        return None  # an older run may still pass the task
     return False

@@ -1,4 +1,9 @@
-"""Queries that determine which repositories a run's checkout may read, and which checkouts are stored."""
+"""Queries that determine which repositories a run's checkout may read, and which checkouts are stored.
+
+A task that deploys stores its checkout as an artifact, so that a later rollback gets the same files without Git. A
+"remote run" also gets its files from an artifact: the working tree that a user has uploaded. A "bundle" is the digest
+that identifies an artifact's content.
+"""
 
 from __future__ import annotations
 
@@ -11,22 +16,25 @@ from pistage.core.machine.runs.uploaded_trees import IS_TREE
 from pistage.core.plans.plan import Task
 from pistage.master.state.database import Snapshot
 
-# `stranger` is an untrusted run's external contributor. If that is unknown, the run's id stands in for it.
+# Selects a run's repository name and its external contributor (`stranger`). A trusted run has no such contributor. If
+# an untrusted run's contributor is unknown, the run's id is selected instead.
 _OF_RUN: Final = """
 SELECT COALESCE(repository, ''), IIF(is_untrusted, COALESCE(NULLIF(stranger, ''), id), '') FROM run WHERE id = ?
 """
+# A FROM clause that pairs an attempt and its task with each deployment of the same run.
 _DEPLOYMENTS: Final = """
 attempt JOIN task USING (run_id, position) CROSS JOIN deployment ON deployment.run_id = task.run_id
 CROSS JOIN repository ON repository.id = deployment.repository_id
 """
-# A rollback repeats the deployment, its tests, and tasks that share volumes or networks with them. The others can use
-# the deployment's checkout, but not the reverse: their agents may be less trusted.
+# A rollback repeats the deploying task, its tests, and the tasks that share volumes or networks with them. Those other
+# tasks can use the deploying task's checkout. The deploying task never uses theirs, since their agents may be less
+# trusted.
 #
 # The query has a row if the attempt ?1 must store its checkout as the artifact ?2. All of this must hold:
 #
 # - The run has a deployment that neither retires its environment nor is in the state `kept`.
-# - The attempt belongs to the deploying task. Or it belongs to a test or a co-located task (`gang`), and the deploying
-#   task has not stored that artifact.
+# - The attempt belongs to the deploying task, or to one of its matrix jobs (`leg_of`). Or it belongs to a test or a
+#   co-located task (`gang`), and the deploying task has not stored that artifact.
 # - The run is trusted, and is not itself a rollback.
 # - All masters support the command version ?3.
 #
@@ -39,12 +47,14 @@ AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = task.run_id AND is_rollb
 AND (SELECT is_untrusted IS NULL FROM run WHERE id = task.run_id)
 AND (SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= ?3
 """
-# For the attempt ?1 of a rollback, selects the checkout ?2 that its own task stored, or else the deploying task's.
+# Selects the stored checkout for an attempt of a rollback. ?1 is the attempt, and ?2 the artifact's name. The artifact
+# may come from the attempt's own task or from the deploying task. The `ORDER BY` prefers the attempt's own task.
 _STORED: Final = f"""
 SELECT bundle FROM {_DEPLOYMENTS} CROSS JOIN artifact ON artifact.run_id = task.run_id AND artifact.name = ?2
 WHERE attempt.id = ?1 AND is_rollback AND task_name IN (task.name, deployment.task)
 ORDER BY task_name != task.name LIMIT 1
 """
+# Selects the uploaded working tree of an attempt's run.
 _UPLOADED: Final = f"""
 SELECT bundle FROM attempt CROSS JOIN artifact ON artifact.run_id = attempt.run_id AND {IS_TREE} WHERE attempt.id = ?
 """

@@ -1,4 +1,7 @@
-"""Queries for the comments on pull requests: which are not final yet, and the results that they report."""
+"""Queries for the comment in which Pistage reports a pull request's results at the Git provider.
+
+The comment is edited as the runs progress. It is "open" until it is final and needs no further edit.
+"""
 
 from __future__ import annotations
 
@@ -120,7 +123,7 @@ async def open_comment(snapshot: Snapshot, repository: StoredRepository, ref: st
     about: PullRequest = codec.from_json(PullRequest, head["pull_request"])
     repository_row = await head_queries.repository(snapshot, repository.project, repository.name)
     assert repository_row is not None  # the comment is deleted with its repository
-    # The comment's row has a copy of the columns of `head`, so it can stand in for that row.
+    # `runs_of_head` expects a row of the table `head`. The comment's row has copies of the columns that it needs.
     runs = await head_queries.runs_of_head(snapshot, repository_row, head)
     # A run that is not current, such as one for an older commit, is not shown. It still tells `head_state_of` that its
     # file needs a run. It is passed as succeeded, so that an old failure does not fail the latest commit.
@@ -148,13 +151,7 @@ async def run_details(
     for row in base_runs:
         if await head_queries.state_of_check(snapshot, row) is not State.SUCCEEDED:
             continue
-        base_coverage = await _coverage(snapshot, row["id"])
-        for task, of_base in base_coverage.items():
-            own = coverage.get(task)
-            if not own or own.base is not None:  # the task has no coverage, or a newer run has supplied its base
-                continue
-            if not own.is_partial and not of_base.is_partial:
-                coverage[task] = replace(own, base=of_base.percent)
+        _fill_in_bases(coverage, await _coverage(snapshot, row["id"]))
     reuse = await reuse_queries.of_run(snapshot, run.id)
     return RunDetails(
         problems=await run_problems(snapshot, run.id),
@@ -216,6 +213,16 @@ async def _coverage(snapshot: Snapshot, run_id: str) -> dict[str, TaskCoverage]:
             is_partial = "is_incomplete" in found or "split" in summary
             coverage[task] = TaskCoverage(task=task, percent=found["percent"], is_partial=is_partial)
     return coverage
+
+
+def _fill_in_bases(coverage: dict[str, TaskCoverage], base_coverage: dict[str, TaskCoverage]) -> None:
+    """Set `base` in each task's `coverage` from one run of the merge base, unless either figure is partial."""
+    for task, of_base in base_coverage.items():
+        own = coverage.get(task)
+        if not own or own.base is not None:  # the task has no coverage, or a newer run has supplied its base
+            continue
+        if not own.is_partial and not of_base.is_partial:
+            coverage[task] = replace(own, base=of_base.percent)
 
 
 def _coarse(state: State) -> State:

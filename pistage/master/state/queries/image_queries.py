@@ -1,4 +1,9 @@
-"""Queries for the built images and layer caches that the masters store."""
+"""Queries for the built images and layer caches that the masters store.
+
+A `bundle` is the digest that identifies stored files. A run is untrusted if an external contributor may have caused it,
+and the column `stranger` names that contributor. A "call" is a task that adds another pipeline's tasks to the run. A
+call with a matrix adds several copies of them, called "items".
+"""
 
 from __future__ import annotations
 
@@ -32,8 +37,8 @@ WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
 ORDER BY artifact.run_id DESC LIMIT 1
 """
 # The layer caches that an attempt may read.
-# - ?1 to ?6 identify the owner, and must all match. So, unlike other caches, the layers of trusted runs are never
-#   offered to untrusted ones.
+# - ?1 to ?6 identify the owner: project, pipeline, `is_untrusted`, `stranger`, action and repository id. All must
+#   match. So, unlike other caches, the layers of trusted runs are never offered to untrusted ones.
 # - ?7 is the attempt's Git ref. Layers of the default branch are offered too, unless their `files_hash` has the marker
 #   `OWN_REF`.
 # - ?8 is a prefix that `files_hash` must have, and ?9 one that it should have. `instr(a, b) = 1` means that `a` starts
@@ -46,16 +51,22 @@ WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = 
   AND instr(files_hash, ?8) = 1 AND (git_ref = ?7 OR NOT instr(files_hash, '{OWN_REF}'))
 ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, files_hash
 """
-# An item is one job of a call that has a matrix. Matrix jobs and items are created during the run, so their positions
-# follow those of all planned tasks. A task can be needed only by planned tasks, or by tasks within the same item.
-# This expression is 1 for a task that was copied for an item, which has a positive `item` in its plan.
+# 1 for a task that was copied for an item. Such a task belongs to a call (`call_of` is the call's position), is not a
+# matrix job (`leg_of` would be the matrix's position), and has a positive `item` in its plan (`spec`).
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
-# The tasks that need an attempt's task, or a matrix or call around it. The query builds three sets:
-# - `own` starts with the attempt's task, and follows `parent` outwards through its matrix and calls.
-# - `planned` has the planned tasks. It counts up from position 0, and stops at the first matrix job or task of an item.
-# - `item` starts with the members of `own` that belong to an item, and adds the tasks within them.
-# A task of `planned` or `item` is selected if the plan does not skip it, and its `needs` names a member of `own`. For a
-# call with items, `needs` is read from the task's plan (`spec`) instead of the column.
+# The tasks that need an attempt's task, or a matrix or call around it. The parameter is the attempt's id. For example,
+# if the attempt runs one job of the matrix `build`, the query finds each task with `needs: [build]`.
+#
+# `own` is what may be needed: the attempt's task, and then its matrix and calls, found by following `parent` outwards.
+#
+# A run can have very many matrix jobs and items, so the query does not read all tasks. Only two sets can need `own`:
+# - `planned` has the tasks that existed when the run was created. Matrix jobs and items are added later, at higher
+#   positions. The set therefore counts up from position 0, and stops at the first matrix job or task of an item.
+# - `item` has the tasks in the same item as the attempt's task. It starts with the members of `own` that belong to an
+#   item, and adds the tasks within them.
+#
+# The final SELECT keeps a task of these sets if the plan does not skip it, and its `needs` names a member of `own`. For
+# a call with items, `needs` is read from the task's plan (`spec`) instead of the column.
 _DEPENDENTS: Final = f"""
 WITH RECURSIVE own (run_id, position, name, parent, is_of_item) AS (
   SELECT run_id, position, name, COALESCE(leg_of, call_of), {_IS_OF_ITEM}
@@ -109,8 +120,18 @@ async def layers(snapshot: Snapshot, attempt: StoringAttempt, prefix: str, exact
 
     A cache whose `files_hash` also starts with `exact` is preferred.
     """
-    owner = (attempt.project, attempt.pipeline, attempt.is_untrusted, attempt.stranger, attempt.action)
-    return await snapshot.rows(_LAYERS, (*owner, attempt.repository_id, attempt.git_ref, prefix, exact))
+    parameters = (
+        attempt.project,  # ?1
+        attempt.pipeline,  # ?2
+        attempt.is_untrusted,  # ?3
+        attempt.stranger,  # ?4
+        attempt.action,  # ?5
+        attempt.repository_id,  # ?6
+        attempt.git_ref,  # ?7
+        prefix,  # ?8
+        exact,  # ?9
+    )
+    return await snapshot.rows(_LAYERS, parameters)
 
 
 async def dependents(snapshot: Snapshot, attempt_id: str) -> list[Row]:
@@ -128,7 +149,8 @@ def may_name_images(task: Task, builder: str) -> bool:
         return builder in task.needs
     if any(one.task == builder for one in task.files):
         return True
-    # Look for a runtime expression that reads anything under `needs.BUILDER` other than its state.
+    # Look for a runtime expression (`late`) that reads anything under `needs.BUILDER` other than its state. The path of
+    # `.needs.build.outputs.image` is ("needs", "build", "outputs", "image").
     paths = (path for late in task.late for path in paths_read_by(late.text))
     return any(path[:2] == ("needs", builder) and path[2:] != ("state",) for path in paths)
 

@@ -73,8 +73,9 @@ async def password_of(snapshot: Snapshot, user: str) -> str | None:
     return None if row is None else row["password"]
 
 
-#: Matches the join token ?1 under the cluster token ?3, or the agent's credential ?2. The credential counts because an
-#: agent that has joined repeats its request if the response was lost, possibly after its join token has been deleted.
+#: The parameters are digests: ?1 of the join token, ?2 of the agent's credential, and ?3 of the cluster token.
+#: A known credential is enough, because an agent that has joined repeats its request if the response was lost, and its
+#: join token may have been deleted by then.
 _IS_KNOWN: Final = """
 SELECT 1 FROM agent_invitation WHERE digest = ?1 AND COALESCE(token, ?3) = ?3
 UNION ALL SELECT 1 FROM agent_credential WHERE digest = ?2
@@ -96,7 +97,7 @@ _WITH_ID: Final = f"""
 SELECT digest FROM (SELECT digest FROM agent_invitation UNION SELECT invitation FROM agent_credential)
 WHERE substr(digest, 1, {ID_CHARS}) = ?
 """
-#: The MIN is true only if the agent has credentials and all of them are revoked.
+#: ?1 is the agent's id. The MIN is true only if the agent has credentials and all of them are revoked.
 _HAS_WORK_LEFT: Final = """
 SELECT 1 FROM attempt WHERE agent_id = ?1 AND state IN ('queued', 'running')
 AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?1)
@@ -118,6 +119,8 @@ async def is_name_of_other_agent(snapshot: Snapshot, word: str, agent_id: str) -
     return bool(await snapshot.value(_IS_NAME_OF_OTHER, (word, agent_id)))
 
 
+#: ?1 is the name or id to look for, and ?2 the id of the agent to ignore. The second part finds agents that have
+#: joined, but have no row in `agent`.
 _IS_NAME_OF_OTHER: Final = """
 SELECT EXISTS (SELECT 1 FROM agent WHERE ?1 IN (id, name) AND id != ?2)
 OR EXISTS (SELECT 1 FROM agent_credential WHERE (agent_id = ?1 OR name = ?1) AND agent_id != ?2 AND revoked_at IS NULL)
@@ -137,6 +140,7 @@ async def credential(snapshot: Snapshot, digest: str) -> Row | None:
 
 async def credentials_of(snapshot: Snapshot, agent_id: str) -> dict[str, bool]:
     """Map the digest of each of an agent's credentials to whether it is valid. Revoked credentials come last."""
+    # `ORDER BY 2` sorts by the second result column, the validity.
     sql = "SELECT digest, revoked_at IS NULL FROM agent_credential WHERE agent_id = ? ORDER BY 2 DESC, digest"
     return {digest: bool(is_valid) for digest, is_valid in await snapshot.rows(sql, (agent_id,))}
 

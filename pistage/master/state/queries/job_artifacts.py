@@ -1,4 +1,7 @@
-"""Chooses the matrix jobs from which a task gets an artifact that keeps its paths.
+"""Chooses the matrix jobs from which a task gets an artifact.
+
+This applies to an artifact that is restored to its original paths, where the files of several jobs could overwrite each
+other. A "bundle" is the digest that identifies the files that one job stored, or "" if the job stored none.
 
 The jobs that stored the artifact are its producers (`sources`). `own` holds the matrix values of the receiving job.
 Suppose that the producers are `os=linux` and `os=macos`:
@@ -25,6 +28,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.artifact_sources import ArtifactSource, matrix_values_of
 from pistage.wire import StoredFiles
 
+# The plan of the task named ?2 in the run ?1.
 _SPEC: Final = f"SELECT spec FROM task WHERE run_id = ?1 AND position = {POSITION_OF.format('?2')}"
 
 
@@ -33,8 +37,8 @@ async def merged_files(
 ) -> list[StoredFiles]:
     """Return the bundles of `artifact`, written as `TASK.NAME`, that the task or matrix job `task` gets.
 
-    A job gets nothing from a job with another value of a shared variable. If all jobs have other values, it gets only
-    the files that several jobs have all stored.
+    A producer is left out if it differs from the receiver in a variable, such as `os`. If that leaves out all
+    producers, the receiver gets only the files that the most similar producers have in common.
     """
     own = await matrix_values_of(snapshot, run_id, task) if any(one.jobs for one in sources) else {}
     identifying = await _identifying_variables(snapshot, run_id, sources, own)
@@ -43,8 +47,9 @@ async def merged_files(
         related = [one for one in sources if not _differs(one.values, own, identifying)]
     if related:
         return _with_counterparts_last(related, artifact, own, is_of_several=len(sources) > 1)
+    # `is_foreign` makes the agent restore only the files that are in all of these bundles.
     stored = [one for one in _nearest(sources, own, identifying) if one.bundle]
-    if len(stored) < 2:
+    if len(stored) < 2:  # a single producer does not show which of its files are common to all jobs
         return []
     return [
         StoredFiles(directory="", bundle=one.bundle, source=artifact, job=one.task, is_foreign=True) for one in stored
@@ -54,39 +59,50 @@ async def merged_files(
 async def _identifying_variables(
     snapshot: Snapshot, run_id: str, sources: Sequence[ArtifactSource], own: Mapping[str, str]
 ) -> set[str]:
-    """Return the variables of `own` that tell the producers apart: all but those for which the file lists one value."""
+    """Return the variables of `own` in which a producer must agree with the receiver.
+
+    A variable counts if the producers have different values for it. If all producers have `os=linux`, `os` counts only
+    if that value was computed for this run. If the pipeline file lists just `linux`, every receiver may use the files.
+    """
     if not own:
         return set()
-    values = [one.values for one in sources]
-    names = set()
+    producers = [one.values for one in sources]  # the matrix values of each producer
+    shared = set()  # the variables that both the receiver and a producer have
     constant = set()  # the variables that have the same value in all producers
     for name in own:
-        if name != SPLIT_NUMBER and any(name in one for one in values):
-            names.add(name)
-            if len({one.get(name) for one in values}) == 1:
+        if name == SPLIT_NUMBER:  # only numbers the jobs of a task with `split`
+            continue
+        if any(name in values for values in producers):
+            shared.add(name)
+            if len({values.get(name) for values in producers}) == 1:
                 constant.add(name)
-    varying = names - constant
-    if all(values[0][name] == own[name] for name in constant):
-        return varying
-    # The receiver differs in a constant variable. That counts only if the producers' one value was chosen for this run.
+    varying = shared - constant
+    if all(producers[0][name] == own[name] for name in constant):
+        return varying  # the constant variables cannot exclude a producer, so the query below is not needed
     computed = await _computed_variables(snapshot, run_id, sources[0])
     return varying | (constant & computed)
 
 
 async def _computed_variables(snapshot: Snapshot, run_id: str, source: ArtifactSource) -> set[str]:
-    """Return the variables of a job whose values a parameter, an output or `exclude` has chosen."""
+    """Return a producer's matrix variables whose values were computed, by a parameter, an output or `exclude`."""
     found: set[str] = set()
-    for matrix, _, values in source.jobs:
+    for matrix, _job_name, values in source.jobs:  # the producer's own matrix, and any matrices around it
         task: Task = codec.from_json(Task, await snapshot.value(_SPEC, (run_id, matrix)))
+        # `late` has the runtime expressions. A "structure" is a list or mapping that is written out in the file.
         names = {one.name for one in task.late if one.kind is LateKind.MATRIX and not one.text.is_structure}
         names.update(task.matrix.computed if task.matrix else ())
         names.update(task.call.computed if task.call else ())
-        found.update(texts_of({name: value for name, value in loads(values).items() if name in names}))
+        computed_values = {name: value for name, value in loads(values).items() if name in names}
+        found.update(texts_of(computed_values).keys())
     return found
 
 
 def _nearest(sources: Sequence[ArtifactSource], own: Mapping[str, str], names: set[str]) -> Sequence[ArtifactSource]:
-    """Keep the jobs that agree with `own` in each variable in which some job does, such as those of the same system."""
+    """Narrow the producers down to those most similar to the receiver, one variable at a time.
+
+    For the receiver `os=linux, python=3.14`, only the `os=linux` producers are kept. If none of those has
+    `python=3.14`, the variable `python` is ignored.
+    """
     for name in sorted(names):
         agreeing = [one for one in sources if not _differs(one.values, own, {name})]
         if agreeing:
@@ -95,22 +111,24 @@ def _nearest(sources: Sequence[ArtifactSource], own: Mapping[str, str], names: s
 
 
 def _differs(values: Mapping[str, str], own: Mapping[str, str], names: set[str]) -> bool:
-    """Return whether two jobs have different values. A variable of `include` is empty in the jobs that lack it."""
+    """Return whether a producer's `values` differ from the receiver's in one of the variables `names`.
+
+    Empty values are ignored, because a variable that `include` adds to some jobs is empty in the other jobs.
+    """
     return any(values.get(name) and own[name] and values[name] != own[name] for name in names)
 
 
 def _with_counterparts_last(
     sources: Sequence[ArtifactSource], artifact: str, own: Mapping[str, str], *, is_of_several: bool
 ) -> list[StoredFiles]:
-    """Order the bundles so that the files of counterparts win, which agree with `own` in every shared variable.
+    """Return the producers' bundles, with those of the receiver's counterparts last, so that their files win.
 
-    If they have stored nothing, the result is empty: the files of another job must not take their place.
+    If there are counterparts but none of them has stored files, the result is empty: the files of another job must not
+    take their place. `is_of_several` is false if the artifact has only one producer, which is never a counterpart.
     """
     found = []
     for source in sources:
-        values = source.values if own and is_of_several else {}
-        shared = values.keys() & own.keys()
-        is_equal = bool(shared) and all(values[name] == own[name] for name in shared)
+        is_equal = is_of_several and _is_counterpart(source, own)
         job = source.task if is_of_several else ""
         found.append(StoredFiles(directory="", bundle=source.bundle, source=artifact, job=job, is_counterpart=is_equal))
     counterparts = [one for one in found if one.is_counterpart]
@@ -118,3 +136,12 @@ def _with_counterparts_last(
         return []
     others = [one for one in found if not one.is_counterpart]
     return [one for one in (*others, *counterparts) if one.bundle]
+
+
+def _is_counterpart(source: ArtifactSource, own: Mapping[str, str]) -> bool:
+    """Return whether a producer and the receiver have variables in common, and agree in all of them."""
+    if not own:
+        return False
+    values = source.values
+    shared = values.keys() & own.keys()
+    return bool(shared) and all(values[name] == own[name] for name in shared)

@@ -1,5 +1,8 @@
 """Queries for the metadata of run logs: which attempts they belong to, their sizes, and whether they are archived or
 deleted.
+
+A task may take its result from an earlier run, through a retry or through `reuse`. Its `kept_from` then names that run,
+which has the logs. `ORIGINAL_TASK` is the run and position of the task that really ran.
 """
 
 from __future__ import annotations
@@ -43,8 +46,10 @@ WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, 
 """
 # Selects the position of the task named ?2 in the run ?1, but only if that task has finished.
 _IF_FINISHED: Final = "SELECT position FROM task WHERE run_id = ?1 AND name = ?2 AND finished_at IS NOT NULL"
-# Selects a row in two cases: the run ?1 has finished, or its task ?2 has finished with a reused result. That result may
-# belong to the task itself, to a task within it if it is a call (`WITH_MEMBERS`), or to one of its matrix jobs.
+# ?1 is the run's id, and ?2 a task's name or NULL. A row is selected if the run has finished. It is also selected if
+# the task has finished and one of these has reused a result (`reuse_state = 'hit'`):
+# - the task itself or, if it calls another pipeline, one of the called tasks (`WITH_MEMBERS` gives their positions);
+# - one of the task's matrix jobs, whose `leg_of` is the task's position.
 _ENDED: Final = f"""
 SELECT 1 FROM run WHERE id = ?1 AND (finished_at IS NOT NULL OR EXISTS (
   SELECT 1 FROM task WHERE run_id = ?1 AND reuse_state = 'hit'

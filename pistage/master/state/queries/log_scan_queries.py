@@ -12,6 +12,8 @@ from typing import Final
 from pistage.master.state.database import Snapshot
 from pistage.master.state.timestamps import FOREVER
 
+_SQLITE_INTEGER_MAX: Final = FOREVER - 1  # `FOREVER` is 2**63
+
 
 async def retained_runs(snapshot: Snapshot, before: str, limit: int) -> tuple[list[str], str]:
     """Return a page of the runs that may have logs, with ids below `before` unless that is empty."""
@@ -32,7 +34,8 @@ async def dropped_runs(snapshot: Snapshot, before: str, limit: int) -> tuple[lis
     The position `before` is "TIME RUN_ID" of the previous page's last run, or "" for the first page.
     """
     at, _, run_id = before.partition(" ")
-    rows = await snapshot.rows(_DROPPED, (int(at) if at.isdecimal() else FOREVER - 1, run_id, limit))
+    before_ms = int(at) if at.isdecimal() else _SQLITE_INTEGER_MAX  # the first page has no upper bound
+    rows = await snapshot.rows(_DROPPED, (before_ms, run_id, limit))
     next_page = f"{rows[-1]['at']} {rows[-1]['id']}" if len(rows) == limit else ""
     return [row["id"] for row in rows], next_page
 
@@ -52,6 +55,8 @@ WHERE output_dropped_at IS NULL AND COALESCE(started_at, finished_at) IS NOT NUL
 """
 _RETAINED: Final = f"{_WITH_LOGS} AND id < ? ORDER BY id DESC LIMIT ?"
 _AFTER_OLDEST: Final = f"{_WITH_LOGS} ORDER BY id LIMIT 1 OFFSET ?"
+# Runs whose logs were dropped, and runs that were removed. ?1 and ?2 are the deletion time and the id of the previous
+# page's last run, and ?3 is the page size.
 _DROPPED: Final = """
 SELECT output_dropped_at AS at, id FROM run WHERE output_dropped_at IS NOT NULL AND (output_dropped_at, id) < (?1, ?2)
 UNION ALL SELECT at, id FROM removed_run WHERE (at, id) < (?1, ?2)

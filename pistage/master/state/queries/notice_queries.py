@@ -107,20 +107,27 @@ async def notice(snapshot: Snapshot, key: Key) -> Notice | None:
     if row is None:
         return None
     found = Notice(key=key, tries=row["tries"], created_at=row["created_at"])
-    run_id, _ = key  # for missed times, this is a schedule's id, and is not used
     try:
-        told = await _told(snapshot, run_id, row) if row["missed"] is None else _told_of_missed(row)
-        # The notifications of an approval and of a pause are variations of the one about their run.
-        if row["approval"] is not None:
-            asked = await approval_queries.approval(snapshot, run_id, row["approval"])
-            shortages = await approval_queries.shortages(snapshot, [] if asked is None else [asked])
-            told = _with_approval(told, asked, "".join(shortages.values()))
-        elif row["pause"] is not None:
-            told = replace(told, event=DEPLOYMENT_PAUSED, run={**told.run, "reason": sentence_of(row["pause"])})
+        told = await _content_of(snapshot, key, row)
         return replace(found, receiver=_receiver(row), told=told)
     except PistageError as error:
         log.error("run=%s notice=%d cannot be read: %s", *key, error.message)
         return found
+
+
+async def _content_of(snapshot: Snapshot, key: Key, row: Row) -> NoticeContent:
+    """Build the content of a notification of any kind."""
+    run_id, _ = key  # for missed times, this is a schedule's id, and is not used
+    told = await _told(snapshot, run_id, row) if row["missed"] is None else _told_of_missed(row)
+    # The notifications of an approval and of a pause are variations of the one about their run.
+    if row["approval"] is not None:
+        asked = await approval_queries.approval(snapshot, run_id, row["approval"])
+        # A shortage is a warning that too few users can approve. There is at most one for this approval.
+        shortages = await approval_queries.shortages(snapshot, [] if asked is None else [asked])
+        return _with_approval(told, asked, "".join(shortages.values()))
+    if row["pause"] is not None:
+        return replace(told, event=DEPLOYMENT_PAUSED, run={**told.run, "reason": sentence_of(row["pause"])})
+    return told
 
 
 def _receiver(row: Row) -> Receiver:
@@ -182,9 +189,7 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
     rows = await snapshot.rows(_TASKS, (run_id, limits.NOTICE_TASKS_MAX))
     count = int(await snapshot.value(f"SELECT COUNT(*) FROM task WHERE run_id = ? AND {HAS_OWN_STATE}", (run_id,)))
     view: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
-    # If somebody debugged the run, the reason says so too, because a body template may not show `debugged`.
-    mark = mark_in(run["debugged"])
-    reason = "; ".join(filter(None, (displayed(mark.text) if mark else "", sentence_of(run["reason"]))))
+    reason = _reason_of(run)
     view["actor"] = await actor_queries.actor_of(snapshot, run_id)
     if run["retry_of"]:
         view["retried_by"] = await actor_queries.login_of(
@@ -212,6 +217,16 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
         tasks=[_task_view(row) for row in rows],
         tasks_left_out=count - len(rows),
     )
+
+
+def _reason_of(run: Row) -> str:
+    """Return why a run ended, preceded by a note if somebody opened a debug shell in it.
+
+    The note is repeated here because a user's message template may not show the field `debugged`.
+    """
+    mark = mark_in(run["debugged"])
+    debug_note = displayed(mark.text) if mark else ""
+    return "; ".join(part for part in (debug_note, sentence_of(run["reason"])) if part)
 
 
 def _task_view(row: Row) -> dict[str, Any]:

@@ -14,6 +14,7 @@ from pistage.master.state.database import Snapshot
 
 _REPOSITORIES: Final = "SELECT project, name, problem FROM repository WHERE problem != '' ORDER BY project, name"
 # A repository's error is that of its newest failing commit status, or else that of its newest failing comment.
+# `is_final = 0` selects those that are still being retried. `fence` is a log index, which orders comments by age.
 _STATUSES: Final = """
 SELECT project, name, COALESCE((
     SELECT problem FROM commit_status INDEXED BY commit_status_open
@@ -25,7 +26,8 @@ SELECT project, name, COALESCE((
 FROM repository WHERE latest IS NOT NULL ORDER BY project, name
 """
 # `receiver` is the channel's name, or '' for a URL in a pipeline file. Such a URL is listed after the channels, under a
-# name such as `notify[0] of PIPELINE`. A URL is left out if its failure is not newer than the time ?1.
+# name such as `notify[0] of PIPELINE`. `IS_CURRENT` reads the only parameter, a time: it keeps every channel, but only
+# the URLs that have failed since then.
 _NOTICES: Final = f"""
 SELECT project, IIF(receiver = '', 'notify[' || notify || '] of ' || pipeline, receiver), reason FROM failing_notice
 WHERE {IS_CURRENT} ORDER BY receiver = '', project, receiver, pipeline, notify

@@ -50,9 +50,9 @@ class RetentionSettings(Frozen, kw_only=False):
         to the policy for its short name, `CI`. After that come the project's policy and the built-in default.
         """
         project, _ = pipeline
-        of_all = (project, ALL_PIPELINES)
-        of_all_trees = (project, self.short_names.get(pipeline, ALL_PIPELINES))
-        return self.bounds.get(pipeline) or self.bounds.get(of_all_trees) or self.bounds.get(of_all) or Retention()
+        project_key = (project, ALL_PIPELINES)
+        short_key = (project, self.short_names.get(pipeline, ALL_PIPELINES))  # `project_key` if it has no short name
+        return self.bounds.get(pipeline) or self.bounds.get(short_key) or self.bounds.get(project_key) or Retention()
 
 
 async def retention_settings(snapshot: Snapshot) -> RetentionSettings:
@@ -85,14 +85,13 @@ async def exceeding(
     Each pipeline comes with whether its untrusted or its trusted runs exceed the limits.
     """
     found: list[tuple[Pipeline, bool]] = []
-    for project, name, is_untrusted, runs, output_bytes, oldest in await snapshot.rows(
-        _HISTORY_TOTALS if is_history else _LOG_TOTALS
-    ):
+    totals = await snapshot.rows(_HISTORY_TOTALS if is_history else _LOG_TOTALS)
+    for project, name, is_untrusted, runs, output_bytes, oldest_finished_at in totals:
         policy = settings.of((project, name))
         limits = policy.history if is_history else policy
         if limits is None:
             continue
-        is_too_old = limits.age_ms is not None and oldest + limits.age_ms <= now
+        is_too_old = limits.age_ms is not None and oldest_finished_at + limits.age_ms <= now
         has_too_many = limits.runs_max is not None and runs > limits.runs_max
         # A single run is never too large, so its logs remain.
         is_too_large = limits.bytes_max is not None and output_bytes > limits.bytes_max and runs > 1
@@ -189,9 +188,15 @@ async def oldest_runs(
     ]
 
 
-#: `is_needed` is true in any of these cases, in the order of the SQL: a later run shows tasks of this run, an `after`
-#: trigger is still due, a notification or the final commit status is still to be sent, a retry may resume from its
-#: checkpoints, it is a release of an environment, or one of its artifacts is to be kept beyond the time given first.
+#: The parameters are the current time, the project, the pipeline, the run id to start after, and the page size.
+#: `is_needed` is true in any of these cases:
+#:
+#: - `IS_SHOWN`: a later run shows tasks of this run.
+#: - `IS_FOLLOWED`: an `after` trigger is still due.
+#: - `_HAS_PENDING_NOTICE`, `IS_UNPOSTED`: a notification or the final commit status is still to be sent.
+#: - `_IS_RESUMED`: a retry may resume from the run's checkpoints.
+#: - `IS_RELEASE`: the run is a release of an environment.
+#: - `KEPT_UNTIL`: one of the run's artifacts is to be kept beyond the current time.
 OLDEST_RUNS: Final = f"""
 SELECT run.id, run.finished_at,
   {IS_SHOWN} OR {IS_FOLLOWED} OR {_HAS_PENDING_NOTICE} OR {IS_UNPOSTED} OR {_IS_RESUMED} OR {IS_RELEASE}

@@ -18,6 +18,8 @@ from pistage.master.state.database import Snapshot
 #: Why no retry of a run can work. A `refused` run has no plan, for example because its pipeline file is invalid.
 RetryObstacle = Literal["refused", "repository_removed", "fork_rule_changed", "pull_request_edited", "tree_expired"]
 
+# Where a run's code came from. `settings` are those of the run's own repository, or NULL if it was removed.
+# `has_repository` is true if the project has any repository of that name. A remote run has an uploaded working tree.
 _ORIGIN: Final = f"""
 SELECT needs_approval, repository_id, (SELECT spec FROM repository WHERE id = run.repository_id) AS settings,
   EXISTS (SELECT 1 FROM repository WHERE project = run.project AND name = run.repository) AS has_repository,
@@ -46,8 +48,10 @@ async def load_retry_obstacle(snapshot: Snapshot, head: Row, tasks: Sequence[Row
 
 
 async def _obstacle_of_pull_request(snapshot: Snapshot, git: GitFacts, origin: Row) -> RetryObstacle | None:
+    """Return the obstacle if the repository's rule for forks, or the pull request itself, has changed since the run."""
     if git.is_of_fork and origin["settings"] is not None:
         settings: Repository = codec.from_json(Repository, origin["settings"])
+        # The repository now wants runs of forks to be approved, but this run was created without that step.
         lacks_approval = settings.forks is ForkRule.APPROVE and not origin["needs_approval"]
         if settings.forks is ForkRule.IGNORE or lacks_approval:
             return "fork_rule_changed"

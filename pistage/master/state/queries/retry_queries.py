@@ -12,9 +12,11 @@ from typing import Final
 
 from pistage.master.state.database import Snapshot
 
-# A downstream run has no schedule of its own, so this follows retries and `after` triggers back to a run with one.
-# ?1 is the run's id, and a downstream run has the `schedule_id` ''. The last SELECT covers a scheduled run whose plan
-# lacks `scheduled`.
+# Selects the scheduled run behind the run ?1, with its schedule and time. That may be the run ?1 itself.
+#
+# A downstream run is one that an `after` trigger started. Its plan has the `schedule_id` ''. `chain` follows
+# `started_by` back from such a run, through triggers and retries, until it reaches a run with a `schedule_id`.
+# The SELECT after `UNION ALL` is for a scheduled run whose plan lacks `scheduled`, and reads the run's own columns.
 _SCHEDULED_ORIGIN: Final = """
 WITH RECURSIVE chain (id) AS (
   SELECT ?1 UNION SELECT json_extract(started_by, '$.run_id') FROM chain CROSS JOIN run USING (id)
@@ -25,6 +27,7 @@ FROM chain CROSS JOIN run USING (id) WHERE json_extract(plan, '$.scheduled.sched
 UNION ALL SELECT id, schedule_id, nominal FROM run
 WHERE id = ?1 AND schedule_id IS NOT NULL AND json_extract(plan, '$.scheduled') IS NULL
 """
+# The columns that `newer_run` returns. ?1 is the schedule's id.
 _COLUMNS: Final = """
 run_id, name, number, json_extract(plan, '$.scheduled.at') AS at, (SELECT name FROM schedule WHERE id = ?1) AS schedule
 """
@@ -33,14 +36,16 @@ _LATEST: Final = f"""
 SELECT {_COLUMNS} FROM time_result LEFT JOIN run ON run.id = run_id
 WHERE time_result.schedule_id = ?1 AND time_result.nominal = ?2
 """
-# The downstream run of that time with the same pipeline as the run ?3: that run if it is listed, or else the newest.
+# Of the downstream runs for the time ?2 of the schedule ?1, this selects one that has the same pipeline as the run ?3.
+# `run_id = ?3 DESC` prefers the run ?3 itself. If that run is no longer listed, the newest one is selected.
 _LATEST_DOWNSTREAM: Final = f"""
 SELECT {_COLUMNS} FROM time_follower CROSS JOIN run ON run.id = run_id
 WHERE time_follower.schedule_id = ?1 AND time_follower.nominal = ?2 AND path != ''
 AND name = (SELECT name FROM run WHERE id = ?3) ORDER BY run_id = ?3 DESC, run_id DESC LIMIT 1
 """
 # `used` has the name and hash of each action that the run ?1 used: the action that the run itself is made from, whose
-# hash is `identity`, and the actions that it calls, which are in the plan's `pins`.
+# hash is `identity`, and the actions that it calls, which are in the plan's `pins`. The main SELECT keeps the actions
+# whose latest version has another hash.
 _NEWER_ACTIONS: Final = """
 WITH used (name, sha256) AS (
   SELECT name, identity FROM run WHERE id = ?1 AND repository_id IS NULL AND identity IS NOT NULL
@@ -56,8 +61,11 @@ ORDER BY used.name
 async def newer_run(snapshot: Snapshot, run_id: str) -> Row | None:
     """Return the run that has replaced a run as the result of its scheduled time, or None.
 
-    The row has `run_id`, `name`, `number`, the time `at` and the name of the `schedule`. What was removed is None. A
-    downstream run is also replaced by a newer run of its schedule.
+    The row has `run_id`, `name`, `number`, the time `at` and the name of the `schedule`. A column is None if its run or
+    schedule was removed.
+
+    A downstream run can be replaced in two ways: by a newer downstream run of its own pipeline, or by a newer run of
+    the schedule for the same time.
     """
     origin = await snapshot.row(_SCHEDULED_ORIGIN, (run_id,))
     if origin is None:

@@ -59,8 +59,8 @@ WHERE task.run_id = ? AND {_IS_DUE} ORDER BY task.position LIMIT ?
 _FIRST_RUN: Final = """
 WITH RECURSIVE chain (id) AS (SELECT ? UNION SELECT retry_of FROM run JOIN chain USING (id)) SELECT MIN(id) FROM chain
 """
-# `nominal` is the time of the schedule's occurrence that the run is for, or NULL. `is_scheduled` is the result of all
-# three conditions before it.
+# `nominal` is the time of the schedule's occurrence that the run is for, or NULL. `is_scheduled` is true if the run has
+# such a time, is a backfill, or has the Git event 'schedule'.
 _RUN: Final = f"""
 SELECT id, project, name, plan, is_untrusted, {home_repository_sql()} AS repository_id, retry_of, nominal,
   nominal IS NOT NULL OR is_backfill OR git_event IS 'schedule' AS is_scheduled,
@@ -83,7 +83,8 @@ SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.info,
 FROM task_key JOIN task USING (run_id, position) JOIN attempt ON attempt.id = task.attempt_id
 LEFT JOIN agent ON agent.id = attempt.agent_id WHERE task_key.run_id = ?1 AND task_key.position = ?2
 """
-# ?1 is the reader's run id, ?2 the reuse key and ?3 the current time.
+# The results of other refs that the reader may accept if those refs were merged: the source's run id, the task's
+# position, and the source's title, ref and commit. ?1 is the reader's run id, ?2 the reuse key and ?3 the current time.
 _IF_MERGED: Final = f"""
 SELECT result.run_id, result.position, source.name || '#' || source.number, source.git_ref, source.git_commit
 {IF_MERGED_RESULTS} ORDER BY result.until DESC, result.ref LIMIT 20
@@ -100,8 +101,8 @@ SELECT run.id AS run_id, {HAS_FAILED_STEP} AS has_failed_step,
   (SELECT until FROM task_result WHERE run_id = run.id AND task = task.name AND key != '') AS until
 FROM task CROSS JOIN run ON run.id = task.run_id WHERE task.run_id = ? AND task.position = ?
 """
-# The latest miss with the key ?1; only a miss has a `reason`. If ?2 is true, remote runs are skipped. The inner limit
-# bounds the work after many remote runs of the same files.
+# The latest miss with the key ?1; only a miss has a `reason`. If ?2 is true, remote runs are skipped. Only the 20
+# latest misses are looked at, so that many remote runs of the same files cannot make the query slow.
 _LAST_MISS: Final = f"""
 SELECT miss.run_id, miss.position FROM (
   SELECT run_id, position, decided FROM task_key INDEXED BY task_key_missed
@@ -185,8 +186,9 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
     # Query only the first task, and substitute each task's spec. The other columns are the same for all these tasks,
     # because a task with `reuse` has no approval.
-    before_spec = row[:5]
-    after_spec = row[6:]
+    spec_column = 5  # the index of the task's spec in a row of `OWNER_OF_TASK`
+    before_spec = row[:spec_column]
+    after_spec = row[spec_column + 1 :]
     specs = {one["spec"] for one in due}
     by_spec = {spec: cache_owner((*before_spec, spec, *after_spec)) for spec in specs}
     return {one["position"]: by_spec[one["spec"]] for one in due}

@@ -1,7 +1,10 @@
 """Finds the parts of an environment that a rollback could mean, and the release to which each would return.
 
-A part is what one task of one repository deploys. A task that was renamed or removed does not count as a
-separate part. The repository None stands for runs of submitted files.
+A part is what one task of one repository deploys. For example, if the tasks `api` and `web` both deploy to
+`production`, that environment has two parts. A task that was renamed or removed does not count as a separate part.
+
+A run of a pipeline file that a user submitted directly has no repository, which is None below. The conditions `NAMED`
+and `HERE` take an `EnvironmentKey` as their parameters.
 """
 
 from __future__ import annotations
@@ -59,14 +62,15 @@ async def load_parts(snapshot: Snapshot, key: EnvironmentKey, repository: str = 
     all current ones.
     """
     history = await _started_history(snapshot, key)
-    is_named = repository not in {SHARED, SUBMITTED}
+    names_repository = repository not in {SHARED, SUBMITTED}
     parts = []
-    names = [repository] if is_named else await _current_repositories(snapshot, key, history)
+    names = [repository] if names_repository else await _current_repositories(snapshot, key, history)
     for name in names:
         own = [one for one in history if one.repository == name]
         latest_of_tasks = await _current_tasks(snapshot, key, own)
         for latest in latest_of_tasks:
-            # If only one task is current, the whole history is its own, including that under former names.
+            # If the repository has only one current task, all its deployments belong to that task, even those that ran
+            # under a former name of the task.
             of_part = [one for one in own if len(latest_of_tasks) == 1 or one.has_task_of(latest)]
             parts.append(EnvironmentPart(latest=latest, target=previous_release(of_part)))
     return parts
@@ -90,7 +94,7 @@ async def _started_history(snapshot: Snapshot, key: EnvironmentKey) -> Sequence[
 async def _current_repositories(
     snapshot: Snapshot, key: EnvironmentKey, history: Sequence[OrderedDeployment]
 ) -> list[str | None]:
-    """Return the repository that deployed last, and the others that still may. None stands for submitted files."""
+    """Return the repository that deployed last, and each other one in `history` that may still deploy there."""
     names = list(dict.fromkeys(one.repository for one in history))
     # `home_id` is the repository of the last protected deployment. An environment without a row has an empty rule.
     rule_json, home_id = await snapshot.row(_ENVIRONMENT, key) or ("{}", None)
@@ -100,6 +104,7 @@ async def _current_repositories(
         if name is None:  # submitted files may deploy only without a rule, and before any protected deployment
             may_deploy = not rule.repositories and home_id is None
         else:
+            # A rule lists the allowed repositories. Without one, the environment must be shared or the repository's.
             is_allowed = name in rule.repositories if rule.repositories else key.scope in {SHARED, name}
             may_deploy = is_allowed and await snapshot.row(_IS_CONNECTED, (key.project, name)) is not None
         if may_deploy:
@@ -122,8 +127,8 @@ async def _current_tasks(
     if len(latest) < 2:
         return list(latest.values())
     current: list[OrderedDeployment] = []
-    # The newest deploying run of each file. Older tasks are checked against that run's ref instead of their own,
-    # because an old tag keeps the tasks that the file had at the time.
+    # The newest deploying run of each pipeline file. Whether a task still exists is checked on the ref of that run.
+    # The task's own ref would not do: the tag v1.0 keeps a task forever, even if v2.0 has renamed it.
     newest_runs: dict[str, Row] = {}
     for one in latest.values():
         run = await snapshot.row(_RUN, (one.run_id,))
@@ -149,8 +154,8 @@ async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str,
         head = await snapshot.row(_FILES, (key.project, run["repository"]))
         if head is not None and run["git_file"] not in json.loads(head["files"]):
             return False  # the default branch does not have the file any more
-        about = (key.project, run["repository"], run["git_ref"], run["git_file"])
-        latest = await snapshot.row(_LATEST_OF_FILE, about) or run
+        file_on_ref = (key.project, run["repository"], run["git_ref"], run["git_file"])
+        latest = await snapshot.row(_LATEST_OF_FILE, file_on_ref) or run
     details = await snapshot.of_runs([latest["id"]])  # the run may be compacted
     rows = await details.rows(_TASKS, (latest["id"],))
     environments = {row["name"]: row["environment"] for row in rows}
@@ -160,5 +165,5 @@ async def _still_deploys(snapshot: Snapshot, key: EnvironmentKey, pipeline: str,
         return False
     # The parameters of a submitted or manual run may have chosen another environment for that run only.
     has_parameters = latest["git_event"] in {None, GitEvent.MANUAL}
-    # A task without a deployment in that run (None) is not known to have moved to another environment.
-    return has_parameters or environments[task] in {None, key.name}
+    has_moved_elsewhere = environments[task] not in {None, key.name}  # None: it had no deployment in that run
+    return has_parameters or not has_moved_elsewhere

@@ -23,9 +23,11 @@ FROM commit_status LEFT JOIN run ON run.id = run_id
 WHERE commit_status.repository_id = ?1 AND commit_id IN (
   SELECT commit_id FROM commit_status INDEXED BY commit_status_open WHERE repository_id = ?1 AND is_final = 0)
 """
-# The run's columns are NULL if the run was deleted. `is_asking` means that it waits for an approval.
-# `repeats_blind_skip` marks the retry of a run from release 0.3.0, in which `paths` could skip a task that had never
-# passed. Such a run has a task that was skipped as unchanged, but no fingerprints.
+# Those status rows, each with its run. The run's columns are NULL if the run was deleted.
+# - `is_asking`: the run waits for an approval.
+# - `repeats_blind_skip`: the run retries a run of release 0.3.0, in which the `paths` filter could skip a task that had
+#   never passed. It is recognized by having a task that was skipped as unchanged, although its plan has no
+#   `fingerprints`, which later releases record.
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
@@ -82,23 +84,15 @@ async def open_statuses(snapshot: Snapshot, repository_id: str) -> list[OpenStat
     One commit status combines the runs of all refs that point to the commit. The list therefore has an item for each of
     those refs, including refs whose result was already posted. The oldest run comes first.
     """
-    # `repeats_blind_skip` reads the tasks of retries, so get a view that has them even if they are compacted.
+    # `repeats_blind_skip` reads the tasks of retries. The tasks of a finished run may have been compacted, and
+    # `of_runs` returns a view of the state in which they can be queried again.
     retry_ids = [run_id for (run_id,) in await snapshot.rows(_RETRIES, (repository_id,))]
     snapshot = await snapshot.of_runs(retry_ids)
     found: list[OpenStatus] = []
     for row in await snapshot.rows(_OPEN, (repository_id,)):
         status = await _with_deployments(snapshot, row, _status_of(row))
         found.append(await _with_problems(snapshot, status))
-    # Mark each run of a fork as covered if the trusted runs for the same commit and status have all of its steps.
-    trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)  # run ids by commit and context
-    for one in found:
-        if not one.is_of_fork and one.run is not None and not one.standing.is_abandoned:
-            trusted[one.commit, one.context].append(one.run_id)
-    for at, one in enumerate(found):
-        if not one.is_of_fork or one.run is None:
-            continue
-        if others := trusted[one.commit, one.context]:
-            found[at] = replace(one, is_covered=await _is_covered(snapshot, one.run_id, others))
+    await _mark_covered_forks(snapshot, found)
     return found
 
 
@@ -116,6 +110,19 @@ async def checked_tasks(snapshot: Snapshot, run: Row, run_id: str) -> tuple[list
     with_details = await snapshot.of_runs([run_id])
     rows = await with_details.rows(CHECKED_TASKS, (run_id,))
     return [CheckedTask(*row) for row in rows], set(json.loads(run["failed_before"]))
+
+
+async def _mark_covered_forks(snapshot: Snapshot, statuses: list[OpenStatus]) -> None:
+    """Set `is_covered`, in place, for each fork's run whose steps are all in trusted runs of the same commit status."""
+    trusted: defaultdict[tuple[str, str], list[str]] = defaultdict(list)  # run ids by commit and context
+    for one in statuses:
+        if not one.is_of_fork and one.run is not None and not one.standing.is_abandoned:
+            trusted[one.commit, one.context].append(one.run_id)
+    for at, one in enumerate(statuses):
+        if not one.is_of_fork or one.run is None:
+            continue
+        if others := trusted[one.commit, one.context]:
+            statuses[at] = replace(one, is_covered=await _is_covered(snapshot, one.run_id, others))
 
 
 async def _with_problems(snapshot: Snapshot, status: OpenStatus) -> OpenStatus:

@@ -34,11 +34,18 @@ renewed_at IS NULL AND NOT EXISTS (
   SELECT 1 FROM branch_suspension AS other WHERE other.repository_id = listed.repository_id
   AND other.branch = listed.branch AND other.former_id < listed.former_id AND other.renewed_at IS NULL)
 """
-# The three parts select secrets whose repository is gone or has changed, the suspensions of single secrets, and
-# secrets whose rule names a suspended branch. ?1 is the project, ?2 and ?3 are the range of secret names, and ?4 is a
-# repository or NULL. `instr` tests whether the rule's JSON contains the repository's current id. If it does not, the
-# rule is returned as `outdated_rule`, for the remedy. In the first part, a valid binding has a NULL `reason`,
-# and the last line drops it.
+# Selects the suspended bindings of a project's secrets.
+#   ?1      the project
+#   ?2, ?3  the first and the last secret name to include
+#   ?4      the only repository to include, or NULL for all
+#
+# The three SELECTs that `UNION ALL` joins find:
+#
+# 1. The repositories in a secret's rule that are gone or have changed. `instr` tests whether the rule's JSON contains
+#    the repository's current id. If it does not, the rule is returned as `outdated_rule`, for the remedy. A valid
+#    binding gets a NULL `reason` here, and the query's last line drops it.
+# 2. The suspensions of single secrets, from earlier command versions.
+# 3. The secrets whose rule names a suspended branch.
 _SUSPENDED: Final = f"""
 SELECT secret, repository, branch, reason, outdated_rule FROM (
   SELECT secret.name AS secret, named.value AS repository, '' AS branch,
@@ -81,10 +88,12 @@ COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
   WHERE other.project = run.project AND other.git_commit = run.git_commit
   AND other.repository_id = run.repository_id AND other.git_ref = run.git_ref))
 """
-# Whether a suspension applies to a run. An open one does. A renewed one still applies to commits from before the
-# renewal, which may come from an impostor who had taken the name, unless the ref still points to the commit.
-# If the arrival is unknown, a recorded time of 0 counts as before the renewal. Without any recorded time, the run's
-# creation counts instead.
+# Whether a suspension applies to a run:
+# - An open suspension always applies.
+# - A renewed suspension still applies if the run's commit arrived before the renewal, because an impostor who had taken
+#   the name may have pushed it. The commit to which the ref points at present is exempt.
+# If `_ARRIVED` is NULL, the fallback is the run's own `causes.at`. That is then 0, which counts as before the renewal,
+# or absent, in which case the time of the run's creation is used.
 _IS_BARRING: Final = f"""
 (renewed_at IS NULL
   OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at
@@ -100,9 +109,11 @@ _IS_BARRING: Final = f"""
 # 2. The branch was deleted, and the run asks for a secret.
 # 3. The branch has lost its protection, and that suspension is still open.
 #
-# `is_move` is also true for 'unanswered'. `is_named` means that the branch was the default branch, or that a rule named
-# it exactly. The second SELECT adds the older suspensions of the secret ?2 alone. Their table lacks the last four
-# columns, so they get `is_move` = 0, `at` = 0, `is_named` = 1 and `lacks_protection` = 0.
+# `is_move` is true for an unconfirmed move, and for 'unanswered'. `is_named` means that the branch was the default
+# branch, or that a rule named it exactly.
+#
+# The second SELECT adds the suspensions that earlier command versions recorded for the secret ?2 alone. Their table
+# lacks the last four columns, so they get `is_move` = 0, `at` = 0, `is_named` = 1 and `lacks_protection` = 0.
 _BARRING: Final = f"""
 SELECT branch, one.reason, renewed_at, former_id NOT IN ('', 'unprotected') AS is_move, one.at, is_named,
   {LACKS_PROTECTION} AS lacks_protection
@@ -135,8 +146,9 @@ async def suspended(
     Each JSON item names the secret, the repository, the branch and the reason. `secret` and `repository` optionally
     filter the list.
     """
-    # All names sort between "" and "~".
-    rows = await snapshot.rows(_SUSPENDED, (project, secret or "", secret or "~", repository))
+    first_name = secret or ""  # without `secret`, the range is "" to "~", which includes every name
+    last_name = secret or "~"
+    rows = await snapshot.rows(_SUSPENDED, (project, first_name, last_name, repository))
     return [_binding_view(row) for row in rows]
 
 

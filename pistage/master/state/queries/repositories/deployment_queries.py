@@ -1,10 +1,15 @@
 """Queries that give the leader the data it needs to decide whether deployments may proceed.
 
-A deployment needs a decision if it is marked `is_stale`, or if it is queued and can take its environment's lock ("has
-its turn"). Its `age` is the id of the first deployment in its chain of retries, so a higher `age` means a newer one.
+A deployment is a task that deploys to an environment, such as `production`. Each environment has a lock, so that its
+deployments run one at a time. A deployment needs a decision if it is marked `is_stale`, or if it is queued and can take
+the lock ("has its turn").
 
-In queries with `HERE` or `NAMED`, ?1 to ?3 are the environment's project, name and scope. A unary `+` only keeps SQLite
-from using an index on that column.
+- The column `age` is the id of the first deployment in a chain of retries. A higher `age` means a newer deployment.
+- A preview is a temporary environment for a pull request. A retirement is a deployment that takes an environment down.
+- An environment's scope is the repository that owns it, or `SHARED`.
+
+`HERE` selects the deployments to one environment, and `NAMED` selects the environment itself. In both, ?1 is the
+project, ?2 the environment's name and ?3 its scope. A unary `+` only keeps SQLite from using an index on that column.
 """
 
 from __future__ import annotations
@@ -37,8 +42,8 @@ deployment.project = turn.project AND deployment.environment = turn.environment 
 # SQL expression: whether the queued deployment with the alias `turn` can take its environment's lock. `_OF_TURN`
 # selects the deployments to the same environment. There are three conditions:
 #
-# - No running deployment holds the lock. A holder is ignored if its run waits for a slot that the run of `turn` (`own`)
-#   occupies, because each would wait for the other.
+# - No running deployment holds the lock. There is one exception, which prevents a deadlock: the lock's holder is
+#   ignored if its run (`run`) waits for a slot that the run of the queued deployment (`own`) occupies.
 # - No deployment to the environment is being tested.
 # - The deployment is not paused, except by a restore. `PAUSES` lists the kinds of pauses, each followed by a space.
 _HAS_TURN: Final = f"""
@@ -61,9 +66,14 @@ release, contents, watched_contents, deployment.state, run_id, position, is_reti
 # different tasks may deploy different parts. The groups are ordered by their newest deployment, oldest first. Within a
 # group, the newest deployment goes first.
 _NEXT_FIRST: Final = "is_rollback DESC, MAX(age) OVER (PARTITION BY pipeline, task), age DESC"
-# Selects the deployments to decide: all stale ones, and the first of those that have their turn. Deployments whose last
-# decision failed (`problem`) come last. See `DeploymentCase` for the columns. `asked_at` comes from the deployment
-# whose id is `age`, the first in the chain of retries. If that was removed, `<=` finds the closest one before it.
+# Selects the deployments to decide in the environment (?1 project, ?2 name, ?3 scope). `DeploymentCase` explains the
+# columns.
+#
+# - The first SELECT inside `IN` finds all stale deployments.
+# - The second SELECT finds the deployments that have their turn, and keeps the first in the order `_NEXT_FIRST`.
+# - `asked_at` is the creation time of the first deployment in the chain of retries, whose id is `age`. If that
+#   deployment was removed, `<=` finds the closest deployment before it.
+# - `ORDER BY problem != ''` puts the deployments last whose previous decision failed.
 _CASES: Final = f"""
 SELECT {_ORDERED}, problem, deployment.repository_id, run.is_untrusted, run.git_event,
   {IS_BY_PERSON} AS is_by_person, {meta.COMMAND_VERSION} >= {versions.PAUSES_SINCE} AS has_pauses,
@@ -93,22 +103,29 @@ SELECT fence, rule, (
   SELECT repository FROM deployment WHERE {HERE} AND +repository_id = home_id ORDER BY id DESC LIMIT 1)
 FROM environment WHERE {NAMED}
 """
+_NEW_ENVIRONMENT: Final = (0, "{}", None)  # stands in for a missing row: fence 0, an empty rule, and no home
 # Selects the task at position ?2 of the run ?1. For a matrix (`legs_max` is set), it selects the jobs instead.
 _JOBS: Final = f"""
 SELECT task.name, task.demand, {SPEC} AS spec, task_values.late, task_values.matrix
 FROM task LEFT JOIN task_values USING (run_id, position)
 WHERE task.run_id = ?1 AND ?2 IN (task.position, task.leg_of) AND task.legs_max IS NULL ORDER BY task.name
 """
-# Closing a pull request starts a run that retires its preview environment. This selects a ref that still uses that
-# environment. ?1 is the run (`own`), and ?3 and ?4 are the environment's name and scope. The three alternatives of the
-# outer WHERE are, in order:
+# Closing a pull request starts a run that retires its preview environment. This query selects a ref that still uses the
+# environment. The table `head` has one row for each existing branch, tag and open pull request.
 #
-# - The pull request itself, if it was reopened. The JOIN requires that it has the same base as before.
-# - ?2, the ref of the environment's latest deployment, unless that is the pull request's own branch.
-# - Another pull request from the same branch, if it or the branch has deployed to this environment. That is checked
-#   because the environment's name may contain the pull request's number.
+#   ?1  the id of the retiring run. `own` is this run, with its pull request's source `branch` and target `base`.
+#   ?2  the ref of the environment's latest deployment, or ''
+#   ?3  the environment's name
+#   ?4  the environment's scope
 #
-# No ref counts if a person has stopped the preview, that is, if the run was started through the API.
+# The outer WHERE has three alternatives. In order, they select:
+#
+# - The closed pull request itself, if it was reopened. The JOIN requires that it has the same base as before.
+# - The ref ?2, unless that is the source branch of the closed pull request.
+# - Another pull request from the same source branch. It counts only if it or the branch has deployed to this
+#   environment, because pull request 7 may use `review/7` while pull request 8 uses `review/8`.
+#
+# If a person started the retiring run through the API, `own` is empty. The query then finds no ref.
 _USER: Final = """
 SELECT head.ref FROM (
   SELECT project, repository_id, git_ref, json_extract(plan, '$.git.pull_request.branch') AS branch,
@@ -197,12 +214,13 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
     environment's lock.
     """
     key = await key_in(snapshot, project, name, scope)
-    fence, rule, home = await snapshot.row(_ENVIRONMENT, key) or (0, "{}", None)
+    fence, rule, home = await snapshot.row(_ENVIRONMENT, key) or _NEW_ENVIRONMENT
     begun = (await load_history(snapshot, key))[: limits.DEPLOYMENTS_KEPT]
+    # The history may lack deployments for two reasons: a backup was restored, or the history was cut off at the limit.
+    # Each reason gives a time before which deployments are unknown. The time is 0 if the reason does not apply.
     (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)
-    # If the history was cut off at the limit, deployments before its oldest one are unknown.
-    # Otherwise it is complete since time 0.
-    complete_since = begun[-1].begun_at if len(begun) == limits.DEPLOYMENTS_KEPT else 0
+    is_cut_off = len(begun) == limits.DEPLOYMENTS_KEPT
+    complete_since = begun[-1].begun_at if is_cut_off else 0
     cases = []
     for row in await snapshot.rows(_CASES, key):
         stored = await repository_of(snapshot, row["repository_id"])
@@ -271,7 +289,8 @@ async def _other_user(snapshot: Snapshot, case: DeploymentCase) -> str:
     last = next(iter(since_retirement(case.begun)), None)
     if last is not None and (last.repository != case.own.repository or last.ref == BRANCHES + case.default_branch):
         return last.title
-    row = await snapshot.row(_USER, (case.run_id, "" if last is None else last.ref, case.environment, case.scope))
+    last_deployed_ref = "" if last is None else last.ref
+    row = await snapshot.row(_USER, (case.run_id, last_deployed_ref, case.environment, case.scope))
     return "" if row is None else ref_text(row["ref"])
 
 

@@ -1,7 +1,10 @@
 """Queries for environments and their deployment history, and their conversion to JSON for the API.
 
-An environment is identified by its project, name and scope, which are ?1 to ?3 in queries with `HERE` or `NAMED`. A
-unary `+` only keeps SQLite from using an index on that column.
+An environment is identified by its project, its name and its scope. The scope is the repository that owns it, or "" if
+the whole project shares it. A retirement is a deployment that takes an environment down.
+
+`HERE` selects the deployments to one environment, and `NAMED` selects the environment itself. In both, ?1 is the
+project, ?2 the name and ?3 the scope. A unary `+` only keeps SQLite from using an index on that column.
 """
 
 from __future__ import annotations
@@ -44,7 +47,12 @@ _HISTORY: Final = f"""
 ORDER BY id DESC LIMIT {limits.DEPLOYMENTS_KEPT}
 """
 _WAITING: Final = f"SELECT COUNT(*) FROM deployment WHERE {HERE} AND state IN {WAITING}"
-# Selects ?4 environments of the project ?1 after the name ?2 and scope ?3. ?5, unless NULL, filters them by pipeline.
+# Selects a page of environments.
+#
+#   ?1      the project
+#   ?2, ?3  the name and scope of the last environment on the previous page
+#   ?4      the size of the page
+#   ?5      a pipeline that must have a deployment to the environment, or NULL for no filter
 _PAGE: Final = f"""
 SELECT {_COLUMNS} FROM environment
 WHERE project = ?1
@@ -158,7 +166,8 @@ async def shown(snapshot: Snapshot, project: str, name: str, repository: str = "
     """Return an environment with its deployment history in JSON form. Raises the same errors as `named`."""
     row = await named(snapshot, project, name, repository)
     parts = await load_parts(snapshot, EnvironmentKey(project, name, row["scope"]), repository)
-    # Each part of an environment is rolled back separately. With several parts, the user must choose one's target.
+    # An environment can have several parts, such as a frontend and a backend, which are rolled back separately. A
+    # target is the earlier deployment that a part would return to. With several parts, the user must choose a target.
     targets = []
     for part in parts:
         found = await target_of(snapshot, name, part)

@@ -1,7 +1,10 @@
 """Queries for displaying repositories: their refs ("heads") with the latest runs, and their event history.
 
-A check is a run that counts towards the status of its commit. The column `head.skips` maps each pipeline file that
-needed no run for the latest commit to the id of the earlier run that justified the skip, or to "" if there is none.
+A check is a run that counts towards the status of its commit.
+
+A commit may need no run of a pipeline file, for example if the files that it watches are unchanged. The column
+`head.skips` lists these pipeline files for the ref's latest commit, as in `{"docs.yml": "RUN_ID", "nightly.yml": ""}`.
+The value is the id of the earlier run whose result still applies, or "" if there is no such run.
 """
 
 from __future__ import annotations
@@ -39,8 +42,15 @@ SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state,
 _IS_CHECK: Final = "git_event NOT IN ('manual', 'pull_request_closed') AND NOT is_backfill"
 # The base branch of a run's pull request, or '' if it has none.
 _BASE: Final = "IIF(pull_request IS NULL, '', json_extract(plan, '$.git.pull_request.base'))"
-# The newest check of each file, ref and event on the commit ?2. ?1 is the project, ?3 the repository's id, ?4 the ref,
-# ?5 a pull request's source branch (otherwise the ref again), and ?6 its base branch (otherwise NULL).
+# The newest check of each file, ref and event on one commit.
+#
+#   ?1  the project
+#   ?2  the commit
+#   ?3  the repository's id
+#   ?4  the ref
+#   ?5  for a pull request, its source branch; otherwise the ref again
+#   ?6  for a pull request, its base branch; otherwise NULL
+#
 # - The repository is matched by id, because runs outlive their repository and its name may be reused.
 # - `_IS_CHECK` excludes backfill runs, among others, which are only about a past date.
 # - The condition on ?6 excludes pull request runs for a different base branch.
@@ -56,9 +66,16 @@ _REMOVED: Final = """
 SELECT context FROM commit_status WHERE repository_id = ? AND commit_id = ? AND ref IN (?, ?)
 AND NOT EXISTS (SELECT 1 FROM run WHERE run.id = run_id)
 """
-# The newest check of each file on the ref ?3. ?1 is the project, ?2 the repository's name, and ?4 its id.
-# `file` lists the ref's pipeline files. It starts at '', finds each next path in the index, and ends with NULL, so that
-# older runs are not read. The unary `+` keeps SQLite from using an index on `repository_id`.
+# The newest check of each pipeline file on one ref.
+#
+#   ?1  the project
+#   ?2  the repository's name
+#   ?3  the ref
+#   ?4  the repository's id
+#
+# The recursive table `file` lists the ref's pipeline files without reading every run, as DISTINCT would. It starts at
+# '', and each step looks up the next greater path in the index. After the last path comes NULL, which ends the
+# recursion. The unary `+` keeps SQLite from using an index on `repository_id`.
 _OF_REF: Final = f"""
 WITH RECURSIVE file (path) AS (
   SELECT ''
@@ -71,13 +88,15 @@ WITH RECURSIVE file (path) AS (
           WHERE project = ?1 AND repository = ?2 AND git_ref = ?3 AND git_file = path AND {_IS_CHECK})
   FROM file WHERE path IS NOT NULL)
 """
-# With `MAX(id)`, SQLite takes the other columns from the same row: the newest run of each file.
+# With `MAX(id)`, SQLite takes the other columns from the same row: the newest run of each file. `is_untrusted` is NULL
+# for a trusted run.
 _IN_PULL_REQUESTS: Final = """
 SELECT MAX(id), pull_request, state FROM run INDEXED BY run_by_commit
 WHERE project = ? AND git_commit = ? AND repository_id = ? AND git_event = 'pull_request' AND is_untrusted IS NULL
 GROUP BY git_file ORDER BY 1 DESC
 """
 _WITH_IDS: Final = f"{CHECKED_RUN} WHERE id IN (SELECT value FROM json_each(?))"
+# ?1 is the repository's id, and ?2 the number of rows. `problem` is the error of the last attempt to post the status.
 _UNPOSTED: Final = """
 SELECT commit_id, context, run_id, is_final, problem FROM commit_status INDEXED BY commit_status_failing
 WHERE repository_id = ?1 AND problem != '' AND commit_id IN (SELECT commit_id FROM head WHERE repository_id = ?1)
@@ -127,15 +146,13 @@ async def heads(snapshot: Snapshot, repository_id: str, prefix: str, after: tupl
 async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[HeadRun]:
     """Return the runs that determine the status shown for a branch, tag or pull request (`head`).
 
-    For each pipeline file, the newest runs on the ref's latest commit are used. If a `paths` filter skipped the file,
-    the earlier run that justified the skip is used. Failing both, the file's newest run on the ref is used.
+    For each pipeline file, these runs are used:
 
-    A pull request includes the runs of its source branch. If a file has both a run from a push and a scheduled run, the
-    scheduled run counts only if it is a later failure. Deleted files and manual runs are ignored. The file name ""
-    represents a whole commit that could not be read.
+    - The newest runs on the ref's latest commit.
+    - If a `paths` filter skipped the file, the earlier run whose result still applies.
+    - If there are neither, the file's newest run on an older commit of the ref, with `is_current` set to false.
 
-    Deleting a failed run must not make a commit pass. If the run behind a failed commit status was deleted, a
-    successful run for that status is returned with `is_current` set to false.
+    A pull request includes the runs of its source branch. Manual runs are ignored.
     """
     project = repository["project"]
     ref = head["ref"]
@@ -150,21 +167,43 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     newest_by_file = await _newest_by_file(snapshot, repository, {ref, branch})
     removed = await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))
     contexts_of_removed_runs = {row["context"] for row in removed}
-    found = []
-    for row in (*on_commit, *behind_skips):
-        state = await state_of_check(snapshot, row)
-        would_hide_failure = state == State.SUCCEEDED and _context_of(row) in contexts_of_removed_runs
-        found.append(_run_of(row, state, is_current=not would_hide_failure))
-    found = _without_redundant_schedules(found)
+    current = await _runs_for_latest_commit(snapshot, [*on_commit, *behind_skips], contexts_of_removed_runs)
+    found = _without_redundant_schedules(current)
     for file in newest_by_file.keys() - {run.file for run in found}:
         older = newest_by_file[file]
         found.append(_run_of(older, await state_of_check(snapshot, older), is_current=False))
-    are_files_known = head["files"] is not None  # the pipeline files of the latest commit
-    files = set(json.loads(head["files"])) if are_files_known else {run.file for run in found if run.file}
-    shown = [run for run in found if run.file in files]
+    shown = _without_deleted_files(found, head)
     if pull:
         shown = [run for run in shown if not run.is_scheduled]
     return sorted(shown, key=lambda run: (run.file, run.id))
+
+
+async def _runs_for_latest_commit(
+    snapshot: Snapshot, rows: list[Row], contexts_of_removed_runs: set[str]
+) -> list[HeadRun]:
+    """Convert the checks of a ref's latest commit. A context is the name of a commit status.
+
+    Deleting a failed run must not make the commit pass. If the run behind a failed status was deleted, an older
+    successful run with the same context is therefore not marked as current.
+    """
+    runs = []
+    for row in rows:
+        state = await state_of_check(snapshot, row)
+        would_hide_failure = state == State.SUCCEEDED and _context_of(row) in contexts_of_removed_runs
+        runs.append(_run_of(row, state, is_current=not would_hide_failure))
+    return runs
+
+
+def _without_deleted_files(runs: list[HeadRun], head: Row) -> list[HeadRun]:
+    """Keep the runs of the pipeline files that the ref's latest commit has.
+
+    If these files are not recorded, keep every run that has a file. A run with the file name "" reports a commit that
+    could not be read.
+    """
+    if head["files"] is None:
+        return [run for run in runs if run.file]
+    files = set(json.loads(head["files"]))
+    return [run for run in runs if run.file in files]
 
 
 async def _newest_by_file(snapshot: Snapshot, repository: Row, refs: set[str]) -> dict[str, Row]:
@@ -193,9 +232,9 @@ def due_files(head: Row) -> dict[str, bool]:
     if head["skips"] is None:
         return {}
     skips = json.loads(head["skips"])
-    # A file that was not skipped required a run, and so did one for which an earlier run stands in. Only "" means that
-    # the file was skipped without such a run.
-    return {file: skips.get(file) != "" for file in json.loads(head["files"])}
+    # A skipped file still counts as due if the result of an earlier run applies to it.
+    not_due = {file for file, earlier_run_id in skips.items() if earlier_run_id == ""}
+    return {file: file not in not_due for file in json.loads(head["files"])}
 
 
 def _has_failed_since(run: HeadRun, other_id: str) -> bool:

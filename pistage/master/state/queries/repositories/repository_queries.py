@@ -37,14 +37,16 @@ FROM (SELECT rule FROM secret WHERE project = ?1 UNION ALL SELECT rule FROM envi
   json_each(IIF(json_valid(rule), rule, '{}'), '$.' || ?3) AS named
 WHERE bound.value = ?2 ORDER BY named.value
 """
-# The commits in the JSON list ?3 for which the ref ?2 of the repository ?1 has no record of a merged pull request's
-# author (a `push` row with `is_author`), in the order of the list. The result is empty unless the ref is a branch.
+# Filters a list of commits. ?1 is the repository's id, ?2 the ref, and ?3 the commits as a JSON list.
+# A `push` row with `is_author` records who opened the pull request that brought a commit to the ref. The query keeps
+# the commits without such a row. `key` is the index in the list. The result is empty unless the ref is a branch.
 _WITHOUT_AUTHOR: Final = """
 SELECT value FROM json_each(?3) WHERE ?2 GLOB 'refs/heads/*' AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = value AND is_author) ORDER BY key
 """
-# Whether a run or an event shows that the ref ?2 of the repository ?1 pointed to the commit ?3, and whether any of
-# those runs was untrusted. `is_untrusted` is 1 or NULL, so COUNT counts the untrusted runs.
+# Looks up a commit in the history of a ref. ?1 is the repository's id, ?2 the ref, and ?3 the commit. The columns are:
+# 1. Whether a run or an event shows that the ref pointed to the commit.
+# 2. Whether any of those runs was untrusted. `is_untrusted` is 1 or NULL, so COUNT counts the untrusted runs.
 # Untrusted manual runs are left out, because they may be of a commit that the ref never pointed to.
 _PAST: Final = """
 SELECT COUNT(*) > 0 OR EXISTS (SELECT 1 FROM repository_event WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3),
@@ -62,7 +64,10 @@ ORDER BY id DESC LIMIT 1
 
 
 class LastFileRun(Frozen):
-    """What an edit of a pull request needs to know about the run that it may replace."""
+    """Facts about the latest run of a pipeline file.
+
+    When a pull request is edited, they decide whether a new run replaces that run.
+    """
 
     sender: str  # the Git provider account that caused the run, or "" if it is unknown
     is_refused: bool  # its plan has a `refusal`, so the run failed without starting
@@ -133,7 +138,10 @@ async def pusher_of_head(snapshot: Snapshot, repository_id: str, ref: str, commi
 
 
 async def without_author(snapshot: Snapshot, repository_id: str, span: RefSpan) -> list[str]:
-    """Return the commits of a branch's move for which no merged pull request is recorded, newest first."""
+    """Return the commits that `span` added to a branch, except those known to come from a merged pull request.
+
+    `span` describes how one or more pushes moved the branch. The newest commit comes first.
+    """
     commits = codec.canonical_json([span.after, *(span.commits or ())])
     return [one for (one,) in await snapshot.rows(_WITHOUT_AUTHOR, (repository_id, span.ref, commits))]
 

@@ -2,6 +2,12 @@
 
 A `paths` filter uses these to skip tasks whose files have not changed. In `task_result`, the rows with `key = ''` are
 those for `paths`. A row whose `position` is NULL is the result of a whole pipeline file.
+
+Some columns of `task` and `run` need an explanation:
+
+- `task.leg_of` is set for a matrix job, and holds the position of its matrix task.
+- A skipped task "was not needed" if a condition skipped it (`is_skip_planned`), or if it runs only after a failure.
+- `run.debugged` is set if someone opened a debug shell in the run. `run.is_untrusted` is NULL for a trusted run.
 """
 
 from __future__ import annotations
@@ -20,20 +26,25 @@ from pistage.value import Frozen
 
 # Whether a run's results are usable: it had no debug shell, and it is trusted unless the new run is untrusted too.
 _COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # ?4 is true if the new run is untrusted
-# A deployment counts as passed only while it is still the current one in its environment. Here and below, the nested
-# COALESCE selects the result's task and its matrix jobs, or all tasks if the result is for the whole file.
+# A deployment counts as passed only while it is still the current one in its environment.
+#
+# The last line, here and in the next query, selects the tasks that belong to the result. The inner COALESCE gives a
+# task's own position, or that of its matrix if it is a matrix job. For the result of a whole file, `result.position` is
+# NULL, and so is the comparison. The outer COALESCE turns that NULL into true, which selects all tasks.
 _IS_UNDONE: Final = f"""
 EXISTS (SELECT 1 FROM task WHERE task.run_id = result.run_id AND {IS_REPLACED}
         AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
 """
-# Whether the task's summary has `contradictions`, which are shown as a warning. Skipping the task would drop that
-# warning, so `_LAST` gives such a result no definitions. It then matches no later task, and causes no skip.
+# Whether the task's summary has `contradictions`, which are shown as a warning. Skipping the task next time would drop
+# the warning. A task is skipped only if its definition is among the result's `definitions`, so `_LAST` prevents the
+# skip by returning an empty list there.
 _IS_CONTRADICTED: Final = f"""
 EXISTS (SELECT 1 {OF_LATEST_ATTEMPTS} WHERE task.run_id = result.run_id
         AND json_type(summary, '$.contradictions') NOTNULL
         AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
 """
-# The latest result of each task. ?1 is the repository's id, ?2 the ref, and ?3 the pipeline file.
+# The latest result of each task. ?1 is the repository's id, ?2 the ref, ?3 the pipeline file, and ?4 whether the new
+# run is untrusted. The result of a whole file joins no task, so COALESCE takes the state of the run for it.
 _LAST: Final = f"""
 SELECT result.task, result.run_id, run.name || '#' || run.number AS title, result.commit_id,
   IIF({_IS_CONTRADICTED}, '[]', result.definitions) AS definitions,
@@ -45,13 +56,16 @@ LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.positio
 WHERE result.repository_id = ?1 AND result.ref = ?2 AND result.file = ?3 AND result.key = ''
 """
 _RUNS: Final = "SELECT DISTINCT run_id FROM task_result WHERE (repository_id, ref, file) = (?, ?, ?) AND key = ''"
-# A matrix succeeds even if jobs with `may_fail` have failed, so each job counts under the name of its matrix.
+# The names of the tasks of a run that were needed and did not succeed. A matrix job is reported under the name of its
+# matrix (`planned`), because the matrix's own state is 'succeeded' even if jobs with `may_fail` have failed.
 _UNSUCCESSFUL: Final = """
 SELECT planned.name FROM task
 JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
 WHERE task.run_id = ? AND task.state != 'succeeded'
 AND NOT (task.state = 'skipped' AND (task.is_skip_planned OR task.run_when = 'failure'))
 """
+# The parameters are the repository's id, the ref, a project and a pipeline name. The last two apply only to working
+# trees, whose repository id and ref are ''.
 _LAST_PASSES: Final = """
 SELECT pipeline, task, key, run_id, commit_id, patterns FROM last_pass
 WHERE repository_id = ? AND ref = ? AND (ref != '' OR (project, pipeline) = (?, ?))
@@ -78,15 +92,17 @@ async def last_passes(
 ) -> list[LastPass]:
     """Load the commits at which a repository's tasks last succeeded, in order to skip unchanged tasks.
 
-    `git` is the Git context of the new run. Successes on the new run's ref come first, then successes on the default
-    branch, then successes on any ref. Each group is ordered newest first.
+    `git` is the Git context of the new run, and `key` is the filter that asks: "paths" or "reuse.paths". Successes on
+    the new run's ref come first, then successes on the default branch, then successes on any ref. Each group is ordered
+    newest first.
 
     For a run of a local working tree, pass an empty `repository_id`, and pass (project, pipeline name) as `tree`. Only
     the tasks of that pipeline are then loaded.
     """
-    refs = (git.ref, BRANCHES + git.default_branch, ANY_REF) if repository_id else ("",)
-    _project, tree_pipeline = tree
-    pipeline = git.file if repository_id else tree_pipeline
+    is_working_tree = not repository_id
+    refs = ("",) if is_working_tree else (git.ref, BRANCHES + git.default_branch, ANY_REF)
+    tree_project, tree_pipeline = tree
+    pipeline = tree_pipeline if is_working_tree else git.file
     return [
         LastPass(
             task=row["task"] if (row["pipeline"], row["key"]) == (pipeline, key) else None,
@@ -96,7 +112,7 @@ async def last_passes(
             patterns=tuple(json.loads(row["patterns"])),
         )
         for ref in dict.fromkeys(refs)
-        for row in await snapshot.rows(_LAST_PASSES, (repository_id, ref, *tree))
+        for row in await snapshot.rows(_LAST_PASSES, (repository_id, ref, tree_project, tree_pipeline))
     ]
 
 
@@ -124,7 +140,7 @@ async def last_results(
 async def results_of_ref(snapshot: Snapshot, repository_id: str, ref: str, git: GitFacts) -> dict[str, LastResult]:
     """Return the latest result of each task of the file `git.file` on one ref, by task name."""
     runs = await snapshot.rows(_RUNS, (repository_id, ref, git.file))
-    snapshot = await snapshot.of_runs(run_id for (run_id,) in runs)
+    snapshot = await snapshot.of_runs(run_id for (run_id,) in runs)  # has their tasks, even if they were compacted
     rows = await snapshot.rows(_LAST, (repository_id, ref, git.file, git.is_untrusted))
     unsuccessful = {}
     for run_id in {row["run_id"] for row in rows}:

@@ -61,12 +61,7 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
     yield [RunActivated(*row) for row in running]
     # A "parked" run has started, but now only waits.
     yield [RunParked(*row) for row in await snapshot.rows("SELECT id FROM run WHERE state = 'running' AND is_parked")]
-    # Replay these attempts as begun and ended, so that the scheduler learns which agent their tasks are tied to.
-    yield [
-        change
-        for row in await snapshot.rows(_GANG_ATTEMPTS)
-        for change in (_attempt_begun(row), AttemptEnded(row["id"]))
-    ]
+    yield _as_begun_and_ended(await snapshot.rows(_GANG_ATTEMPTS))
     yield [_attempt_begun(row) for row in await snapshot.rows(_LIVE_ATTEMPTS)]
     run_id = ""  # with `position`, the last task read so far; these values sort before every task
     position = -1
@@ -76,12 +71,24 @@ async def changes(snapshot: Snapshot) -> AsyncIterator[list[Change]]:
         yield [await _task_queued(snapshot, row) for row in rows]
 
 
+def _as_begun_and_ended(attempts: list[Row]) -> list[Change]:
+    """Replay attempts so that the scheduler learns which agent has their volumes, but reserves no resources.
+
+    An attempt that is still running is begun again afterwards, with the other live attempts.
+    """
+    replayed: list[Change] = []
+    for row in attempts:
+        replayed += [_attempt_begun(row), AttemptEnded(row["id"])]
+    return replayed
+
+
 async def _task_queued(snapshot: Snapshot, row: Row) -> TaskQueued:
     """Return the event for a row of `_QUEUED_TASKS`. It includes the agents on which the task was already tried."""
     tried_on = await snapshot.rows(TRIED_ON, (row["run_id"], row["position"])) if row["attempts"] else []
     return TaskQueued(waiting_task(tuple(row), (agent_id for (agent_id,) in tried_on)))
 
 
+# The bytes that each project stores, and the part of them that belongs to untrusted runs.
 _STORED = """
 SELECT project, whole.stored_bytes, COALESCE(part.stored_bytes, 0)
 FROM project_stored AS whole LEFT JOIN untrusted_stored AS part USING (project) ORDER BY project
@@ -102,9 +109,10 @@ _LIVE_ATTEMPTS = f"""{_ATTEMPTS}
 WHERE attempt.agent_id IN (SELECT id FROM agent) AND attempt.state IN ('queued', 'running')
 ORDER BY attempt.fence, attempt.id
 """
-# A "gang" is a group of tasks that must run on the same agent. The latest attempt of such tasks, or of a task with
-# volumes, identifies the agent that has their networks and volumes, whether it has finished or not. An attempt that the
-# agent returned before it started does not count.
+# Selects the attempts, finished or not, that have left networks or volumes on their agents: those of tasks with
+# volumes, and those of a "gang", which is a group of tasks that must run on the same agent. They are in the order of
+# their assignment, so a gang's latest attempt decides its agent. An attempt that the agent returned before it started
+# does not count.
 _GANG_ATTEMPTS = f"""{_ATTEMPTS}
 WHERE run.state = 'running' AND (task.gang IS NOT NULL OR task.has_volumes) AND attempt.is_returned IS NULL
 ORDER BY attempt.fence, attempt.id

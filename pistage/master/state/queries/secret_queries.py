@@ -46,7 +46,7 @@ async def rule_and_owner(snapshot: Snapshot, project: str, name: str) -> Row | N
 def read_rules(db: sqlite3.Connection, project: str, name: str) -> list[SecretRule]:
     """Return the rule of each value of a secret. This blocks, so call it in a worker thread."""
     rows = db.execute(f"SELECT rule FROM secret {_VALUES}", (project, name)).fetchall()
-    return [codec.from_json_or_none(SecretRule, row[0]) or SecretRule() for row in rows]
+    return [codec.from_json_or_none(SecretRule, rule) or SecretRule() for (rule,) in rows]
 
 
 async def rules_of_values(snapshot: Snapshot, project: str, name: str) -> dict[str, SecretRule]:
@@ -100,9 +100,9 @@ SELECT * FROM (SELECT project, name, version, owner, at, rule FROM secret
 """
 # Selects all values of the secret ?2 in the project ?1.
 _VALUES: Final = f"WHERE project = ?1 AND {IS_VALUE_OF.format('?2')} ORDER BY name"
-# Parameters: project, environment and repository. The two sort keys are true if the rule lists the environment, and if
-# it lists the repository. True sorts last, so such values win when `rules` builds its dict. An unreadable rule counts
-# as empty.
+# The parameters are the project, an environment and a repository. The function `rules` keeps the last row of each
+# secret, so the preferred value must sort last. The first sort key is 1 if the value's rule lists the environment, and
+# otherwise 0. The second key is the same for the repository. `IIF` treats an unreadable rule as empty.
 _RULES: Final = f"""
 {_SECRETS} WHERE project = ?
 ORDER BY ? IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{{}}'), '$.environments')),
@@ -172,7 +172,7 @@ async def secrets_to_reencrypt(snapshot: Snapshot, key_id: str, lost: Sequence[s
 
 
 async def set_after(snapshot: Snapshot, project: str, names: Iterable[str], at: int) -> set[str]:
-    """Return the names of the given secrets that were set after the time `at`."""
+    """Return those of the secrets `names` that were set after the time `at`."""
     return {name for (name,) in await snapshot.rows(_FRESH, (project, json.dumps(list(names)), at))}
 
 
@@ -199,7 +199,7 @@ def sources_with_given_secrets(state: Path) -> Generator[str, None, None]:
 
 
 async def redacted_before(snapshot: Snapshot) -> str:
-    """Return the id below which runs are known to contain no plaintext registry passwords; "" if none are."""
+    """Return a run id below which all runs have had their registry passwords removed, or "" if there is none yet."""
     return str(await snapshot.value("SELECT value FROM meta WHERE key = ?", (meta.REDACTED_BEFORE,)) or "")
 
 
@@ -224,7 +224,7 @@ def texts_with_passwords(db: sqlite3.Connection, of: TextOf, after: int, first_r
     else:  # the text is a pipeline file
         project = "project"
         marker = "auth"
-    recent = ""
+    recent = ""  # an SQL condition that skips the runs before `first_run`; only two of the tables belong to runs
     if first_run and of in {TextOf.RUN, TextOf.TASK}:
         run_id_column = keys[0]
         recent = f"rowid IN (SELECT rowid FROM {table} WHERE {run_id_column} >= :first_run) AND"
@@ -244,9 +244,11 @@ _SEALED: Final = """
 SELECT name, version, data_key, rule, sealed FROM secret
 WHERE project = ? AND name IN (SELECT value FROM json_each(?))
 """
+# ?1 is the project, ?2 the secrets' names as JSON, ?3 the run's id, and ?4 the task's position.
 _SEALED_FOR_TASK: Final = f"""
 SELECT asked.value, name, version, data_key, rule, sealed FROM {values_for_task("?1", "?2", "?3", "?4")}
 """
+# The parameters are the id of the data key to leave out, the ids of the lost cluster keys as JSON, and the limit.
 _SEALED_BY_OTHERS: Final = """
 SELECT project, name, version, data_key, sealed FROM secret
 WHERE data_key IN (SELECT id FROM data_key WHERE id <> ? AND wrapped_by NOT IN (SELECT value FROM json_each(?)))

@@ -37,12 +37,22 @@ async def pipelines(
     """Return a page of the pipelines that have runs, optionally restricted to those in `among`.
 
     They are sorted by name, or by their latest run on any branch. Each row has `name`, `repository`, `active_at`,
-    `is_absent`, and the `cursor` to pass as `after` for the next page. `only_existing` omits the absent pipelines, and
-    `with_unrun` adds those of default branches that have no runs.
+    `is_absent`, and the `cursor` to pass as `after` for the next page.
+
+    A pipeline is "absent" if its repository was removed, or no longer has it on the default branch. `only_existing`
+    omits such pipelines. `with_unrun` adds the pipelines that are on a default branch but have never run.
     """
-    only = None if among is None else json.dumps(among)
     sql = _BY_ACTIVITY if is_by_activity else _BY_NAME
-    return await snapshot.rows(sql, (project, after, name_part, count, only, only_existing, with_unrun))
+    parameters = (
+        project,  # ?1
+        after,  # ?2
+        name_part,  # ?3
+        count,  # ?4
+        None if among is None else json.dumps(among),  # ?5
+        only_existing,  # ?6
+        with_unrun,  # ?7
+    )
+    return await snapshot.rows(sql, parameters)
 
 
 async def pipelines_of_repository(snapshot: Snapshot, repository_id: str) -> tuple[str, ...] | None:
@@ -152,8 +162,14 @@ _IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
       WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
         AND run.repository_id IS NOT NULL
       ORDER BY run.id DESC LIMIT 1))))"""
-# The rest of a SELECT, after its cursor column, for pipelines that have runs. `repository` comes from any run that has
-# one. The conditions apply `name_part`, `among` and `only_existing`, and omit a pipeline whose latest run is remote.
+# `_BY_NAME` and `_BY_ACTIVITY` are each a union of two SELECTs. They supply the cursor column and the condition on the
+# cursor. Everything in between comes from `_PIPELINES` and `_UNRUN`.
+#
+# This part is for pipelines that have runs. `repository` comes from any run that has one. A pipeline is selected if:
+# - its name contains ?3, in any case,
+# - its name is in the list ?5, unless that is NULL,
+# - it is not absent, if ?6 is true, and
+# - its latest run is not a remote run, which is a run of a user's working tree.
 _PIPELINES: Final = f"""
 pipeline.name, latest.created_at AS active_at, {_IS_ABSENT} AS is_absent, (
   SELECT repository FROM run INDEXED BY run_by_name_and_ref
@@ -164,8 +180,8 @@ WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
 AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5))) AND NOT (?6 AND is_absent)
 AND NOT {is_remote_sql("latest")}
 """
-# The same for the pipelines of default branches that have no runs. It selects nothing without `with_unrun`. Its
-# columns are `name`, `active_at` (NULL), `is_absent` (0) and `repository`.
+# This part is for pipelines that are on a default branch but have never run. `listed.value` is a pipeline's name. It
+# selects nothing unless ?7 is true. Its columns are `name`, `active_at` (NULL), `is_absent` (0) and `repository`.
 _UNRUN: Final = """
 listed.value, NULL, 0, repository.name FROM repository, json_each(repository.pipelines) AS listed
 WHERE ?7 AND repository.project = ?1 AND instr(lower(listed.value), lower(?3)) > 0
@@ -195,13 +211,14 @@ AND EXISTS (
 ORDER BY length(name) DESC LIMIT 1
 """
 # The run columns for statistics. A `task_key` row exists only for a task with `reuse`, and an empty reason in it means
-# that a result was reused.
+# that a result was reused. A "hold" is the pause of a failed step for debugging.
 _RUN: Final = f"""
 {TIMED_COLUMNS}, idle_before_start_ms, retry_of, git_commit, debugged IS NOT NULL AS is_debugged,
 EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id) AS was_held,
 EXISTS (SELECT 1 FROM task_key WHERE task_key.run_id = run.id AND task_key.reason = '') AS has_hits
 """
-# In these two queries: ?1 project, ?2 pipeline, ?3 limit, ?4 `is_untrusted`, ?5 `is_backfill`, ?6 ref.
+# In these two queries: ?1 project, ?2 pipeline, ?3 limit, ?4 `is_untrusted`, ?5 `is_backfill`, ?6 ref. The first
+# leaves out remote runs, and runs of only some of the pipeline's tasks. The second leaves out manual runs.
 _LAST_RUNS: Final = f"""
 SELECT {_RUN} FROM run INDEXED BY run_by_name WHERE project = ?1 AND name = ?2 AND is_untrusted IS ?4
   AND is_backfill = ?5 AND NOT {IS_PARTIAL} AND NOT {IS_REMOTE}

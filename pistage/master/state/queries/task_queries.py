@@ -3,6 +3,8 @@
 `spec` is a task's plan as JSON. `legs_max` is set for a matrix, and each of its jobs ("legs") has the matrix's position
 in `leg_of`. A task is "late" if the leader must resolve something before it starts, such as runtime expressions. Its
 `late_state` then goes from "waiting" through "due" to "known". CROSS JOIN fixes the order of a join's tables.
+
+A "call" is a task that runs the tasks of another pipeline. Each called task has the call's position in `call_of`.
 """
 
 from __future__ import annotations
@@ -39,8 +41,9 @@ async def tasks_to_show(snapshot: Snapshot, run_id: str, task_name: str | None) 
 _ANY_LENGTH = 1 << 62
 _OUTPUTS = "SELECT COUNT(*) AS count, COALESCE(SUM(LENGTH(outputs)), 0) AS size FROM task_values WHERE run_id = ?"
 # ?1 is the run, ?2 a task's name or NULL for all tasks, and ?3 the length above which a task's outputs are omitted.
-# `is_split` marks a matrix that the leader has resolved and that has no `reason` to wait. While it is pending, it is
-# shown as running. In the result, `leg_of` and `called_by` are the names of the task's matrix and call.
+# `is_split` is true for a matrix whose late values are known and that has no `reason` to wait. Such a matrix is shown
+# as running, even if its state is pending. In the result, `leg_of` and `called_by` are not positions, but the names of
+# the task's matrix and call.
 _TO_SHOW = f"""
 SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms, cancel_reason, cleanup_until,
   kept_from, reuse_state, unplaced_at, started_at, finished_at, {SPEC} AS spec, task_values.late,
@@ -97,8 +100,9 @@ task JOIN attempt ON (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
 """
 #: SQL expression: the name of the agent of `attempt`. For a retired agent, it comes from the remaining credential.
 AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id))"
-#: Selects the attempts of a run's tasks, in order. `is_not_yet` is true for an attempt of a probe (a `wait` with an
-#: interval) whose exit code says that its condition is not met yet. The true value is that interval.
+#: Selects the attempts of a run's tasks, in order. A task with `wait` can repeat a check at an interval, and exits with
+#: the code `NOT_YET` while its condition is not met. For such an attempt, `is_not_yet` holds the interval in seconds,
+#: which counts as true. For any other attempt, it is 0 or NULL.
 ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
   {AGENT_NAME} AS agent_name, attempt.is_returned,
@@ -129,6 +133,7 @@ async def running_with_async_steps(snapshot: Snapshot, run_id: str) -> list[tupl
     ]
 
 
+# `states` is a JSON object that maps the id of each step to its state.
 _RUNNING = f"""
 SELECT position, {SPEC} AS spec,
   (SELECT json_group_object(id, state) FROM step WHERE attempt_id = task.attempt_id) AS states
@@ -174,8 +179,11 @@ async def needed_by(snapshot: Snapshot, due: Row, read: Sequence[str]) -> tuple[
     return size, await snapshot.rows(_NEEDED, parameters)
 
 
-# The tasks that the leader must resolve form three disjoint groups: those that `changed` skips (`_SINCE` is not empty),
-# the others with `split`, and the rest.
+# Each task that the leader must resolve is found by exactly one of three queries:
+# - `_DUE_UNCHANGED` finds the tasks that their `changed` key would skip. For these, `_SINCE` is the commit that the
+#   files were compared with. For all other tasks, it is ''.
+# - `_DUE_SPLITS` finds the other tasks that have `split`.
+# - `_DUE` finds the rest.
 _SINCE: Final = "COALESCE(IIF(json_valid(spec), json_extract(spec, '$.unchanged_since'), NULL), '')"
 _HAS_SPLIT: Final = "IIF(json_valid(spec), json_type(spec, '$.split') IS 'object', 0)"
 _IS_DUE: Final = "late_state = 'due' AND state = 'pending'"
@@ -188,9 +196,12 @@ _DUE_UNCHANGED: Final = f"""
 SELECT run_id, position, name, {_SINCE} AS since, json_extract(spec, '$.refusal') AS refusal
 FROM task INDEXED BY task_unchanged_due WHERE {_IS_DUE} AND {_SINCE} != '' ORDER BY run_id, position
 """
-# Defines the table `needed`, with the tasks of the run ?1 that are named in the JSON list ?2. `is_read` marks those
-# whose outputs are read, which the JSON list ?3 names. For each task that is read, the second SELECT adds its matrix
-# jobs, and the third the tasks that it calls. These count as read too, and only the called ones get a `call_of`.
+# Defines the table `needed`. ?1 is the run, ?2 a JSON list with the names of the needed tasks, and ?3 a JSON list with
+# the names of those whose outputs are read. The table is filled by three SELECTs:
+# 1. The first adds each task in ?2, and sets `is_read` if the task is also in ?3.
+# 2. The second adds the matrix jobs of each task that is read.
+# 3. The third adds the tasks that are called by each task that is read. Only these get a `call_of`.
+# The tasks from 2 and 3 count as read too, so the recursion continues into them.
 _WITH_NAMED: Final = f"""
 WITH RECURSIVE needed (position, is_read, call_of) AS (
   SELECT {POSITION_OF.format("need.value")}, need.value IN (SELECT value FROM json_each(?3)), NULL
@@ -204,10 +215,15 @@ _READ_CHARS: Final = f"""
 {_WITH_NAMED} SELECT SUM(LENGTH(outputs)) FROM needed CROSS JOIN task_values USING (position)
 WHERE run_id = ?1 AND is_read
 """
-# Selects the needed tasks that are read, and of the others those that are neither pending nor have succeeded. The
-# columns are the fields of `_Needed` in `planning/runtime_expressions.py`, in order. The outputs and the awaited runs
-# are loaded only for a task that is read. The last column is the exit code: 0 after a success, the last attempt's if a
-# step failed with one, otherwise NULL.
+# Selects the tasks in `needed`. A task that is not read is left out if it is pending or has succeeded. The columns are
+# the fields of `_Needed` in `planning/runtime_expressions.py`, in order:
+# - the task's name, state and plan,
+# - its outputs, or '' if it is not read,
+# - its position, and whether it has jobs of its own,
+# - for a matrix job, the position of its matrix and its matrix values,
+# - the runs that it has waited for, or NULL if it is not read,
+# - the position of its call,
+# - its exit code: 0 after a success, that of the last attempt if a step failed with one, and otherwise NULL.
 _NEEDED: Final = f"""
 {_WITH_NAMED} SELECT task.name, task.state, task.spec,
   IIF(is_read, COALESCE(task_values.outputs, ''), ''),

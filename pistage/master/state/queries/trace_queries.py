@@ -17,7 +17,12 @@ SELECT id, project, name, number, state, queue, retry_of, created_at, finished_a
   pull_request, source
 FROM run WHERE id = ?
 """
-# ?1 is the run. A matrix or call without a start time gets the earliest one of its jobs or of the tasks within it.
+# Selects the tasks of the run ?1. A matrix job has the position of its matrix in `leg_of`. A task that another task
+# (a "call") has called has the position of that call in `call_of`. `call_kind` is set only for a call.
+# - `matrix` holds the values of a matrix job, or those of a call.
+# - `started_at` is the task's own start time. Without one, a matrix gets the earliest start of its jobs, and a call
+#   gets the earliest start of the tasks within it, which `WITH_MEMBERS` finds.
+# - `failure` comes from the task's last attempt, unless the agent returned that attempt before it started.
 _TASKS: Final = f"""
 SELECT task.position, name, task.state, leg_of, COALESCE(leg_of, call_of) AS parent, kept_from, task.finished_at,
   attempt.failure, IIF(call_kind IS NULL, task_values.matrix, json_extract(spec, '$.call.values')) AS matrix,

@@ -1,10 +1,14 @@
 """Queries for filtered run lists and for the latest runs of pipelines.
 
 A list must be fast however many runs there are, so it reads an index in the order of run ids and stops at the limit.
-An index has that order only for fixed values of its leading columns, which this module calls a *key*. A filter that
-allows several keys, such as the states `failed` and `cancelled`, becomes one subquery per key, and the results are
-merged. The filter's other conditions are tested row by row. A unary `+` before a column, as in `+queue = ?`, keeps
-SQLite from choosing another index for such a condition.
+An index has that order only for fixed values of its leading columns. This module calls such values a *key*, for
+example `{"state": "failed"}`. A filter that allows several keys, such as the states `failed` and `cancelled`, becomes
+one subquery per key, and the results are merged.
+
+The filter's other conditions are tested row by row. A unary `+` before a column, as in `+queue = ?`, keeps SQLite from
+choosing another index for that condition.
+
+A *remote* run was submitted from a working tree that is a clone of a connected repository.
 """
 
 from __future__ import annotations
@@ -30,12 +34,16 @@ _NAME_KEYS_MAX: Final = 20  # up to this many names, runs are looked up through 
 _NAMES_MAX: Final = 2_000  # above this many names, each run's name is tested instead
 # The kind of trigger that started a run. SQLite uses the index `run_by_starter` only for exactly this expression.
 _STARTER: Final = "IIF(json_valid(started_by), json_extract(started_by, '$.kind'), '')"
-# The person who started a run: its owner if it was submitted or retried, or `@LOGIN` at the Git provider for an event
-# of a repository. It is NULL for other triggers, which the owner has only set up. It must match `run_by_actor`.
+# The person who started a run. SQLite uses the index `run_by_actor` only for exactly this expression. Its value is:
+# - the run's owner, such as `ann`, if the run was submitted or retried;
+# - `@` and a login at the Git provider, such as `@ann-dev`, if an event of a repository started the run;
+# - NULL for other triggers, such as a schedule.
 _ACTOR: Final = f"""CASE WHEN {_STARTER} IN ('api', 'retry') THEN owner
 WHEN {_STARTER} = 'repository' AND json_valid(plan) THEN '@' || lower(json_extract(plan, '$.git.sender')) END"""
-# The parameters are a user's name, and a JSON object that maps each repository to that user's `@LOGIN` there.
+# True if a given user started the run. The parameters are the user's name, and a JSON object with the user's login for
+# each repository, such as {"shop": "@ann-dev"}.
 _IS_OF_ACTOR: Final = f"(+{_ACTOR} = ? OR (+repository, +{_ACTOR}) IN (SELECT key, value FROM json_each(?)))"
+# True if a run waits for an approval, or has a "hold": a pause for debugging. The parameter is the project.
 # Uses the indexes of pending approvals and holds, so that the cost does not grow with the number of other runs.
 _IS_WAITING: Final = """id IN (
   SELECT run_id FROM approval WHERE approval.state = 'waiting' AND approval.project = ?
@@ -88,9 +96,9 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
     actors = []  # the values of `_ACTOR` that can stand for the wanted user
     if wanted.actor is not None:
         logins = await logins_of(snapshot, wanted.project, wanted.actor)
-        pushers = {repository: f"@{login.lower()}" for repository, login in logins.items()}
-        conditions.add(_IS_OF_ACTOR, wanted.actor, json.dumps(pushers))
-        actors = [wanted.actor, *set(pushers.values())]
+        actor_by_repository = {repository: f"@{login.lower()}" for repository, login in logins.items()}
+        conditions.add(_IS_OF_ACTOR, wanted.actor, json.dumps(actor_by_repository))
+        actors = [wanted.actor, *set(actor_by_repository.values())]
     if wanted.git is not None:
         return await _newest_of_commits(snapshot, wanted, wanted.git, conditions, count)
 
@@ -103,9 +111,7 @@ async def newest_runs(snapshot: Snapshot, wanted: RunFilter, count: int, cursor:
         conditions.add(_HAS_PART, wanted.name_part)
 
     if wanted.states:
-        # Avoid the state index if the filter has `succeeded` and other conditions. Most runs succeed, so checking all
-        # of them would be the slowest option.
-        if State.SUCCEEDED not in wanted.states or _has_only_states(wanted):
+        if _suits_state_index(wanted):
             return await _newest_of(snapshot, [{"state": state} for state in wanted.states], conditions, count)
         conditions.add_one_of("state", wanted.states)
 
@@ -181,6 +187,15 @@ def _index_for(git: GitFilter) -> str:
     return "run_by_event" if git.repository is None else "run_by_repository"
 
 
+def _suits_state_index(wanted: RunFilter) -> bool:
+    """Return whether the index on run state narrows the search enough, for a filter that names states.
+
+    Most runs succeed. If the filter has `succeeded` and other conditions too, testing those conditions on all
+    successful runs would be the slowest option.
+    """
+    return State.SUCCEEDED not in wanted.states or _has_only_states(wanted)
+
+
 def _has_only_states(wanted: RunFilter) -> bool:
     """Return whether a filter has no conditions besides the project, the run states and `hides_remote`."""
     return wanted == RunFilter(project=wanted.project, states=wanted.states, hides_remote=wanted.hides_remote)
@@ -193,13 +208,15 @@ async def _names_of(snapshot: Snapshot, wanted: RunFilter) -> Sequence[str] | No
     """
     if wanted.name_part is None:
         return None if wanted.name is None else await matching_pipeline_names(snapshot, wanted.project, wanted.name)
-    parameters = (wanted.name_part, wanted.project, wanted.name, _NAMES_MAX + 1)
+    limit = _NAMES_MAX + 1  # one extra row shows that there are too many
+    parameters = (wanted.name_part, wanted.project, wanted.name, limit)
     found = [name for (name,) in await snapshot.rows(_NAMES, parameters)]
     return None if len(found) > _NAMES_MAX else found
 
 
+# True if a pipeline's name contains the parameter, ignoring case.
 _HAS_PART: Final = "instr(lower(name), lower(?)) > 0"
-# The `?` of `_HAS_PART` is the first parameter. ?2 is the project, ?3 an exact name or NULL, and ?4 the limit.
+# The first parameter is the `?` in `_HAS_PART`. ?2 is the project, ?3 an exact name or NULL for any, and ?4 the limit.
 _NAMES: Final = f"SELECT name FROM pipeline WHERE {_HAS_PART} AND project = ?2 AND name = COALESCE(?3, name) LIMIT ?4"
 
 
@@ -261,7 +278,9 @@ def _id_at(ms: int) -> str:
 
     Ids start with a 48-bit timestamp, so this turns a time range into an id range.
     """
-    return ids.make_id(min(max(ms, 0), (1 << 48) - 1), bytes(10))
+    timestamp_max = (1 << 48) - 1
+    lowest_random_part = bytes(10)
+    return ids.make_id(min(max(ms, 0), timestamp_max), lowest_random_part)
 
 
 async def _newest_of(
@@ -280,8 +299,10 @@ async def _newest_of(
         where = " AND ".join([*conditions.sql, *(f"{column} = ?" for column in key)])
         parts.append(f"FROM {source} WHERE {where} ORDER BY id DESC LIMIT ?")
         values += [*conditions.values, *key.values(), count]
+    # Each part is a query without its SELECT clause, and finds the newest `count` runs of one key.
     if len(parts) == 1:
         return await snapshot.rows(f"SELECT {RUN_COLUMNS} {parts[0]}", values)
+    # Merge the ids that the parts find, keep the newest `count` ids, and load the columns of only those runs.
     union = " UNION ALL ".join(f"SELECT id FROM (SELECT id {part})" for part in parts)
     newest = f"SELECT id FROM ({union}) ORDER BY id DESC LIMIT ?"
     return await snapshot.rows(
@@ -307,7 +328,8 @@ async def last_runs(
     return {name: json.loads(runs) for name, runs in rows}
 
 
-# For each pipeline in the JSON list ?3, its latest ?2 runs in project ?1. If ?4 is true, remote runs are skipped.
+# One row for each pipeline, with its latest runs as JSON. ?1 is the project, ?2 the number of runs per pipeline, ?3 a
+# JSON list of pipeline names, and ?4 whether to skip remote runs. `asked.key` is a name's position in that list.
 _LAST_RUNS: Final = f"""
 SELECT asked.value AS name, (
   SELECT json_group_array(json_array(

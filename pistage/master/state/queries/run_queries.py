@@ -115,6 +115,7 @@ async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
     If `name` is a matrix job, the plan contains the matrix task that the job was expanded from.
     """
     stored: Plan = codec.from_json(Plan, await snapshot.value("SELECT plan FROM run WHERE id = ?", (run_id,)))
+    # ?1 is the run's id, and ?2 the task's name. For a matrix job, `leg_of` is the position of its matrix task.
     specs = await snapshot.rows(
         "SELECT spec FROM task WHERE run_id = ?1"
         " AND position = (SELECT COALESCE(leg_of, position) FROM task WHERE run_id = ?1 AND name = ?2)",
@@ -126,12 +127,11 @@ async def plan_of_task(snapshot: Snapshot, run_id: str, name: str) -> Plan:
 #: An artifact that a task takes as input: the name of the task that it comes from, and the name of the artifact.
 _Input = tuple[str, str]
 _BUILT_IMAGE: Final = ""  # in an `_Input`, the artifact name that stands for any image that the task has built
+_SKIPPED_BY_PLAN: Final = 1  # a value of the column `is_skip_planned`; 2 means that the task was skipped at run time
 
 
 class RunToRetry(Frozen):
-    """The data that `core.partial_retry` needs to decide which tasks of a run to run again: the run's state, and its
-    tasks with their dependencies.
-    """
+    """A run's state and tasks, from which `core.partial_retry` decides which tasks to run again."""
 
     title: str
     state: str
@@ -154,28 +154,31 @@ async def run_to_retry(snapshot: Snapshot, run_id: str) -> RunToRetry:
     producers = await _producers_of_deleted_inputs(snapshot, run_id, parents)
     has_deleted_images = any(artifact == _BUILT_IMAGE for _, artifact in producers)
     images = await _image_inputs(snapshot, run_id) if has_deleted_images else {}
-    tasks = tuple(
-        RetryCandidate(
-            name=row["name"],
-            state=State(row["state"]),
-            needs=tuple(json.loads(row["needs"])),
-            gang=row["gang"],
-            leg_of=row["leg_of"],
-            called_by=row["called_by"],
-            is_skip_planned=row["is_skip_planned"] == 1,  # 2 means that it was skipped at run time instead
-            lacks_files_of=tuple(
-                producer
-                for needed in (*_files_in(row["files"]), *images.get(row["name"], ()))
-                for producer in producers.get(needed, ())
-            ),
-            is_replaced=bool(row["is_replaced"]),
-        )
-        for row in rows
-    )
+    tasks = tuple(_retry_candidate(row, images.get(row["name"], ()), producers) for row in rows)
     rollback = await snapshot.row("SELECT task FROM deployment WHERE run_id = ? AND is_rollback", (run_id,))
     rollback_task = "" if rollback is None else rollback["task"]
     title = f"{run['name']}#{run['number']}"
     return RunToRetry(title=title, state=run["state"], tasks=tasks, rollback_task=rollback_task)
+
+
+def _retry_candidate(row: Row, images: Sequence[_Input], producers: dict[_Input, list[str]]) -> RetryCandidate:
+    """Convert a task's row. `images` are the built images that the task may use.
+
+    `producers` maps each deleted input of the run to the tasks that produced it.
+    """
+    inputs = (*_files_in(row["files"]), *images)
+    producers_of_deleted = tuple(producer for needed in inputs for producer in producers.get(needed, ()))
+    return RetryCandidate(
+        name=row["name"],
+        state=State(row["state"]),
+        needs=tuple(json.loads(row["needs"])),
+        gang=row["gang"],
+        leg_of=row["leg_of"],
+        called_by=row["called_by"],
+        is_skip_planned=row["is_skip_planned"] == _SKIPPED_BY_PLAN,
+        lacks_files_of=producers_of_deleted,
+        is_replaced=bool(row["is_replaced"]),
+    )
 
 
 async def _producers_of_deleted_inputs(
@@ -207,7 +210,10 @@ async def _image_inputs(snapshot: Snapshot, run_id: str) -> dict[str, list[_Inpu
 
 
 def _files_in(text: str | None) -> list[_Input]:
-    """Return the task name and artifact name of each entry in the JSON of a task's `files`."""
+    """Return the task name and artifact name of each entry in the JSON of a task's `files`.
+
+    If the stored artifact name contains a `/`, only the part after the last `/` is returned.
+    """
     return [(one["task"], one["artifact"].rpartition("/")[2]) for one in json.loads(text or "[]")]
 
 
@@ -250,8 +256,7 @@ SELECT name FROM pipeline WHERE substr(name, -length(?)) = ? ORDER BY name
 
 
 async def matching_pipeline_names(snapshot: Snapshot, project: str, name: str) -> list[str]:
-    """Return all pipeline names that a user can mean by `name`: the name itself, and pipelines of that name from local
-    working trees.
+    """Return `name` itself, and the full names of the pipelines with that name from local working trees.
 
     For example, `CI` also matches `shop/CI`, which was run from the working tree `shop`.
     """
@@ -332,12 +337,23 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
             row = await snapshot.row(_NEWEST, (project, pipeline))
         if row is not None and is_visible(row):
             found.append(row)
-        if sum(not run["is_remote"] for run in found) > _NAMED_MAX:
+        has_enough_to_suggest = sum(not run["is_remote"] for run in found) > _NAMED_MAX
+        if has_enough_to_suggest:
             break
-    # Remote runs are suggested only if there are no others. They must not make the short name of a repository's
-    # pipeline ambiguous.
+    return _error_suggesting(_runs_to_suggest(found), reference, project, is_numbered=numbered is not None)
+
+
+def _runs_to_suggest(found: list[Row]) -> list[Row]:
+    """Return the runs that are not remote, or the remote runs if there are no others.
+
+    A run from someone's working tree must not make the short name of a repository's pipeline ambiguous.
+    """
     not_remote = [run for run in found if not run["is_remote"]]
-    suggested = not_remote or found[: _NAMED_MAX + 1]
+    return not_remote or found[: _NAMED_MAX + 1]  # the extra run makes the error's list end in "…"
+
+
+def _error_suggesting(suggested: list[Row], reference: str, project: str, *, is_numbered: bool) -> PistageError:
+    """Word the error of `_no_run`. `is_numbered` means that the reference has a run number, as in `ci#42`."""
     candidates = [{"id": run["id"], "title": f"{run['name']}#{run['number']}"} for run in suggested]
     if not candidates:
         hint = f"pistage ps lists the runs of project {project}; --project selects another"
@@ -350,7 +366,7 @@ async def _no_run(snapshot: Snapshot, reference: str, project: str, *, hides_rem
         hint = f"use one of {titles}"
     else:
         message = f"no run {reference!r}"
-        hint = f"did you mean {titles}?" if numbered else f"the newest run is {titles}"
+        hint = f"did you mean {titles}?" if is_numbered else f"the newest run is {titles}"
     return PistageError(Code.NOT_FOUND, message, hint=hint, details={"candidates": candidates})
 
 
@@ -450,9 +466,7 @@ async def head(snapshot: Snapshot, run_id: str) -> Row:
 
 
 async def heads(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
-    """Load the summary row (`RUN_COLUMNS`) of each run in `run_ids`, without tasks. Runs that do not exist are
-    omitted.
-    """
+    """Load the summary row (`RUN_COLUMNS`) of each run in `run_ids` that exists, without tasks."""
     sql = f"SELECT {RUN_COLUMNS} FROM run WHERE id IN (SELECT value FROM json_each(?))"
     return await snapshot.rows(sql, (json.dumps(run_ids),))
 
@@ -461,7 +475,8 @@ async def source_of(snapshot: Snapshot, run_id: str) -> tuple[str, str, bool]:
     """Return a run's name, its pipeline file, and whether it is untrusted. The run must exist."""
     sql = f"SELECT name, source, {PACKED_SOURCE}, is_untrusted FROM run WHERE id = ?"
     [(name, source, packed, is_untrusted)] = await snapshot.rows(sql, (run_id,))
-    return name, source if packed is None else text_of(packed), bool(is_untrusted)
+    text = source if packed is None else text_of(packed)  # the file may be stored in compressed form
+    return name, text, bool(is_untrusted)
 
 
 @reads_details
@@ -487,9 +502,7 @@ WHERE run_id = ? AND kind IN ('task_retried', 'task_cancelling', 'run_cancelling
 
 
 async def last_notify(snapshot: Snapshot, project: str, name: str) -> tuple[Notify, ...]:
-    """Return the notification settings (`notify`) that a pipeline's latest run had, or () if they are missing or
-    unreadable.
-    """
+    """Return the notification settings of a pipeline's latest run, or () if they are missing or unreadable."""
     stored = await snapshot.value(_LAST_NOTIFY, (project, name))
     if not stored:
         return ()

@@ -1,7 +1,8 @@
 """Queries for cron schedules, their past occurrences and their backfills.
 
-`nominal` is a scheduled time. The table `fire` records what happened when a schedule was due, and `time_result` has the
-latest run of each scheduled time with its result. Results up to a schedule's `forgotten_until` may have been deleted.
+`nominal` is a scheduled time, and a backfill is a request to run a schedule for past dates. The table `fire` records
+what happened when a schedule was due, and `time_result` has the latest run of each scheduled time with its result.
+Results up to a schedule's `forgotten_until` may have been deleted.
 """
 
 from __future__ import annotations
@@ -48,10 +49,7 @@ class EnabledSchedule(Frozen, kw_only=False):
 
 
 class DueBackfill(Frozen, kw_only=False):
-    """A backfill for which the leader can now start another run. The fields after `record` describe its schedule.
-
-    A backfill is a request to run a schedule for past dates.
-    """
+    """A backfill for which the leader can now start another run. The fields after `record` describe its schedule."""
 
     record: Backfill
     project: str
@@ -164,9 +162,7 @@ async def has_schedules(snapshot: Snapshot, project: str, definition: str) -> bo
 
 
 async def of_definition(snapshot: Snapshot, project: str, definition: str) -> list[Row]:
-    """Return the schedules of the pipeline named `definition`, each with the text of the pipeline file that it runs
-    (`source`).
-    """
+    """Return the schedules of the pipeline named `definition`. `source` has the text of each one's pipeline file."""
     sql = f"SELECT {_COLUMNS}, source FROM schedule WHERE project = ? AND definition = ? ORDER BY name"
     return await snapshot.rows(sql, (project, definition))
 
@@ -197,10 +193,11 @@ async def backfill_progress(snapshot: Snapshot, schedule_id: str) -> Backfill | 
     record = await backfill_of(snapshot, schedule_id)
     if record is None or not record.failed:
         return record
-    start_ms = (date.fromisoformat(record.first_day) - FIRST_DAY) // timedelta(milliseconds=1)
-    # The backfill has processed the times up to `cursor`. `DRIFT_MS` allows for a change of the time zone.
-    parameters = (schedule_id, start_ms - DRIFT_MS, record.cursor, record.first_day, json.dumps(record.running))
-    still_failed = await snapshot.value(_UNFIXED, parameters)
+    first_day_ms = (date.fromisoformat(record.first_day) - FIRST_DAY) // timedelta(milliseconds=1)  # since 1970
+    range_start = first_day_ms - DRIFT_MS  # `DRIFT_MS` allows for a change of the time zone
+    range_end = record.cursor  # the backfill has processed the times up to here
+    running_ids = json.dumps(record.running)
+    still_failed = await snapshot.value(_UNFIXED, (schedule_id, range_start, range_end, record.first_day, running_ids))
     if still_failed is None:  # some results have expired, so the stored count cannot be corrected
         return record
     return replace(record, failed=min(record.failed, still_failed))
@@ -271,9 +268,12 @@ def _period_in(row: Row, schedule: Schedule, earlier: Sequence[Period]) -> Perio
 
 
 _ROWS_INLINE_MAX: Final = 100
-# Up to ?4 results of the schedule ?1 in the range (?2, ?3], which is widened to the nearest result on each side. It is
-# a single statement, so that it is consistent without a transaction. A schedule without results yields one row with
-# NULL results.
+# The results of a schedule in a time range. ?1 is the schedule's id, ?2 and ?3 are the start and end of the range, and
+# ?4 is the most rows to return, or -1 for no limit.
+#
+# The two COALESCE clauses widen the range to the nearest result on each side, if there is one. The LEFT JOIN adds the
+# schedule's own columns to each row, so that they agree with the results without a transaction. A schedule without
+# results yields one row whose result columns are NULL.
 _AROUND: Final = """
 SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id, state FROM schedule LEFT JOIN (
   SELECT nominal, since, day, cron, timezone, run_id, state FROM time_result WHERE schedule_id = ?1
@@ -282,14 +282,15 @@ SELECT retimed_at, forgotten_until, nominal, since, day, cron, timezone, run_id,
   ORDER BY nominal LIMIT ?4)
 WHERE id = ?1
 """
-# Counts the scheduled times of a backfill that still have not succeeded. ?1 is the schedule. A time counts if:
+# Counts the scheduled times of a backfill that still have not succeeded. The parameters are:
 #
-# - It is in the range (?2, ?3].
-# - Its date is ?4 or later. Rows of earlier releases may have no `day`, and pass this test.
-# - Its run is not in the JSON list ?5, which has the runs that are still running.
+# - ?1: the schedule's id.
+# - ?2 and ?3: the start and end of the time range. The start is excluded.
+# - ?4: the backfill's first date. Rows of earlier releases may have no `day`, and the COALESCE lets them count.
+# - ?5: a JSON list of the runs that are still running. Their times do not count.
 #
-# There is no row if some results of the range have expired. `forgotten_until` is 0 if none ever has, and the MAX keeps
-# that case valid if ?2 is negative.
+# The query returns no row if results in the range may have been deleted, that is, if `forgotten_until` is after ?2.
+# `forgotten_until` is 0 if nothing was ever deleted. `MAX(?2, 0)` keeps that 0 from counting as after a negative ?2.
 _UNFIXED: Final = """
 SELECT (SELECT COUNT(*) FROM time_result WHERE schedule_id = ?1 AND nominal > ?2 AND nominal <= ?3
         AND COALESCE(day, ?4) >= ?4 AND state != 'succeeded' AND run_id NOT IN (SELECT value FROM json_each(?5)))

@@ -28,11 +28,14 @@ class LoopTurn:
         self._spent_s: float | None = None  # None until the first query of this iteration
 
     async def until_time_is_left(self) -> None:
+        """Yield to the event loop for as long as this iteration's query time is used up."""
         while (self._spent_s or 0.0) > _TURN_S:  # noqa: ASYNC110 - waits for the next loop iteration
             await asyncio.sleep(0)
 
     def spend(self, seconds: float) -> None:
-        if self._spent_s is None:
+        """Count the duration of a query. The first query of an iteration schedules the reset for the next iteration."""
+        is_first_query = self._spent_s is None
+        if is_first_query:
             asyncio.get_running_loop().call_soon(self._begin)
         self._spent_s = (self._spent_s or 0.0) + seconds
 
@@ -56,7 +59,7 @@ class ReadConnection:
     @classmethod
     async def open(cls, path: Path, turn: LoopTurn) -> ReadConnection:
         """Open the database and start the connection's thread."""
-        opened = []
+        opened = []  # `connect` runs on the new thread, and hands the plain connection back through this list
 
         def connect() -> sqlite3.Connection:
             db = sqlite3.connect(

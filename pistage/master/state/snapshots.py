@@ -14,6 +14,7 @@ import sqlite3
 import time
 from collections.abc import Generator
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +35,7 @@ UNUSED_S = 300.0
 #: Copies of the state leave this much disk space free, so that the Raft log and the state can still be written.
 RESERVE_BYTES = 64 * limits.MIB
 _EXPANDED_AT_ONCE: Final = 100
+# Selects the compacted runs that still have logs or artifacts.
 _RUNS_TO_EXPAND: Final = """
 SELECT id FROM run JOIN compacted_run ON run_id = id
 WHERE output_dropped_at IS NULL OR id IN (SELECT run_id FROM artifact) ORDER BY id
@@ -71,6 +73,12 @@ class _Copy(Mutable):
     def is_abandoned(self) -> bool:
         return not self.users or time.monotonic() - self.used_s >= UNUSED_S
 
+    def manifest_since(self, index: int) -> Manifest | None:
+        """Return the manifest if the snapshot is ready and includes the Raft log entry `index`, or else None."""
+        if self.manifest is not None and self.manifest.index >= index:
+            return self.manifest
+        return None
+
 
 class Snapshots:
     """Creates snapshots in the background, one at a time, and shares them between requests. Run `serve` meanwhile.
@@ -97,11 +105,12 @@ class Snapshots:
         copy = self._use(state_path, index, user)
         with suppress(TimeoutError):
             async with asyncio.timeout(wait_s):
-                while copy.manifest is None or copy.manifest.index < index:
+                while copy.manifest_since(index) is None:
                     await wait_at_most(copy.has_ended, UNUSED_S / 2)
+                    # This keeps the snapshot from counting as unused. If it has turned out too old, another is started.
                     copy = self._use(state_path, index, user)
-        if copy.manifest is not None and copy.manifest.index >= index:
-            return copy.manifest
+        if (manifest := copy.manifest_since(index)) is not None:
+            return manifest
         return SnapshotProgress(
             done_bytes=copy.done_bytes, total_bytes=max(copy.done_bytes, page_copy.size_of(state_path))
         )
@@ -125,8 +134,10 @@ class Snapshots:
     def expand_in_batches(self, index: int, to: Path) -> Generator[int, None, None]:
         """Copy the snapshot at `index` to `to`, and uncompact the runs with logs or artifacts. Iterate in a thread.
 
-        Yield the size of each batch of runs. Without such runs, nothing is copied. Raise PistageError `storage` if the
-        disk has no room.
+        The details of old runs are stored compressed ("compacted"), and clients of earlier releases cannot read them.
+
+        Yield the size of each batch of runs. If no run needs this, nothing is copied. Raise PistageError `storage` if
+        the disk has no room.
         """
         source = self.path_of(index)
         with closing(open_read_only(source)) as db:
@@ -176,18 +187,22 @@ class Snapshots:
         try:
             async with asyncio.TaskGroup() as group:
                 try:
-                    while True:
-                        self._changed.clear()
-                        await self._delete_unused()
-                        if self._copies and not self._copies[-1].is_started:
-                            newest = self._copies[-1]
-                            newest.is_started = True
-                            group.create_task(self._make(newest))
-                        await wait_at_most(self._changed, UNUSED_S / 10 if self._copies else None)
+                    await self._create_and_delete(group)
                 finally:
                     self._is_stopping = True  # interrupts the thread, which the group waits for
         finally:
-            await run_in_thread(shutil.rmtree, self._directory, True)
+            await run_in_thread(partial(shutil.rmtree, self._directory, ignore_errors=True))
+
+    async def _create_and_delete(self, group: asyncio.TaskGroup) -> None:
+        while True:
+            self._changed.clear()
+            await self._delete_unused()
+            if self._copies and not self._copies[-1].is_started:
+                newest = self._copies[-1]
+                newest.is_started = True
+                group.create_task(self._make(newest))
+            timeout_s = UNUSED_S / 10 if self._copies else None  # without snapshots, nothing can expire
+            await wait_at_most(self._changed, timeout_s)
 
     def _first_unused(self) -> _Copy | None:
         for copy in self._copies:
@@ -199,20 +214,22 @@ class Snapshots:
         while copy := self._first_unused():
             self._copies.remove(copy)
             if copy.manifest is not None:
-                await run_in_thread(self.path_of(copy.manifest.index).unlink, True)
+                await run_in_thread(partial(self.path_of(copy.manifest.index).unlink, missing_ok=True))
 
     def _use(self, state_path: Path, index: int, user: str) -> _Copy:
-        """Register `user` with the first snapshot that is recent enough or unfinished, and start one if none is."""
+        """Register `user` with the first snapshot that is recent enough or unfinished, and request one if none is.
+
+        If the snapshot that `user` was waiting for has failed, raise its error instead.
+        """
         if self._is_stopping:
             raise PistageError(Code.UNAVAILABLE, "this master is stopping", hint="try another master")
         error = next((one.error for one in self._copies if one.error and user in one.users), None)
-        self.release(user)
+        self.release(user)  # also wakes `serve`, which starts the new snapshot if one is added below
         if error is not None:
             raise error
-        for copy in self._copies:
-            if not copy.has_ended.is_set() or (copy.manifest is not None and copy.manifest.index >= index):
-                break
-        else:
+        usable = (one for one in self._copies if not one.has_ended.is_set() or one.manifest_since(index) is not None)
+        copy = next(usable, None)
+        if copy is None:
             copy = _Copy(source=state_path)
             self._copies.append(copy)
         copy.users.add(user)
@@ -227,7 +244,7 @@ class Snapshots:
             copy.manifest = manifest
         except (PistageError, OSError, sqlite3.DatabaseError) as error:
             copy.error = _copy_error(copy.source, error)
-            await run_in_thread(fresh.unlink, True)  # a partial copy may have filled the disk
+            await run_in_thread(partial(fresh.unlink, missing_ok=True))  # an incomplete copy may have filled the disk
         copy.has_ended.set()
         self._changed.set()
 

@@ -33,7 +33,8 @@ class StepBudget:
 
     def __init__(self, db: sqlite3.Connection) -> None:
         self._db = db
-        self._checks_left = self._until_s = 0.0
+        self._checks_left = 0.0  # a float, so that it can be infinite
+        self._until_s = 0.0
 
     @contextmanager
     def enforced(self) -> Iterator[None]:
@@ -54,8 +55,11 @@ class StepBudget:
             self._db.set_progress_handler(None, 0)
 
     def _is_spent(self) -> bool:
+        """Return True to interrupt the statement. SQLite calls this every `_CHECK_EVERY` steps."""
         self._checks_left -= 1
         if self._checks_left >= 0 and time.monotonic() <= self._until_s:
             return False
-        self._checks_left = self._until_s = math.inf  # cleanup statements after the error must not be interrupted
+        # Lift both limits, because cleanup statements after the error must not be interrupted.
+        self._checks_left = math.inf
+        self._until_s = math.inf
         return True

@@ -1,5 +1,7 @@
 """Lets unchanged SQL queries read the details of compacted runs.
 
+Compaction moves a finished run's rows out of tables such as `task` and `attempt`, into one compressed value.
+
 Each read connection has an in-memory database, `unpacked`, with empty copies of the tables that compaction empties. A
 query about compacted runs is redirected to those tables, after the rows that it needs have been inserted. Rolling back
 the read transaction discards them.
@@ -15,7 +17,8 @@ from typing import Final
 
 from pistage.core.machine.history.details import TABLES, CompactedRun
 
-#: Selects the runs in the JSON list ?1 and the runs whose tasks they show, and whether each is compacted.
+#: Selects the ids of the runs that a query may need, and whether each run is compacted. ?1 is a JSON list of run ids.
+#: The `UNION` adds the earlier runs from which those runs have carried over or reused a task (`kept_from`).
 SCOPE: Final = """
 SELECT value, EXISTS (SELECT 1 FROM compacted_run WHERE run_id = value) FROM (
   SELECT value FROM json_each(?1)
@@ -51,7 +54,7 @@ class UnpackedRuns:
 
     def missing(self, sql: str, run_ids: Iterable[str]) -> dict[str, list[str]]:
         """Return, for each run, the tables that a query reads and that lack the run's rows."""
-        tables = {match[2] for match in _TABLE.finditer(sql)}
+        tables = {table for _keyword, table in _TABLE.findall(sql)}
         missing = {}
         for run_id in run_ids:
             lacking = [table for table in tables if (run_id, table) not in self._filled]

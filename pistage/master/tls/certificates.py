@@ -65,8 +65,7 @@ class MasterCertificates:
         """Renew the master's certificate before it expires, and reload the browser certificate when it changes."""
         while True:
             await asyncio.sleep(_LOOK_S)
-            # A certificate that a wrong clock issued in the future is not valid yet after the clock is corrected.
-            if not self._issued_at <= _now() <= self._issued_at + _RENEWED_AFTER:
+            if self._needs_renewal():
                 try:
                     self.renew(_now())
                     log.info("the certificate of this master was renewed")
@@ -77,6 +76,12 @@ class MasterCertificates:
                     self.read_files()
                 except PistageError as error:  # the previous certificate is used until both files match again
                     log.error("%s", error)
+
+    def _needs_renewal(self) -> bool:
+        now = _now()
+        is_old = now > self._issued_at + _RENEWED_AFTER
+        is_not_yet_valid = now < self._issued_at  # the clock was ahead when it was issued, and has been corrected
+        return is_old or is_not_yet_valid
 
     def _choose_certificate(
         self, connection: ssl.SSLObject | ssl.SSLSocket, name: str | None, _: ssl.SSLContext
@@ -89,8 +94,9 @@ class MasterCertificates:
         """Issue a new certificate for this master. Open connections continue with the old one."""
         current, *former = self._authorities
         cross_signed = b"".join(one.vouch_for(current, now) for one in former)
-        with_key = current.sign_master(self._hosts, now)
-        load_key_pair(self.server, with_key + cross_signed, with_key)
+        certificate_and_key = current.sign_master(self._hosts, now)
+        chain = certificate_and_key + cross_signed
+        load_key_pair(self.server, chain, certificate_and_key)
         self._issued_at = now
 
     def read_files(self) -> None:

@@ -32,8 +32,9 @@ def lifetime_of_chain(pem: bytes) -> Lifetime | None:
 def expiring_authority(pem: str, now: int) -> DatedCertificate | None:
     """Return the certificate in a bundle of trusted CAs that needs a warning at the time `now`, or None.
 
-    A certificate does not count if the bundle has a renewed one with the same subject. An expired one counts only if
-    no other is left, because a company's bundle often keeps its former CAs.
+    A certificate is ignored if the bundle also has its renewal, which is a later certificate with the same subject.
+    Expired certificates are ignored as long as any certificate is still valid, because a company's bundle often keeps
+    its former CAs.
     """
     by_subject = {one.subject: one for one in sorted(_read(pem), key=_end_of)}  # the last to expire wins
     newest = sorted(by_subject.values(), key=_end_of)

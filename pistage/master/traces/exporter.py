@@ -1,8 +1,8 @@
 """Exports an OpenTelemetry trace for each finished run, from the leader.
 
-The state serves as the queue: a replicated cursor follows the event history. Runs therefore never wait for the
-collector, a backlog uses no memory, and a new leader continues where the last one stopped. Delivery is at least once,
-and repeats have the same ids.
+There is no queue in memory. The exporter reads the cluster's event history, and keeps a cursor: the id of the last
+event that it has handled. The cursor is saved in the replicated state. Runs therefore never wait for the collector, and
+a new leader continues where the last one stopped. A span may be sent more than once, always with the same id.
 """
 
 from __future__ import annotations
@@ -77,14 +77,15 @@ class TraceExporter:
                 while True:
                     async with self._replica.reader.single() as snapshot:
                         events = await trace_queries.events_after(snapshot, self._cursor, _EVENTS_AT_ONCE)
-                    ends = [event for event in events if event["is_end"]]
+                    ends = [event for event in events if event["is_end"]]  # the events with which runs finished
                     if ends:
                         await self._export(session, ends)
                     if events:
                         self._cursor = events[-1]["id"]
-                    if ends or not is_recorded:
+                    if ends or not is_recorded:  # save the cursor after an export, or retry a failed save
                         is_recorded = await self._record()
-                    await asyncio.sleep(_POLL_S if len(events) < _EVENTS_AT_ONCE else 0)
+                    has_caught_up = len(events) < _EVENTS_AT_ONCE
+                    await asyncio.sleep(_POLL_S if has_caught_up else 0)
         finally:
             self._status.is_failing = False  # only the leader reports export failures
 
@@ -132,7 +133,10 @@ class TraceExporter:
             yield batch
 
     async def _send(self, session: aiohttp.ClientSession, batch: Sequence[TraceSpan], *, newest: Row) -> None:
-        """Send a batch. Retry until the collector decides on it, or until even the run end `newest` is too old."""
+        """Send a batch of spans, and retry until the collector accepts or finally rejects them.
+
+        `newest` is the end event of the latest run in this export. Once that is too old, the batch is dropped.
+        """
         for tries in itertools.count(1):
             result = await self._endpoint.export(session, batch)
             self._status.is_failing = result.is_retryable or result.rejected == len(batch)

@@ -35,13 +35,15 @@ SELECT run_id, position, wait_version, {WAIT} AS wait, project, is_untrusted, re
   {_SCHEDULED} AS scheduled
 FROM task CROSS JOIN run ON run.id = run_id WHERE {_WAITING} AND wait_due_at <= ? ORDER BY wait_due_at LIMIT ?
 """
-# The repository of the pipeline ?2 in the project ?1: the one with the longest name that is a prefix of the pipeline's.
+# Selects the repository of a pipeline, such as `shop` for `shop/CI`. ?1 is the project and ?2 the pipeline's name.
+# `instr(...) = 1` means "starts with". If several repositories match, the longest name wins.
 _REPOSITORY: Final = """
 SELECT id, default_branch FROM repository WHERE project = ?1 AND instr(?2, name || '/') = 1
 ORDER BY length(name) DESC LIMIT 1
 """
-# The schedules of the pipeline ?2 in the repository ?3, whose default branch is ?4. They match by name, or by the
-# pipeline file of the latest run on that branch.
+# Selects the schedules of a repository's pipeline. ?1 is the project, ?2 the pipeline's name, ?3 the repository's id
+# and ?4 its default branch. A schedule matches if it has the pipeline's name, or if it is declared in the file that the
+# pipeline's latest run on the default branch came from.
 _OF_FILE: Final = f"""
 SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE repository_id = ?3 AND (name = ?2 OR file = (
   SELECT git_file FROM run WHERE project = ?1 AND name = ?2 AND git_ref = 'refs/heads/' || ?4 AND repository_id = ?3
@@ -52,7 +54,8 @@ _UPSTREAMS: Final = """
 SELECT after_rule.id, pipeline FROM after_rule JOIN after_pipeline ON after_id = after_rule.id
 WHERE after_rule.project = ? AND definition = ? ORDER BY pipeline
 """
-# The schedules that the pipeline ?2 declares or, if it declares none, the schedule with that name.
+# Selects the schedules that a pipeline declares. If it declares none, selects the schedule with the pipeline's name.
+# ?1 is the project and ?2 the pipeline's name.
 _OF_PIPELINE: Final = f"""
 SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND definition = ?2
 UNION SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND name = ?2
@@ -61,9 +64,9 @@ UNION SELECT {_SCHEDULE_COLUMNS} FROM schedule WHERE project = ?1 AND name = ?2
 # In the next two queries, ?1 is the schedule, ?2 the path, and ?3 and ?4 the first and last scheduled time. `result` is
 # the occurrence as a whole, and `own` is the one run at the path.
 #
-# `_RESULTS` prefers the state in `own`. The state in `result` includes the downstream runs, and so may depend on the
-# very run that is waiting. Only the scheduled run (path '') falls back to `result` if it has no row in `time_follower`.
-# Untrusted runs are left out.
+# `_RESULTS` selects the state of that one run. The state of the whole occurrence will not do: it includes all
+# downstream runs, and the waiting run may be one of them. A scheduled run (path '') may have no row in `time_follower`,
+# and only then are the values of `result` used. Untrusted runs are left out.
 _RESULTS: Final = """
 SELECT result.nominal, COALESCE(own.state, result.state), COALESCE(own.run_id, result.run_id) FROM time_result AS result
 LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1, result.nominal, ?2)
@@ -75,13 +78,16 @@ SELECT result.nominal, result.state, IIF(?2 = '', result.run_id, own.run_id) AS 
 LEFT JOIN time_follower AS own ON (own.schedule_id, own.nominal, own.path) = (?1, result.nominal, ?2)
 WHERE result.schedule_id = ?1 AND result.nominal BETWEEN ?3 AND ?4
 """
+# Selects the occurrence that the run ?1 belongs to, and the run's path in it.
 _PLACE: Final = """
 SELECT schedule_id, nominal, path FROM time_follower WHERE run_id = ?1
 UNION ALL SELECT schedule_id, nominal, '' FROM time_result WHERE run_id = ?1
 """
-# The waits of a run's tasks that other runs have satisfied. `awaited` is a JSON object with an entry for each awaited
-# run, from which the subquery removes `tasks`. The wait ended when the task started or, if it never started, when it
-# finished. For a task that was carried over or reused, these are the times of the original task, if that still exists.
+# Selects the tasks of a run that have waited for other runs, and whose wait is over.
+#
+# - `awaited` is a JSON object with an entry for each awaited run. The subquery removes the key `tasks` from each entry.
+# - `ended_at` is when the wait ended: when the task started or, if it never started, when it finished. A task that was
+#   carried over or reused did not wait itself, so the times of its original task are used, if that still exists.
 _ENDED: Final = f"""
 SELECT task.name, task.run_id, {WAIT} AS wait, project, repository, {_SCHEDULED} AS scheduled,
   (SELECT json_group_object(key, json_remove(value, '$.tasks')) FROM json_each(awaited)) AS awaited,
@@ -119,9 +125,10 @@ async def schedules_of(snapshot: Snapshot, project: str, pipeline: str) -> list[
     may exist, because a repository's pipeline may be unknown until its first run.
     """
     found = list[tuple[Row, str]]()
-    chain = [(pipeline, "")]  # the pipelines to visit, each with the path that leads from it to `pipeline`
+    # This is a breadth-first search. Each item is a pipeline, with the path that leads from it to `pipeline`.
+    to_visit = [(pipeline, "")]
     is_certain = True
-    for name, path in chain:  # the list grows during the loop
+    for name, path in to_visit:  # the list grows during the loop
         repository = await snapshot.row(_REPOSITORY, (project, name))
         if repository:
             repository_id, default_branch = repository
@@ -131,10 +138,11 @@ async def schedules_of(snapshot: Snapshot, project: str, pipeline: str) -> list[
             rows = await snapshot.rows(_OF_PIPELINE, (project, name))
             if not rows:  # follow the pipeline's `after` rule upstream, unless that would be a cycle
                 upstreams = await snapshot.rows(_UPSTREAMS, (project, name))
-                for after_id, upstream in upstreams:
-                    if after_id not in path.split("/"):
-                        chain.append((upstream, f"/{after_id}{path}"))
-        if len(chain) > _PATHS_MAX:
+                followed_ids = path.split("/")
+                to_visit += [
+                    (upstream, f"/{after_id}{path}") for after_id, upstream in upstreams if after_id not in followed_ids
+                ]
+        if len(to_visit) > _PATHS_MAX:
             raise PistageError(Code.INVALID, f"too many chains of 'after' start {pipeline!r}; wait for their schedules")
         found += [(row, path) for row in rows]
     return None if is_certain and not found else found

@@ -96,15 +96,14 @@ class OtlpEndpoint:
             return ExportResult(problem=error.message, is_retryable=True)
         except (aiohttp.ClientError, OSError, ValueError) as error:
             return ExportResult(problem=reason_of_fault(error), is_retryable=True)
-        message = answer.message or answer.partial_success.error_message
-        for value in filter(None, configured.values()):  # a server may echo the key that it rejects
-            key = value.split()[-1]  # as in "Bearer KEY"
-            message = message.replace(key, "***")
+        message = _with_keys_masked(answer.message or answer.partial_success.error_message, configured)
         problem = f"it answered {response.status}" + (f": {message[:300]!r}" if message else "")
         if response.status in _RETRYABLE:
             return ExportResult(problem=problem, is_retryable=True, retry_after_ms=retry_after_ms(response))
         rejected = answer.partial_success.rejected_spans if 200 <= response.status < 300 else len(spans)
-        return ExportResult(problem=problem, rejected=min(rejected, len(spans))) if rejected > 0 else ExportResult()
+        if rejected > 0:
+            return ExportResult(problem=problem, rejected=min(rejected, len(spans)))
+        return ExportResult()
 
     def _load_headers(self) -> dict[str, str]:
         if self._headers_file is None:
@@ -120,6 +119,14 @@ class OtlpEndpoint:
                     message = f"traces_headers_file {self._headers_file}:{number}: this header cannot be sent"
                     raise PistageError(Code.USAGE, message, hint="write lines like 'Authorization: Bearer KEY'")
         return headers
+
+
+def _with_keys_masked(message: str, headers: Mapping[str, str]) -> str:
+    """Hide the values of the configured `headers` in a server's message, which may echo a key that it rejects."""
+    for value in filter(None, headers.values()):
+        key = value.split()[-1]  # as in "Bearer KEY"
+        message = message.replace(key, "***")
+    return message
 
 
 async def _answer_of(response: aiohttp.ClientResponse) -> _Answer:

@@ -72,21 +72,24 @@ async def load_spans(reader: Reader, run_id: str, url_of_run: Callable[[str, str
             "cicd.pipeline.task.run.url.full": str(task_url),
             **_outcome("cicd.pipeline.task.run.result", task["state"], task["failure"]),
             **(_placement(attempts[-1]) if attempts else {}),
-            "pistage.task.reused_from": task["kept_from"],
+            "pistage.task.reused_from": task["kept_from"],  # the earlier run that supplied the task's result
             **{f"pistage.phase.{phase}_ms": ms for phase, ms in totals_ms(phases).items()},
         }
-        parents[position] = _child(parent, span_id_of(run_id, position), name, task, attributes)
-        yield parents[position]
-        async for span in _below_task(reader, parents[position], attempts, step_names):
+        task_span = _child(parent, span_id_of(run_id, position), name, task, attributes)
+        parents[position] = task_span
+        yield task_span
+        async for span in _below_task(reader, task_span, attempts, step_names):
             yield span
-        for span in _phase_spans(parents[position], phases if attempts else (), outer=parent):
-            yield span
+        if attempts:
+            for span in _phase_spans(task_span, phases, outer=parent):
+                yield span
 
 
 def _phase_spans(task: TraceSpan, phases: Sequence[PhaseInterval], *, outer: TraceSpan) -> Iterator[TraceSpan]:
-    """Yield a span for each notable phase that is not a step.
+    """Yield a span for each notable phase of a task other than its steps, such as the wait for an agent.
 
-    The span of a task starts with its first assignment, so an earlier wait becomes a child of `outer`.
+    A task's span starts when the task is first assigned to an agent. A phase that began earlier would not fit into that
+    span, so it becomes a child of `outer`, the task's own parent.
     """
     for number, one in enumerate(phases):
         if one.phase is not Phase.STEP and one.end - one.start >= _PHASE_MIN_MS:
@@ -155,10 +158,14 @@ def _child(
 
     `row` supplies `started_at` and `finished_at`. Work that never started gets a duration of zero.
     """
-    end = min(max(row["finished_at"] or parent.end, parent.start), parent.end)
-    start = min(max(row["started_at"] or end, parent.start), end)
+    end = _clamped(row["finished_at"] or parent.end, earliest=parent.start, latest=parent.end)
+    start = _clamped(row["started_at"] or end, earliest=parent.start, latest=end)
     ids = {"trace_id": parent.trace_id, "id": span_id, "parent_id": parent.id}
     return TraceSpan(**ids, name=name, start=start, end=end, attributes=attributes)
+
+
+def _clamped(at: int, *, earliest: int, latest: int) -> int:
+    return min(max(at, earliest), latest)
 
 
 def _outcome(key: str, state: str, failure: str | None) -> Attributes:
@@ -177,9 +184,11 @@ def _placement(attempt: Row) -> Attributes:
 def _task_names(tasks: Sequence[Row], source: str) -> Iterator[str]:
     """Yield the span name of each task.
 
-    A matrix job, or an item of a call's matrix, is named after its values. A value that does not appear in `source`,
-    the text of the pipeline file, may come from a parameter or an output, and must not be exported. The name then gets
-    a number instead, as in `deploy:#2` for the second job of `deploy`. An item's tasks inherit that name as a prefix.
+    A matrix job is named after its values. A value that does not appear in `source`, the text of the pipeline file, may
+    come from a parameter or an output, and must not be exported. The name then gets a number instead, as in `deploy:#2`
+    for the second job of `deploy`.
+
+    If the job calls another pipeline, the names of the called tasks start with the job's exported name.
     """
     # By position: a task's real name and its exported name. A child's real name starts with that of its parent.
     names: dict[int | None, tuple[str, str]] = {None: ("", "")}

@@ -1,8 +1,12 @@
-"""The runs that ended the waits of a run, and whether each is still the result of its scheduled time.
+"""Finds the runs that a task has waited for, and checks whether newer runs have replaced them.
 
-A task with `wait.runs` needs a run of another pipeline for each of some scheduled times. When the wait ends, the task
-has accepted those runs. Its column `awaited` then maps each pipeline to an object with the last run's id under `run`,
-and all accepted runs under `ACCEPTED`, in the form of `stored_times`.
+A task with `wait.runs` waits for scheduled runs of other pipelines. For example, a weekly report waits for the seven
+daily runs of `extract`. When the wait ends, the task has "accepted" those seven runs. If somebody later runs `extract`
+again for Tuesday, the accepted run for Tuesday is "replaced", and the report may be out of date.
+
+The task's column `awaited` is JSON that maps each awaited pipeline to an object. The object has the id of the last
+accepted run under `run`, and all accepted runs under `ACCEPTED`, as `stored_times` encodes them. A scheduled time, in
+milliseconds UTC, is called `nominal`.
 """
 
 from __future__ import annotations
@@ -25,7 +29,10 @@ from pistage.value import Frozen
 
 
 class AcceptedRun(Frozen):
-    """A run that a wait accepted. It is replaced if its time has a newer run, or a backfill has still to run it."""
+    """A run that a task waited for.
+
+    `is_replaced` is true if the run's scheduled time has a newer run, or if a backfill is going to run that time again.
+    """
 
     pipeline: str
     run_id: str
@@ -45,16 +52,17 @@ class EndedWait(Frozen):
 def stored_times(times: Sequence[AwaitedTime]) -> list[Any]:
     """Encode accepted times as a list of `[schedule id, path, [[scheduled time, run id], …]]`.
 
-    The path names the `after` triggers between the schedule and the pipeline.
+    If the schedule starts the awaited pipeline indirectly, through `after` triggers, `path` lists those triggers.
+    Otherwise it is "".
     """
     groups: dict[tuple[str, str], list[Any]] = {}
     for one in times:
         groups.setdefault((one.schedule_id, one.path), []).append([one.nominal, one.run_id])
-    return [[*place, runs] for place, runs in groups.items()]
+    return [[schedule_id, path, runs] for (schedule_id, path), runs in groups.items()]
 
 
 async def load_ended_waits(snapshot: Snapshot, run_id: str) -> dict[str, EndedWait]:
-    """Return the waits for runs that have ended in a run, by the name of their task."""
+    """Return the accepted runs of each task of the run `run_id` that has finished waiting, by the task's name."""
     found = {}
     known: dict[tuple[str, str], EndedWait] = {}  # the jobs of a matrix usually accept the same runs
     for task in await wait_queries.ended_waits(snapshot, run_id):
@@ -68,11 +76,12 @@ async def load_ended_waits(snapshot: Snapshot, run_id: str) -> dict[str, EndedWa
 async def _ended_wait(snapshot: Snapshot, task: Row) -> EndedWait:
     runs = []
     for pipeline, stored in json.loads(task["awaited"]).items():
-        if ACCEPTED not in stored:
+        if ACCEPTED in stored:
+            for schedule_id, path, times in stored[ACCEPTED]:
+                runs += await _compare_with_current(snapshot, pipeline, schedule_id, path, accepted=dict(times))
+        else:  # older masters stored only the last run
             is_replaced = await _has_newer_runs(snapshot, task, pipeline, stored["run"])
             runs.append(AcceptedRun(pipeline=pipeline, run_id=stored["run"], is_replaced=is_replaced))
-        for schedule_id, path, times in stored.get(ACCEPTED, ()):
-            runs += await _compare_with_current(snapshot, pipeline, schedule_id, path, dict(times))
     return EndedWait(runs=tuple(runs))
 
 
@@ -85,7 +94,7 @@ async def _compare_with_current(
 
     def is_replaced(nominal: int) -> bool:
         result = current.get(nominal)
-        if result is None:  # the result has expired, and no run has followed it
+        if result is None:  # the record of this time has expired, and there is no newer run
             return backfill is not None and backfill.will_run(TimeState.UNKNOWN, nominal)
         is_due = backfill is not None and backfill.will_run(TimeState(result["state"]), nominal)
         return is_due or result["run_id"] != accepted[nominal]
@@ -97,10 +106,9 @@ async def _compare_with_current(
 
 
 async def _has_newer_runs(snapshot: Snapshot, task: Row, pipeline: str, last_run_id: str) -> bool:
-    """Return whether any awaited run has been replaced, for a wait from before `ACCEPTED_RUNS_SINCE`.
+    """Return whether any awaited run has been replaced, for a task for which older masters stored only the last run.
 
-    Such a wait stored only its last run, so the awaited times are computed again. It counts as replaced if one of them
-    is about to get a run, if the last one has another run, or if any of their runs was created after the wait ended.
+    The other accepted runs are unknown, so the awaited times are computed again, and their current runs are examined.
     """
     try:
         times, _ = await load_awaited_pipeline(snapshot, task, codec.from_json(Wait, task["wait"]), pipeline)
@@ -108,9 +116,17 @@ async def _has_newer_runs(snapshot: Snapshot, task: Row, pipeline: str, last_run
         if isinstance(error, PistageError) and error.code is not Code.INVALID:
             raise
         return False  # the pipeline has lost its schedule, so nothing replaces its runs
-    if any(one.is_ahead_of_backfill or (one.is_running and not one.run_id) for one in times):
+    if any(map(_is_about_to_run, times)):
         return True
-    if times[-1].run_id not in {"", last_run_id}:
+    current_last_run_id = times[-1].run_id  # "" if that time has no run
+    if current_last_run_id and current_last_run_id != last_run_id:
         return True
+    # A run that was created after the wait ended cannot be one that the task accepted.
     runs = await wait_queries.runs_by_id(snapshot, [one.run_id for one in times])
     return task["ended_at"] is not None and any(run["created_at"] > task["ended_at"] for run in runs.values())
+
+
+def _is_about_to_run(time: AwaitedTime) -> bool:
+    """Return whether the awaited pipeline will get a run for this time, from a backfill or after an upstream run."""
+    waits_for_upstream_run = time.is_running and not time.run_id
+    return time.is_ahead_of_backfill or waits_for_upstream_run

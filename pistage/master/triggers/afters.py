@@ -39,7 +39,7 @@ class _Due(Frozen, kw_only=False):
     """
 
     after_id: str
-    fence: int
+    fence: int  # identifies the rule's version, so that the state machine notices a change
     project: str
     definition: str
     rule: AfterRule | None  # None if its row cannot be read
@@ -76,7 +76,7 @@ class AfterRunsTrigger:
         for one in due:
             async with self._replica.reader.single() as snapshot:
                 source = await after_queries.source_of(snapshot, one.after_id)
-            # Runs share a plan, unless it depends on the upstream run.
+            # The downstream runs share one plan, unless the pipeline reads `.after`, the values of its upstream run.
             groups = [(run_id,) for run_id in one.runs] if may_read_upstream(source) else [one.runs]
             for runs in groups:
                 await self._fire(replace(one, runs=runs), source)
@@ -96,19 +96,20 @@ class AfterRunsTrigger:
                 time = replace(time, schedule_id="", nominal=None)
             found.append(
                 _Due(
-                    row["id"],
-                    row["fence"],
-                    row["project"],
-                    row["definition"],
-                    rule,
-                    runs,
-                    time,
-                    bool(row["is_untrusted"]),
+                    after_id=row["id"],
+                    fence=row["fence"],
+                    project=row["project"],
+                    definition=row["definition"],
+                    rule=rule,
+                    runs=runs,
+                    time=time,
+                    is_untrusted=bool(row["is_untrusted"]),
                 )
             )
         return found
 
     async def _fire(self, due: _Due, source: str) -> None:
+        """Start one downstream run for each upstream run in `due.runs`. `source` is the downstream pipeline file."""
         self._refuse_unless_space()
         plan = await self._plan(due, source)
         command = FireAfters(after_id=due.after_id, fence=due.fence, fires=())
@@ -118,16 +119,18 @@ class AfterRunsTrigger:
         command = replace(command, plan=plan if due.time is None else plan.for_time(due.time))
         at_once = max(1, _COMMAND_TASKS_MAX // max(1, len(plan.tasks)))
         for start in range(0, len(due.runs), at_once):
+            batch = due.runs[start : start + at_once]
             try:
-                await self._propose(command, due.runs[start : start + at_once])
+                await self._propose(command, batch)
             except PistageError as refusal:
                 if refusal.code in TRANSIENT_CODES:
                     raise
-                # A command that the state machine rejects must not be retried forever, or delay the others.
+                # A command that the state machine rejects must not be retried forever, or delay the others. Propose
+                # runs that only fail with the error instead.
                 log.error("after=%s: %s", due.definition, refusal)
                 refused = refused_run.plan_instead_of(plan, refusal, self._replica)
                 instead = replace(command, plan=refused, reason=str(refusal))
-                await self._propose(instead, due.runs[start : start + at_once])
+                await self._propose(instead, batch)
 
     async def _plan(self, due: _Due, source: str) -> Plan | PistageError:
         """Return the plan of the downstream pipeline.
@@ -137,33 +140,34 @@ class AfterRunsTrigger:
         if due.rule is None:
             return PistageError(Code.INTERNAL, UNREADABLE)
         submission = Submission(
-            source,
-            None,
-            from_stored(due.rule.parameters, due.rule.written),
+            text=source,
+            action=None,
+            parameters=from_stored(due.rule.parameters, due.rule.written),
             names_secrets=True,
             has_untrusted_trigger=due.is_untrusted,
         )
-        refusal: PistageError | None = None
         if may_read_upstream(source):
             try:
                 submission = replace(submission, upstream=await self._load_upstream(due.runs[0]))
             except PistageError as error:
                 if error.code in TRANSIENT_CODES:
                     raise
-                refusal = error
-        if refusal is None:
-            found = await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
-            if not isinstance(found, PistageError):
-                planned, _text = found
-                return planned.plan
-            refusal = found
+                return await self._failing_plan(due, submission, error)
+        found = await self._planner.plan_unattended(replace(submission, scheduled=due.time), due.project)
+        if isinstance(found, PistageError):
+            return await self._failing_plan(due, submission, found)
+        planned, _text = found
+        return planned.plan
+
+    async def _failing_plan(self, due: _Due, submission: Submission, refusal: PistageError) -> Plan | PistageError:
+        """Return a placeholder plan whose run fails with `refusal`, or `refusal` itself if there can be none."""
         placeholder = await refused_run.plan_for(
             refusal, submission, project=due.project, name=due.definition, planner=self._planner, replica=self._replica
         )
         return refusal if placeholder is None else placeholder
 
     async def _load_upstream(self, run_id: str) -> dict[str, Any]:
-        """Load the value of `.after`."""
+        """Load the upstream run's values, which the downstream pipeline's templates read as `.after`."""
         async with self._replica.reader.snapshot() as snapshot:
             run, tasks = await after_queries.upstream(snapshot, run_id)
         return {

@@ -1,4 +1,8 @@
-"""Finds the scheduled times of a pipeline that a task with `wait.runs` needs, each with its current result."""
+"""Finds the scheduled runs of another pipeline that a task with `wait.runs` waits for.
+
+For example, a task in a weekly run that waits for the daily pipeline `extract` needs seven scheduled times, each with
+the current result of its run. A schedule may also start the awaited pipeline indirectly, through `after` triggers.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ class AwaitedTime(NamedTuple):
     nominal: int  # the scheduled time, in ms UTC
     label: str  # its date or local time, for messages
     schedule_id: str
-    path: str  # the `after` triggers between the schedule and the pipeline
+    path: str  # the `after` triggers between the schedule and the pipeline; "" if the schedule starts it directly
     state: str = TimeState.MISSING
     run_id: str = ""
     is_running: bool = False  # the scheduled run or a downstream run is unfinished
@@ -41,17 +45,18 @@ class AwaitedPipeline(NamedTuple):
 
 
 async def load_awaited_pipeline(snapshot: Snapshot, run: Row, wait: Wait, name: str) -> AwaitedPipeline:
-    """Load what `wait` needs of the pipeline `name`. `run` has the waiting run's `project`, `repository`, `scheduled`.
+    """Load the scheduled times of the pipeline `name` that a task with the settings `wait` waits for.
 
-    Raise CronError or PistageError `invalid` if the task cannot wait for it.
+    `run` is a row with the `project`, `repository` and `scheduled` time of the task's own run. Raise CronError or
+    PistageError `invalid` if the task cannot wait for that pipeline.
     """
     time: ScheduledTime = codec.from_json(ScheduledTime, run["scheduled"] or "")
     rows = await _schedules_of(snapshot, run, name, is_sibling=name in wait.siblings)
     upstreams = []
     for row, path in rows:
         schedule: Schedule = codec.from_json(Schedule, row["spec"])
-        span = awaited_span(Recurrence(schedule.cron, schedule.timezone), time, wait.date)
-        upstreams.append(_Upstream(row["id"], path, schedule, *span))
+        after, until, is_by_date = awaited_span(Recurrence(schedule.cron, schedule.timezone), time, wait.date)
+        upstreams.append(_Upstream(row["id"], path, schedule, after, until, is_by_date))
     times = await _needed(snapshot, upstreams)
     if not times:  # a placeholder without a result, so that the task has a date to wait for
         times = [AwaitedTime(nominal=0, label=wait.date or time.date, schedule_id="", path="")]
@@ -79,14 +84,16 @@ class _Upstream(NamedTuple):
 async def _schedules_of(snapshot: Snapshot, run: Row, name: str, *, is_sibling: bool) -> list[tuple[Row, str]]:
     """Return the schedules that start the pipeline `name`, each with its `path`. Enabled schedules are preferred.
 
-    In a repository's run, `name` may mean a pipeline of the project or one of that repository, but not both. The query
-    returns None if a pipeline certainly has no schedule, and may return an empty list if that is not known yet.
+    In a repository's run, `name` may mean a pipeline of the project or one of that repository, but not both.
+    `is_sibling` means that a file in the waiting run's own commit schedules a pipeline of that name.
     """
+    # The query returns None if a pipeline certainly has no schedule, and an empty list if that is not known yet.
     rows = await wait_queries.schedules_of(snapshot, run["project"], name)
     if run["repository"]:
         full_name = f"{run['repository']}/{name}"
         in_repository = await wait_queries.schedules_of(snapshot, run["project"], full_name)
-        if rows is not None and (in_repository or is_sibling):
+        is_scheduled_by_repository = bool(in_repository) or is_sibling
+        if rows is not None and is_scheduled_by_repository:
             problem = f"both the project and this repository schedule a pipeline {name!r}"
             raise PistageError(Code.INVALID, f"{problem}; write {full_name!r}, or rename one of them")
         if rows is None:
@@ -99,20 +106,27 @@ async def _schedules_of(snapshot: Snapshot, run: Row, name: str, *, is_sibling: 
 
 
 async def _needed(snapshot: Snapshot, upstreams: list[_Upstream]) -> list[AwaitedTime]:
-    """Return a pipeline's occurrences in the awaited interval, in order. If it has none, return the latest before."""
+    """Return the scheduled times in the awaited interval, in order.
+
+    If there are none, return the latest earlier time. For example, a daily run that waits for a weekly pipeline needs
+    the most recent weekly run.
+    """
     found: list[AwaitedTime] = []
     for upstream in upstreams:
         found += await _occurrences(snapshot, upstream)
     if found:
         return sorted(found)
     for upstream in upstreams:
-        if last := upstream.recurrence.last_time(0, upstream.until):
-            found += await _occurrences(snapshot, upstream._replace(after=last - 1, until=last))
+        last = upstream.recurrence.last_time(after=0, until=upstream.until)
+        if last:  # 0 if the schedule has no earlier time
+            only_last = upstream._replace(after=last - 1, until=last)  # the interval excludes `after`
+            found += await _occurrences(snapshot, only_last)
     return sorted(found)[-1:]
 
 
 async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedTime]:
-    first = upstream.recurrence.date_of(upstream.after + 1)
+    """Return the scheduled times of one schedule in its awaited interval, each with its current result."""
+    first = upstream.recurrence.date_of(upstream.after + 1)  # the interval's first millisecond
     last = upstream.recurrence.date_of(upstream.until)
     timeline = await schedule_queries.load_dates(snapshot, upstream.id, upstream.schedule, first, last)
     bounds = {} if upstream.is_by_date else {"after": upstream.after, "until": upstream.until}
@@ -133,12 +147,12 @@ async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedT
         state, run_id = results.get(one.nominal, (TimeState.MISSING, ""))
         times.append(
             AwaitedTime(
-                one.nominal,
-                label,
-                upstream.id,
-                upstream.path,
-                state,
-                run_id,
+                nominal=one.nominal,
+                label=label,
+                schedule_id=upstream.id,
+                path=upstream.path,
+                state=state,
+                run_id=run_id,
                 is_running=one.state is TimeState.RUNNING,
                 is_ahead_of_backfill=backfill is not None and backfill.will_run(one.state, one.nominal),
                 is_backfill_stopped=is_backfill_stopped,

@@ -60,7 +60,8 @@ class BackfillTrigger:
         """
         self._refuse_unless_space()
         record = due.record
-        # Without a plan, this decision ends the backfill.
+        # A `Fire` tells the state machine what to do next. This one has no plan and no scheduled time (`nominal`), so
+        # it ends the backfill. To start a run instead, a copy with those fields is proposed.
         fire = Fire(schedule_id=record.schedule_id, fence=due.fence, after=record.cursor, nominal=0, backfill=record.id)
         try:
             period = await self._next_period(record, due.schedule)
@@ -88,13 +89,14 @@ class BackfillTrigger:
         first = date.fromisoformat(record.first_day)
         last = date.fromisoformat(record.last_day)
         after = record.cursor
+        # Search in windows, each of which has at most `_READ_AT_ONCE` stored periods.
         while after < record.until:
             async with self._replica.reader.single() as snapshot:
                 timeline = await schedule_queries.load_timeline(
                     snapshot, record.schedule_id, schedule, after, record.until, count=_READ_AT_ONCE
                 )
-            is_complete = len(timeline.stored) < _READ_AT_ONCE
-            until = record.until if is_complete else min(record.until, timeline.stored[-1].nominal)
+            is_last_window = len(timeline.stored) < _READ_AT_ONCE
+            until = record.until if is_last_window else min(record.until, timeline.stored[-1].nominal)
             for period in timeline.periods(first, last, after=after, until=until):
                 if record.chooses(period.state, period.nominal):
                     return period

@@ -42,17 +42,18 @@ class Backlog:
         if about.schedule.catch_up is not CatchUp.ALL or plan.refusal:
             return plan
         group = plan.concurrency or own_group(about.name, overlap)
-        stored = concurrency.stored_group(untrusted.group_namespace(about.project, None, about.repository_id), group)
-        assert stored is not None, "there is a group"
+        namespace = untrusted.group_namespace(about.project, stranger=None, repository_id=about.repository_id)
+        group_key = concurrency.stored_group(namespace, group)  # the group's name in the database
+        assert group_key is not None, "there is a group"
         async with self._replica.reader.single() as snapshot:
-            waiting, is_catching_up = await schedule_queries.queue_of(snapshot, stored)
+            waiting, is_catching_up = await schedule_queries.queue_of(snapshot, group_key)
         would_skip = plan.concurrency is None and overlap is Overlap.SKIP
-        if would_skip and (is_late or is_catching_up):
+        if would_skip and (is_late or is_catching_up):  # the schedules of release 0.3.0; see above
             group = own_group(about.name, Overlap.QUEUE)
             plan = replace(plan, concurrency=group)
         if group.overflow is Overflow.QUEUE:
-            self._group_of[about.id] = stored
-            self._room[stored] = limits.SCHEDULE_QUEUED_MAX - waiting
+            self._group_of[about.id] = group_key
+            self._room[group_key] = limits.SCHEDULE_QUEUED_MAX - waiting
         return plan
 
     def has_room(self, schedule_id: str) -> bool:

@@ -1,6 +1,9 @@
 """Authentication middleware: identifies a request's credential, and checks that its route accepts that kind.
 
 A credential is the cluster token, a user's API token, a session cookie, an agent's secret or the masters' credential.
+
+`needed` is the permission that the request's route requires. It is in `OPEN` if this middleware asks for no credential,
+and in `INTERNAL` if the route is for masters or agents. The "gate" is the `ClientAuthorizer`, which checks users.
 """
 
 from __future__ import annotations
@@ -135,13 +138,7 @@ class _CredentialReader:
         is_bearer = scheme.lower() == "bearer"
         is_of_user = accepts_users and is_bearer and presented.startswith(TOKEN_PREFIX)
         if self._token_digest is None or self._masters_digest is None:  # the cluster has no token
-            csrf.reject_unknown_host(request, self._names)
-            csrf.reject_cross_origin(request)
-            return (
-                Credential(CredentialKind.USER_TOKEN, presented)
-                if is_of_user
-                else Credential(CredentialKind.NOT_NEEDED)
-            )
+            return self._credential_in_open_cluster(request, user_token=presented if is_of_user else None)
         cookie = await self._session_cookie_in(request, needed)
         if cookie is not None:
             return cookie
@@ -149,19 +146,25 @@ class _CredentialReader:
         is_cluster_token = hmac.compare_digest(digest or b"", self._token_digest)
         is_of_master = hmac.compare_digest(digest or b"", self._masters_digest)
         if is_cluster_token or is_of_master:
-            is_route_of_masters = needed is Permission.PEER
-            # The masters' credential is valid only on their routes, and the cluster token only on the others.
-            if is_of_master != is_route_of_masters:
-                hint = "only masters use /raft/; give agents and commands the token, and URLs without a path"
-                raise PistageError(Code.FORBIDDEN, "this credential is not valid for this route", hint=hint)
+            _refuse_on_wrong_route(needed, is_of_master=is_of_master)
             return Credential(CredentialKind.CLUSTER_TOKEN)
         if is_of_user:
             return Credential(CredentialKind.USER_TOKEN, presented)
-        if accepts_users and needed is Permission.VISITOR and not presented:
+        is_anonymous_visitor = accepts_users and needed is Permission.VISITOR and not presented
+        if is_anonymous_visitor:
             return Credential(CredentialKind.NOTHING)
-        # Only an agent's secret remains. An agent is identified by `AGENT`, and has no credential of a client.
+        # The only remaining possibility is an agent's secret. An agent is not a client, so its `Credential` is empty.
+        # Handlers find its id under the request key `AGENT`.
         request[AGENT] = await _agent_of(request, presented, needed, self._agents, self._logins)
         return Credential(CredentialKind.NOTHING)
+
+    def _credential_in_open_cluster(self, request: web.Request, *, user_token: str | None) -> Credential:
+        """Identify a request to a cluster that has no token. Only the checks against foreign web pages apply."""
+        csrf.reject_unknown_host(request, self._names)
+        csrf.reject_cross_origin(request)
+        if user_token is None:
+            return Credential(CredentialKind.NOT_NEEDED)
+        return Credential(CredentialKind.USER_TOKEN, user_token)
 
     async def _session_cookie_in(self, request: web.Request, needed: Permission) -> Credential | None:
         """Return the credential of a valid session cookie, and store its login in the request."""
@@ -174,6 +177,14 @@ class _CredentialReader:
         csrf.reject_cross_origin(request, is_by_cookie=True)
         request[csrf.LOGIN] = login
         return Credential(CredentialKind.COOKIE, secret)
+
+
+def _refuse_on_wrong_route(needed: Permission, *, is_of_master: bool) -> None:
+    """Accept the masters' credential only on the routes between masters, and the cluster token only on the others."""
+    is_route_of_masters = needed is Permission.PEER
+    if is_of_master != is_route_of_masters:
+        hint = "only masters use /raft/; give agents and commands the token, and URLs without a path"
+        raise PistageError(Code.FORBIDDEN, "this credential is not valid for this route", hint=hint)
 
 
 async def _agent_of(
@@ -211,8 +222,8 @@ def _secret_in(request: web.Request, cookie: str, needed: Permission) -> str:
 
     Returns "" if there is no cookie, if the request has an Authorization header, or if the route is internal.
     """
-    # `http_exception` is set if no route matches the request.
-    is_internal = needed in INTERNAL and request.match_info.http_exception is None
+    has_route = request.match_info.http_exception is None
+    is_internal = needed in INTERNAL and has_route
     return "" if is_internal or request.headers.get("Authorization") else request.cookies.get(cookie, "")
 
 

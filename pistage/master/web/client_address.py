@@ -20,6 +20,8 @@ _CLIENT_HEADER: Final = "Pistage-Client"
 
 
 class _Trust(Frozen, kw_only=False):
+    """Who may report a client's address: masters, which sign it with `key`, and the hosts in `proxies`."""
+
     key: bytes
     proxies: tuple[IPv4Network | IPv6Network, ...]
 
@@ -59,22 +61,36 @@ def address_of(request: web.Request) -> str:
     trust = request.get(_TRUST)
     if trust is None:
         return address
-    if signed := request.headers.get(_CLIENT_HEADER, ""):
-        claimed = signed.partition(" ")[0]
-        if signed.isascii() and hmac.compare_digest(signed, trust.signed(claimed)) and _is_address(claimed):
-            return claimed
-    # Each proxy appends the address of its client. Entries to the left of the first untrusted one may be forged.
-    forwarded = ",".join(request.headers.getall(hdrs.X_FORWARDED_FOR, ()))
-    hops = [hop.strip() for hop in forwarded.split(",")]
-    while hops and hops[-1] and _is_address(hops[-1]) and trust.is_proxy(address):
-        address = hops.pop()
-    return address
+    return _address_from_master(request, trust) or _address_behind_proxies(request, trust, peer=address)
 
 
 def client_address_header(request: web.Request) -> dict[str, str]:
     """Return the signed header that passes this request's client address to another master."""
     trust = request.get(_TRUST)
     return {} if trust is None else {_CLIENT_HEADER: trust.signed(address_of(request))}
+
+
+def _address_from_master(request: web.Request, trust: _Trust) -> str | None:
+    """Return the address that a forwarding master has signed, or None if the header is absent or invalid."""
+    if signed := request.headers.get(_CLIENT_HEADER, ""):
+        claimed, _, _ = signed.partition(" ")
+        if signed.isascii() and hmac.compare_digest(signed, trust.signed(claimed)) and _is_address(claimed):
+            return claimed
+    return None
+
+
+def _address_behind_proxies(request: web.Request, trust: _Trust, *, peer: str) -> str:
+    """Follow X-Forwarded-For from `peer`, the host that has connected, back to the first host that is not trusted.
+
+    Each proxy appends the address of its own client, so the header is read from right to left. An entry is believed
+    only if a trusted proxy has appended it. Anything further to the left may be forged.
+    """
+    forwarded = ",".join(request.headers.getall(hdrs.X_FORWARDED_FOR, ()))
+    hops = [hop.strip() for hop in forwarded.split(",")]
+    address = peer
+    while hops and hops[-1] and _is_address(hops[-1]) and trust.is_proxy(address):
+        address = hops.pop()
+    return address
 
 
 def _is_address(text: str) -> bool:

@@ -139,7 +139,8 @@ def plain_page(
 ) -> web.Response:
     """Build a page in the console's style, without scripts. The caller escapes `title` and `content`.
 
-    With `has_form`, a form may go to any site, because browsers also check where that site redirects for a login.
+    With `has_form`, the policy lets the page send a form to any site. Naming only the form's target would not do: that
+    site may redirect to another one for a login, and browsers apply the policy to the redirect too.
     """
     page = _PLAIN_PAGE.format(top=escape(path_prefix_of(request)), title=title, content=content)
     policy = POLICY.replace("form-action 'none'; ", "") if has_form else POLICY
@@ -176,9 +177,10 @@ async def _send_file(request: web.Request) -> web.Response:
     file = console.files.get(name)
     if file is None and _VERSION.fullmatch(version):
         file = console.files.get(rest)
-    # A page from an older version gets a 404 for these modules, which makes it reload.
-    is_mixed = rest.startswith(_PAGE_MODULES) and version != console.version
-    if file is None or is_mixed:
+    # A browser tab that was opened before an upgrade must not mix its old modules with new ones. When it imports
+    # another page's module under the old version, it gets a 404, which makes it reload.
+    is_from_outdated_tab = rest.startswith(_PAGE_MODULES) and version != console.version
+    if file is None or is_from_outdated_tab:
         raise web.HTTPNotFound
     return _answer(request, file, is_immutable=version == console.version)
 
@@ -216,11 +218,10 @@ def _console() -> _Console:
     """Read all files, derive the version from their names and contents, and put it into the URLs in index.html."""
     contents: dict[str, bytes] = {}
     _collect(importlib.resources.files("pistage") / "console", "", contents)
-    every = b"".join(b"%s\0%s\0" % (name.encode(), contents[name]) for name in sorted(contents))
-    console = _Console(version=hashlib.sha256(every).hexdigest()[:_VERSION_CHARS], files={})
-    contents["index.html"] = contents["index.html"].replace(b'"/console/', b'"/console/%b/' % console.version.encode())
-    console.files.update({name: _file(name, content) for name, content in contents.items()})
-    return console
+    names_and_contents = b"".join(b"%s\0%s\0" % (name.encode(), contents[name]) for name in sorted(contents))
+    version = hashlib.sha256(names_and_contents).hexdigest()[:_VERSION_CHARS]
+    contents["index.html"] = contents["index.html"].replace(b'"/console/', b'"/console/%b/' % version.encode())
+    return _Console(version=version, files={name: _file(name, content) for name, content in contents.items()})
 
 
 def _file(name: str, content: bytes) -> _File:

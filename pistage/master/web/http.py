@@ -69,22 +69,30 @@ async def explain_errors(request: web.Request, handler: Handler) -> web.StreamRe
         return problem(error)
     except web.HTTPException as error:
         if error.status < 400:
-            # Add the proxy's path prefix to a redirect for a browser. API clients do not need it, because they prepend
-            # their server URL.
-            location = error.headers.get("Location", "")
-            if csrf.wants_html(request) and location.startswith("/"):
-                error.headers["Location"] = csrf.path_prefix_of(request) + location
+            _prefix_redirect(request, error)
             raise
-        code = {404: Code.NOT_FOUND, 405: Code.USAGE, 413: Code.TOO_LARGE}.get(error.status, Code.USAGE)
-        detail = f"{request.method} {request.path}: {error.reason}"
-        answer = problem(PistageError(code, detail, hint="the routes are in /openapi.json"), status=error.status)
-        answer.headers.update({name: error.headers[name] for name in _ERROR_HEADERS if name in error.headers})
-        return answer
+        return _problem_of_http_error(request, error)
     except ConnectionError:
         return web.Response(status=499)  # the client disconnected, so this is never read
     except Exception:
         log.exception("%s %s failed", request.method, request.path)
         return problem(PistageError(Code.INTERNAL, "the master failed to handle the request; its log has the reason"))
+
+
+def _prefix_redirect(request: web.Request, redirect: web.HTTPException) -> None:
+    """Add the proxy's path prefix to a redirect for a browser. API clients prepend their server URL instead."""
+    location = redirect.headers.get("Location", "")
+    if csrf.wants_html(request) and location.startswith("/"):
+        redirect.headers["Location"] = csrf.path_prefix_of(request) + location
+
+
+def _problem_of_http_error(request: web.Request, error: web.HTTPException) -> web.Response:
+    """Convert one of aiohttp's errors, such as the 404 for an unknown route, to a problem+json response."""
+    code = {404: Code.NOT_FOUND, 405: Code.USAGE, 413: Code.TOO_LARGE}.get(error.status, Code.USAGE)
+    detail = f"{request.method} {request.path}: {error.reason}"
+    response = problem(PistageError(code, detail, hint="the routes are in /openapi.json"), status=error.status)
+    response.headers.update({name: error.headers[name] for name in _ERROR_HEADERS if name in error.headers})
+    return response
 
 
 def problem(error: PistageError, *, status: int | None = None) -> web.Response:
@@ -139,7 +147,8 @@ async def read_body(
     size = 0
     while not request.content.at_eof():
         allowed_s = limits.REQUEST_HEADER_TIMEOUT_S + size / rate
-        left_s = None if request.content.is_eof() else started + allowed_s - time.monotonic()  # None: fully received
+        is_fully_received = request.content.is_eof()  # the rest is already buffered, so it needs no timeout
+        left_s = None if is_fully_received else started + allowed_s - time.monotonic()
         try:
             async with asyncio.timeout(left_s):
                 pieces.append(await request.content.readany())

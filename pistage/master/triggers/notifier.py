@@ -1,7 +1,8 @@
 """Delivers notifications from the leader: sends one to each channel when a run finishes, and retries on failure.
 
 Identifiers call a notification a "notice", and a notification channel a "receiver" or a "target". `told` is the content
-of a notification. Its key is the id of its run or schedule, and its position among their notifications.
+of a notification. A `Key` identifies a notification: `(run_id, 1)` is the notification at position 1 of that run. For a
+notification about a schedule, the id is the schedule's.
 """
 
 from __future__ import annotations
@@ -187,7 +188,10 @@ class Notifier:
         return best
 
     def _drop_outdated(self, target: _Target) -> None:
-        """Pop entries off a channel's heap until the first is of a pending notification with its current due time."""
+        """Remove outdated entries from the top of a channel's heap.
+
+        An entry is outdated if its notification is no longer pending, or has been given another due time.
+        """
         while target.due:
             due_at, key = target.due[0]
             if self._due_at.get(key) == due_at:
@@ -213,6 +217,7 @@ class Notifier:
             self._has_new.set()
 
     async def _try(self, notice: Notice) -> RecordTry:
+        """Send a notification once, and return the command that records the result and the time of any retry."""
         run_id, position = notice.key
         number = notice.tries + 1
         result = await self._send_safely(notice)
@@ -220,16 +225,16 @@ class Notifier:
         verdict = result.verdict
         due_at = None
         reason = result.reason
-        if verdict is NoticeState.WAITING:
-            due_at = now + retry_delay_ms(number, self._rng.random(), result.retry_after_ms)
+        if verdict is NoticeState.WAITING:  # the delivery failed, but a retry may succeed
+            retry_at = now + retry_delay_ms(number, self._rng.random(), result.retry_after_ms)
             if number >= limits.NOTICE_TRIES_MAX:
                 verdict = NoticeState.GIVEN_UP
-                due_at = None
                 reason = f"{reason}; it was tried {number} times"
-            elif due_at >= notice.created_at + limits.NOTICE_AGE_MAX_MS:
+            elif retry_at >= notice.created_at + limits.NOTICE_AGE_MAX_MS:
                 verdict = NoticeState.GIVEN_UP
-                due_at = None
                 reason = f"{reason}; gave up after a day"
+            else:
+                due_at = retry_at
         if verdict is NoticeState.GIVEN_UP:
             log.warning("run=%s notice=%d giving up on delivery: %s", run_id, position, reason)
         return RecordTry(
@@ -260,7 +265,8 @@ class Notifier:
 
     async def _send(self, receiver: Receiver, told: NoticeContent, delivery: str) -> PostResult:
         receiver = await self._reveal(receiver) if self._reveal is not None else receiver
-        told = replace(told, run={**told.run, "url": self._url_of_page(str(told.run["project"]), _page_of(told))})
+        page_url = self._url_of_page(str(told.run["project"]), _page_of(told))
+        told = replace(told, run={**told.run, "url": page_url})
         # Render in a thread, because a template may take a tenth of a second.
         body = await asyncio.to_thread(body_of, told, receiver.body, receiver.format)
         headers = headers_of(receiver, told, body, delivery=delivery, at_s=wire.now_ms() // 1000, agent=_USER_AGENT)

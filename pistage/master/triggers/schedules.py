@@ -3,6 +3,11 @@
 Every occurrence of a schedule ("fire" in identifiers) is decided exactly once: it starts a run, or is recorded as
 missed, skipped or failed. An occurrence is identified by its `nominal` time: its scheduled time without jitter.
 
+A `Fire` is such a decision. It covers one occurrence, or the range from `nominal` to `until`. Its `after` is the last
+occurrence that was decided before it, which lets the state machine check that none is left out.
+
+A run's logical date is the date that the run is for. A schedule's `Timeline` knows which dates already have a run.
+
 In this module, `about` is a schedule as stored. `sized` is the plan for its run, or the error that prevented planning.
 `sized.plan` is a `FirePlan`, which the Raft command carries, and `sized.run_plan` is the `Plan` in it. A plan with a
 `refusal` creates a run that fails at once, which is how users are told of an error.
@@ -97,23 +102,26 @@ class _Batch(Mutable, kw_only=False):
         if made is None:
             self.fires.append(fire)
             return
-        numbers = (number for number, plan in enumerate(self.plans) if plan is made.plan)
-        number = next(numbers, None)
-        if number is None:
-            number = len(self.plans)
-            self.plans.append(made.plan)
-            self.size += made.size
-        self.fires.append(replace(fire, plan=number))
+        self.fires.append(replace(fire, plan=self._include_plan(made)))
         self.tasks += len(made.run_plan.tasks)
+
+    def _include_plan(self, made: _SizedPlan) -> int:
+        """Add a plan unless the batch already has it, and return its index in `plans`."""
+        for index, plan in enumerate(self.plans):
+            if plan is made.plan:
+                return index
+        self.plans.append(made.plan)
+        self.size += made.size
+        return len(self.plans) - 1
 
     def has_room(self, made: _SizedPlan | None) -> bool:
         """Return whether the batch can take one more scheduled run and still be sent as one Raft command.
 
         `made` is the plan of that run, if there is one.
         """
-        size, tasks = (0, 0) if made is None else (made.size, len(made.run_plan.tasks))
-        if not self.fires:
+        if not self.fires:  # an empty batch takes any run, however large
             return True
+        size, tasks = (0, 0) if made is None else (made.size, len(made.run_plan.tasks))
         return (
             len(self.fires) < limits.FIRES_AT_ONCE
             and self.size + size <= _COMMAND_BYTES_MAX
@@ -350,11 +358,12 @@ class CronTrigger:
         planned, text = found
         plan = FirePlan(plan=planned.plan, source=text if about.action is not None else "")
         sized = _SizedPlan(plan, len(codec.to_json(Plan, planned.plan)) + len(plan.source))
-        # Do not cache plans with secret values, which are stored only while a run references them, or plans with a
-        # logical date, which apply to a single occurrence. A called repository or an optional secret may have changed
-        # by the next one.
-        may_change = planned.has_optional_secrets or any(pin.commit for pin in planned.plan.pins)
-        if not planned.secrets and planned.plan.scheduled is None and not may_change:
+        # Cache the plan only if it will still be right for the next occurrence.
+        has_secret_values = bool(planned.secrets)  # these are stored only while a run refers to them
+        has_logical_date = planned.plan.scheduled is not None
+        calls_repository = any(pin.commit for pin in planned.plan.pins)  # it may get new commits
+        depends_on_existing_secrets = planned.has_optional_secrets
+        if not (has_secret_values or has_logical_date or calls_repository or depends_on_existing_secrets):
             plans.keep(key, sized)
         return sized
 
@@ -387,7 +396,8 @@ class CronTrigger:
         """Start the due runs of these schedules by proposing Raft commands.
 
         The runs of all schedules are merged and started oldest first, because schedules of one pipeline may share a
-        concurrency group.
+        concurrency group. `backlog` tracks how many more runs each group can queue. An occurrence that finds no room
+        stays undecided.
         """
         backlog = Backlog(self._replica)
         fires = []  # for each schedule, an iterator of its decisions with their plans
@@ -401,8 +411,8 @@ class CronTrigger:
             if not backlog.has_room(schedule_id):
                 continue
             fire, plan = await self._dated(schedules[schedule_id], timelines[schedule_id], undated, undated_plan)
-            # Records of missed or failed ranges (`until`) and of dates that have already run take no room in the queue.
-            if fire.until is None and not fire.is_covered:
+            is_missed_or_failed_range = fire.until is not None
+            if not is_missed_or_failed_range and not fire.is_covered:  # these two kinds take no room in the queue
                 backlog.take(fire.schedule_id)
             if not batch.has_room(plan):
                 await self._propose(batch)
@@ -411,15 +421,22 @@ class CronTrigger:
         if batch.fires:
             await self._propose(batch)
         for entry, _ in due:
-            # Recheck all schedules with a full queue at the same instant, to preserve the order of their occurrences.
             if not backlog.has_room(entry.about.id):
-                entry.due_at = now - now % _ROOM_CHECK_EVERY_MS + _ROOM_CHECK_EVERY_MS
-                heapq.heappush(self._queue, (entry.due_at, entry.about.id))
+                self._recheck_later(entry, now)
+
+    def _recheck_later(self, entry: _Entry, now: int) -> None:
+        """Process a schedule again soon, because its queue of runs is full.
+
+        The time is the next multiple of the interval. All schedules with a full queue are thus processed together,
+        which preserves the order of their occurrences.
+        """
+        entry.due_at = (now // _ROOM_CHECK_EVERY_MS + 1) * _ROOM_CHECK_EVERY_MS
+        heapq.heappush(self._queue, (entry.due_at, entry.about.id))
 
     async def _dated(
         self, about: EnabledSchedule, timeline: Timeline, fire: Fire, sized: _SizedPlan | None
     ) -> tuple[Fire, _SizedPlan | None]:
-        """Set the logical date of a scheduled run that is about to start, that is, the date that it is for.
+        """Set the logical date of a scheduled run that is about to start.
 
         `fire` describes the run and `sized` is its plan. Both are returned, updated. A plan that was built for another
         date is rebuilt, and retains its concurrency group. The plan is None if no run is to be created.
@@ -428,14 +445,15 @@ class CronTrigger:
             return fire, None
         period = timeline.regular_period(fire.nominal)
         if period is None:  # other runs already cover the date
-            if fire.until is not None:  # one failed run reports several occurrences
+            if fire.until is not None:  # this run only reports a failure, so it is still created
                 return fire, sized
             is_covered = self._replica.command_version >= versions.INTERVALS_SINCE  # older masters lack the field
             return replace(fire, is_covered=is_covered, reason=_COVERED), None
         timeline.add(period)
         time = self._time_of(about, period, fire.nominal)
         original = sized.run_plan
-        if original.scheduled not in {None, time}:  # a plan without a date suits every occurrence
+        is_for_other_date = original.scheduled is not None and original.scheduled != time
+        if is_for_other_date:
             rebuilt = await self._plan(about, time)
             if isinstance(rebuilt, PistageError):
                 return replace(fire, outcome="failed", reason=str(rebuilt)[: limits.REASON_CHARS_MAX]), None
@@ -465,10 +483,10 @@ class CronTrigger:
         """Yield a schedule's decisions with their plans, oldest first.
 
         The missed occurrences share one decision. Each other occurrence gets its own, unless planning has failed: then
-        they share one failure. The `after` of each decision is the last occurrence of the one before it.
+        they share one failure.
         """
         about = entry.about
-        # Each decision is a copy of `template` that replaces the placeholder in `nominal`.
+        # Each decision is a copy of `template` with a real `nominal`. After each decision, `template.after` advances.
         template = Fire(schedule_id=about.id, fence=about.fence, after=about.decided_until, nominal=0)
         if (missed := due.missed) is not None:
             yield self._missed(entry, template, missed, sized)
@@ -498,6 +516,7 @@ class CronTrigger:
         """
         fire = replace(template, nominal=missed.first, until=missed.last, count=missed.count)
         if isinstance(sized, _SizedPlan) and self._replica.command_version >= versions.CHATS_SINCE:
+            # These fields say whom to notify of the missed occurrences. Older masters lack them.
             fire = replace(fire, pipeline=sized.run_plan.name, notify=sized.run_plan.notify)
         schedule = self._timer(entry).schedule
         if schedule.catch_up is not CatchUp.ALL:
@@ -505,7 +524,8 @@ class CronTrigger:
             return replace(fire, reason=f"{who}, catch_up {entry.about.schedule.catch_up}"), None
         limit, window_ms = schedule.catch_up_bounds
         reason = f"catch_up all runs at most the latest {limit} times of the last {window_ms / 3_600_000:g} h"
-        if isinstance(sized, _SizedPlan) and (limit, window_ms) == default_bounds(CatchUp.ALL):
+        has_default_limits = (limit, window_ms) == default_bounds(CatchUp.ALL)
+        if isinstance(sized, _SizedPlan) and has_default_limits:
             message = f"the times from {rfc3339(missed.first)} to {rfc3339(missed.last)} did not run: {reason}"
             loss = PistageError(Code.CONFLICT, message, hint="start them with pistage schedule backfill")
             if (refused := refused_run.plan_instead_of(sized.run_plan, loss, self._replica)) is not None:

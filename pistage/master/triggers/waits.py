@@ -1,4 +1,14 @@
-"""Advances the tasks with `wait` on the leader. It sleeps until a wait is due, and polls no task."""
+"""Advances the tasks with `wait` on the leader. It sleeps until a wait is due, and polls no task.
+
+A task can wait for runs of other scheduled pipelines. For example, the `report` run for 5 March may wait until the
+`extract` runs for that date have succeeded. Some terms:
+
+- `nominal` is the scheduled time of a run.
+- A gap is the first awaited time of a pipeline whose run has not succeeded.
+- A downstream run is started by an `after` trigger when another run ends. It has the same schedule and time as that
+  run. Its `path` lists the triggers between the schedule and itself.
+- A backfill runs a schedule for a range of past dates, and may repeat dates that have already run.
+"""
 
 from __future__ import annotations
 
@@ -33,8 +43,8 @@ _OnThread = Callable[..., Awaitable[Any]]
 class WaitTimer:
     """Proposes the waits that are due. Run `serve` while this master is the leader.
 
-    `now_ms` returns the masters' time in milliseconds UTC. Do not pass the lower bound on that time, because it would
-    delay waits for up to an hour after a restart.
+    `now_ms` returns the masters' time in milliseconds UTC. The masters also offer a cautious lower bound on the time.
+    Do not pass that clock, because it would delay waits for up to an hour after a restart.
     """
 
     def __init__(
@@ -79,7 +89,7 @@ class _Check(NamedTuple):
 
     snapshot: Snapshot
     now: int
-    has_accepted_runs: bool  # all masters support `ACCEPTED_RUNS_SINCE`
+    has_accepted_runs: bool  # all masters are new enough to record the runs that ended a wait, and to store `reruns`
     on_thread: _OnThread
 
 
@@ -99,14 +109,12 @@ async def _check_runs(check: _Check, row: Row) -> AwaitedRuns | None:
 
 
 async def _find_runs(check: _Check, run: Row, wait: Wait) -> AwaitedRuns:
-    """Return the values of the awaited runs, or else each pipeline's gap: its first time that has not succeeded.
-
-    `own` is the waiting run's schedule, scheduled time and `path` of `after` triggers, or None if it has none.
-    """
+    """Return the values of the awaited runs if all have succeeded. Otherwise describe each pipeline's gap."""
+    # The `schedule_id`, `nominal` and `path` of the waiting run itself, or None if it is not for a scheduled time.
     own = await wait_queries.place_of(check.snapshot, run["run_id"])
     pipelines = {name: await load_awaited_pipeline(check.snapshot, run, wait, name) for name in wait.runs}
-    missing = []
-    reruns = []
+    missing = []  # (pipeline, date of its gap, state of the gap)
+    reruns = []  # (pipeline, name of its schedule), for each gap that a person must run
     for name, pipeline in pipelines.items():
         _refuse_own_time(name, pipeline.times, own)
         gap = next((one for one in pipeline.times if _state_of(one, own) != TimeState.SUCCEEDED), None)
@@ -118,14 +126,18 @@ async def _find_runs(check: _Check, run: Row, wait: Wait) -> AwaitedRuns:
             reruns.append((name, schedule["name"]))
     if not missing:
         return AwaitedRuns(values=await _values_of(check, pipelines))
-    watched: tuple[str, ...] = ()  # the schedules whose runs matter to the wait; empty means that any run may
+    watched: tuple[str, ...] = ()  # the schedules whose runs can end the wait; if it is empty, any run might
     if all(pipeline.schedules for pipeline in pipelines.values()):
         watched = tuple(schedule_id for pipeline in pipelines.values() for schedule_id in pipeline.schedules)
     return AwaitedRuns(missing=tuple(missing), schedules=watched, reruns=tuple(reruns))
 
 
 def _refuse_own_time(name: str, times: list[AwaitedTime], own: Row | None) -> None:
-    """Refuse a wait for the run itself or its downstream runs, also at a later time, which would wait likewise."""
+    """Raise PistageError `invalid` for a wait that could never end.
+
+    A run cannot wait for itself, nor for its downstream runs, which start only after it. It cannot wait for a later
+    time of its own pipeline either, because that later run would in turn wait for an even later one.
+    """
     if own is None:
         return
     for one in times:
@@ -137,7 +149,11 @@ def _refuse_own_time(name: str, times: list[AwaitedTime], own: Row | None) -> No
 
 
 def _state_of(time: AwaitedTime, own: Row | None) -> str:
-    # A backfill repeats a time only after its downstream runs have ended, so those must not wait for the backfill.
+    """Return the state of an awaited time. While a backfill has yet to run that time, its old result does not count.
+
+    The waiting run's own scheduled time is an exception. A backfill repeats a time only after all runs for that time
+    have ended, so the waiting run and the backfill would wait for each other.
+    """
     is_own = own is not None and (own["schedule_id"], own["nominal"]) == (time.schedule_id, time.nominal)
     if not time.is_ahead_of_backfill or is_own:
         return str(time.state)
@@ -145,12 +161,17 @@ def _state_of(time: AwaitedTime, own: Row | None) -> str:
 
 
 def _needs_person(gap: AwaitedTime, schedule: Row, now: int) -> bool:
-    """Return whether only `schedule run --at` will fill a gap, and would accept its time."""
+    """Return whether a person must run the gap's time with `pistage schedule run --at`.
+
+    That is the case if the schedule has passed the time, and neither a run nor a backfill is working on it.
+    `decided_until` is the time up to which the schedule has started or skipped its runs.
+    """
     last_past_time = min(now, schedule["decided_until"]) if schedule["is_enabled"] else now
     return gap.nominal <= last_past_time and not gap.is_running and not gap.is_ahead_of_backfill
 
 
 async def _values_of(check: _Check, pipelines: dict[str, AwaitedPipeline]) -> str:
+    """Return the JSON that later tasks can read: for each awaited pipeline, the run of its last time and its tasks."""
     share = limits.AWAITED_OUTPUTS_CHARS_MAX // len(pipelines)
     values: dict[str, Any] = {}
     for name, pipeline in pipelines.items():

@@ -37,7 +37,7 @@ class WebhookInbox:
         self._waiting = sorted(path.name for path in directory.glob("*") if ids.is_id(path.name))
         self._size = sum((directory / name).stat().st_size for name in self._waiting)
         self._project_of: dict[str, str] = {}  # known only for deliveries since startup; not stored in the files
-        self._size_of = Counter[str]()
+        self._size_of = Counter[str]()  # bytes by project
         self._has_new = asyncio.Event()
         self._is_empty = asyncio.Event()
         if not self._waiting:

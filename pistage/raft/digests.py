@@ -72,8 +72,7 @@ class Digests:
         `digest` is the leader's hash at the log index `index`, and `applied` is the last index that the follower has
         applied. If the follower has not reached `index` yet, the leader's hash is stored and compared later.
         """
-        # Keep the stored digest while this follower has yet to reach its index.
-        if digest and (self._shown is None or self._shown[0] <= applied):
+        if digest and not self._awaits_index_after(applied):  # b"" means that the leader has no digest
             self._shown = index, digest
         self._compare(tick)
 
@@ -82,8 +81,16 @@ class Digests:
 
         The comparison starts again with the new leader.
         """
-        self.differs_at = self._shown = None
+        self.differs_at = None
+        self._shown = None
         self.same_at = 0
+
+    def _awaits_index_after(self, applied: int) -> bool:
+        """Return whether a digest of the leader is stored for an index that this follower has yet to apply."""
+        if self._shown is None:
+            return False
+        shown_index, _ = self._shown
+        return shown_index > applied
 
     def _compare(self, tick: int) -> None:
         """Compare the leader's stored digest with ours, if we have one for the same index."""

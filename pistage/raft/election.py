@@ -1,6 +1,8 @@
 """Leader election (§5.2 and §5.4.1 of the Raft paper).
 
 It includes PreVote (§9.6 of the dissertation) and leader leases (§6.4.1 and §4.2.3 of the dissertation).
+
+`node.send` sends a message at once. `node.promise` sends it only when the node's term and vote are durable on disk.
 """
 
 from __future__ import annotations
@@ -31,7 +33,8 @@ def may_campaign(node: NodeState) -> bool:
     only node whose log is up to date enough to win (§4.2.2). Its own vote does not count toward the majority.
     """
     log = node.log
-    is_voter = node.is_voter or (log.config_index > node.commit and node.id in log.config_before.voters)
+    is_config_uncommitted = log.config_index > node.commit
+    is_voter = node.is_voter or (is_config_uncommitted and node.id in log.config_before.voters)
     return is_voter and node.is_disk_well
 
 

@@ -85,6 +85,8 @@ def _must_resign(node: NodeState) -> bool:
 def _on_heartbeat_resp(
     node: NodeState, leadership: Leadership, progress: FollowerProgress, message: m.HeartbeatResp
 ) -> None:
+    """Record a follower's answer to a heartbeat, and resume sending it whatever it lacks."""
+    # The follower compares its state hash with the leader's. `same_at` is the highest log index at which they matched.
     progress.same_at = max(progress.same_at, message.same_at)
     progress.differs = message.differs
     if message.differs:
@@ -105,8 +107,8 @@ def _on_difference(node: NodeState, leadership: Leadership) -> None:
     voters may still share its state. In that case, the differing follower halts instead.
     """
     others = {peer for peer, other in leadership.followers.items() if other.differs}
-    rest = {node.id, *leadership.followers} - others
+    may_agree = {node.id, *leadership.followers} - others
     if node.log.config.is_quorum(others):
         node.halt("the state differs from that of most other masters: it is damaged", is_state_damaged=True)
-    elif not node.log.config.is_quorum(rest):
+    elif not node.log.config.is_quorum(may_agree):
         node.halt("the state differs from that of half of the other masters; it is unknown which one is damaged")

@@ -122,7 +122,8 @@ class OutboundHttp:
     async def post(self, url: str, body: bytes, headers: Mapping[str, str]) -> PostResult:
         """Send one POST request, without retries.
 
-        Honors the proxy variables, ignores redirects, and returns no text of the response but a known explanation.
+        This honors the proxy variables, and does not follow redirects. The result never quotes the response's body. It
+        may have an explanation, if `explanation_in` recognizes the body.
         """
         if (problem := self.problem_of(url)) is not None:
             return PostResult(verdict=NoticeState.GIVEN_UP, reason=problem)
@@ -137,6 +138,7 @@ class OutboundHttp:
             return PostResult(verdict=NoticeState.WAITING, reason=reason_of_fault(error))
 
     async def _send(self, url: URL, body: bytes, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+        """Send the request through the proxy if one applies to the URL, and otherwise directly."""
         target = url
         proxy = proxy_for(str(url))
         if proxy is not None:
@@ -144,7 +146,9 @@ class OutboundHttp:
             proxy = proxy_for(str(target))  # NO_PROXY may list the host's address instead of its name
         if proxy is None:
             return await self._client(is_proxied=False).post(url, data=body, headers=headers, allow_redirects=False)
-        is_tunneled = url.scheme == "https"  # aiohttp sends `proxy_headers` only in a CONNECT request
+        # `target` may have an address in place of the host name, so the Host header and TLS must get the name.
+        # aiohttp sends `proxy_headers` only in the CONNECT request of a tunnel. Plain HTTP needs them in the request.
+        is_tunneled = url.scheme == "https"
         request_headers = {**headers, "Host": url.host_port_subcomponent or ""}
         if not is_tunneled:
             request_headers.update(proxy.headers)
@@ -161,8 +165,9 @@ class OutboundHttp:
     async def _target_for_proxy(self, url: URL) -> URL:
         """Replace the host name with a checked address, so that the proxy cannot resolve the name to another one."""
         host = url.raw_host or ""
-        is_local = host.lower().rstrip(".").rpartition(".")[2] == "localhost"  # RFC 6761
-        if literal_in(host) is not None or (self._proxy_resolves and not is_local):
+        if literal_in(host) is not None:  # the host is an IP address, which `post` has already checked
+            return url
+        if self._proxy_resolves and not _is_localhost(host):
             return url
         try:
             async with asyncio.timeout(limits.NOTICE_CONNECT_S):
@@ -195,8 +200,8 @@ class OutboundHttp:
 
     def _socket(self, info: tuple[Any, Any, int, str, tuple[Any, ...]]) -> socket.socket:
         """Create the socket for a connection, after a final check of the address that it will connect to."""
-        family, kind, protocol, _, address = info
-        if (problem := self._rules.problem_of(ip_address(address[0]))) is not None:
+        family, kind, protocol, _, (host, *_) = info  # one result of `socket.getaddrinfo`
+        if (problem := self._rules.problem_of(ip_address(host))) is not None:
             raise OSError(f"refusing to connect to {problem}")
         made = socket.socket(family, kind, protocol)
         made.setblocking(False)
@@ -239,6 +244,12 @@ class _CheckedResolver(AbstractResolver):
 
     async def close(self) -> None:
         pass
+
+
+def _is_localhost(host: str) -> bool:
+    """Return whether a name is `localhost` or ends in `.localhost`, which always means this machine (RFC 6761)."""
+    last_label = host.lower().rstrip(".").split(".")[-1]
+    return last_label == "localhost"
 
 
 def _result_of(response: aiohttp.ClientResponse, body: bytes) -> PostResult:

@@ -79,11 +79,7 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
     `not_found` if the caller cannot see the project, exactly as if it did not exist.
     """
     if (scope := caller.scope) is not None:
-        if needed is not _OF_SCOPE[scope.kind]:
-            message = f"this token is limited to the scope {scope.kind}"
-            raise PistageError(Code.FORBIDDEN, message, hint="use a token that was created without --scope")
-        if not caller.sees_all_projects:
-            raise _no_operator(caller)
+        _check_scope(caller, scope.kind, needed)
         return
     is_public = project in projects and projects[project].is_public
     if needed is Permission.VISITOR and is_public:
@@ -92,21 +88,10 @@ def refuse_unless_permitted(caller: Caller, needed: Permission, project: str, pr
         raise no_credential()
     if needed is Permission.USER or (needed is Permission.METRICS and caller.sees_all_projects):
         return
-    if needed not in LEAST_ROLE:  # no role in a project grants it, and some permissions are not for users at all
-        if needed not in _OF_OPERATORS or not caller.is_operator:
-            raise _no_operator(caller)
-        return
-    role = caller.role_in(project) if project in projects else None
-    least = LEAST_ROLE[needed]
-    if role is None and not is_public:
-        raise no_project(project, caller, projects)
-    if role is None or not role.includes(least):
-        has = "no role" if role is None else f"the role {role}"
-        asked = f"an admin can grant it: pistage member add {caller.name} --role {least} --project {project}"
-        limit_hint = _token_limit_hint(caller, of_role=True)
-        hint = f"{limit_hint}; else {asked}" if limit_hint else asked
-        message = f"this needs the role {least} in project {project!r}, and {caller.name} has {has} there"
-        raise PistageError(Code.FORBIDDEN, message, hint=hint)
+    if needed in LEAST_ROLE:
+        _check_role(caller, LEAST_ROLE[needed], project, projects, is_public=is_public)
+    else:
+        _check_operator(caller, needed)
 
 
 def visible_projects(caller: Caller, projects: Mapping[str, Project]) -> list[Project]:
@@ -131,6 +116,39 @@ def no_credential() -> PistageError:
     )
 
 
+def _check_scope(caller: Caller, scope: ScopeKind, needed: Permission) -> None:
+    """Check a token with a scope. It has only that scope's permission, and must belong to a cluster administrator."""
+    if needed is not _OF_SCOPE[scope]:
+        message = f"this token is limited to the scope {scope}"
+        raise PistageError(Code.FORBIDDEN, message, hint="use a token that was created without --scope")
+    if not caller.sees_all_projects:
+        raise _no_operator(caller)
+
+
+def _check_role(caller: Caller, least: Role, project: str, projects: Mapping[str, Project], *, is_public: bool) -> None:
+    """Check that the caller has at least the role `least` in `project`."""
+    role = caller.role_in(project) if project in projects else None
+    if role is None and not is_public:
+        raise no_project(project, caller, projects)
+    if role is None or not role.includes(least):
+        has = "no role" if role is None else f"the role {role}"
+        asked = f"an admin can grant it: pistage member add {caller.name} --role {least} --project {project}"
+        limit_hint = _token_limit_hint(caller, of_role=True)
+        hint = f"{limit_hint}; else {asked}" if limit_hint else asked
+        message = f"this needs the role {least} in project {project!r}, and {caller.name} has {has} there"
+        raise PistageError(Code.FORBIDDEN, message, hint=hint)
+
+
+def _check_operator(caller: Caller, needed: Permission) -> None:
+    """Check a permission that no role in a project grants.
+
+    A cluster administrator has the permissions in `_OF_OPERATORS`. No user has any other, such as `AGENT` or `PEER`.
+    """
+    is_granted = caller.is_operator and needed in _OF_OPERATORS
+    if not is_granted:
+        raise _no_operator(caller)
+
+
 def _no_operator(caller: Caller) -> PistageError:
     message = f"this requires a cluster administrator, and {caller.name} is not one"
     return PistageError(Code.FORBIDDEN, message, hint=_token_limit_hint(caller) or "ask a cluster administrator")
@@ -145,7 +163,9 @@ def _token_limit_hint(caller: Caller, *, of_role: bool = False) -> str:
         return ""
     if token.role is not None:
         return f"this token is limited to the role {token.role}: use another"
-    return "" if of_role or token.project is None else f"this token is only for project {token.project!r}"
+    if token.project is not None and not of_role:
+        return f"this token is only for project {token.project!r}"
+    return ""
 
 
 def _without_route(path: str) -> Permission:

@@ -52,22 +52,27 @@ async def listening(
     await runner.setup()
     try:
         server = await _bound(runner, host, port, is_mixed=tls is not None)
-        if tls is not None:
+        if tls is not None:  # `server` has only bound the port, and `MixedServer` accepts the connections
             async with asyncio.TaskGroup() as group:
                 mixed = MixedServer(
                     server, lambda: _Connection(runner), tls.context, group, takes_plain=tls.takes_plain
                 )
                 try:
-                    yield int(mixed.sockets[0].getsockname()[1])
+                    yield _port_in(mixed.sockets[0].getsockname())
                 finally:
                     mixed.close()
-            return
-        try:
-            yield int(server.sockets[0].getsockname()[1])
-        finally:
-            await _close(server)
+        else:
+            try:
+                yield _port_in(server.sockets[0].getsockname())
+            finally:
+                await _close(server)
     finally:
         await runner.cleanup()
+
+
+def _port_in(socket_address: tuple[Any, ...]) -> int:
+    _host, port, *_ = socket_address
+    return int(port)
 
 
 async def _close(server: asyncio.Server) -> None:
@@ -78,8 +83,9 @@ async def _close(server: asyncio.Server) -> None:
     try:
         for listener in server.sockets:
             asyncio.get_running_loop().remove_reader(listener.fileno())
-        for _ in ("create their transports", "notify their protocols"):  # each takes one iteration of the event loop
-            await asyncio.sleep(0)
+        # Each `sleep(0)` lets the event loop run for one iteration.
+        await asyncio.sleep(0)  # asyncio creates the transports of the accepted connections
+        await asyncio.sleep(0)  # asyncio notifies their protocols
     finally:
         server.close()
 
@@ -124,7 +130,8 @@ class _Connection(web.RequestHandler):
         self._limit: asyncio.TimerHandle | None = None  # closes the connection if the headers take too long
         self._body: StreamReader | None = None  # the body of the latest request
         self._has_next_header = False  # part of the next request's header has arrived
-        self._is_answering = self._is_from_proxy = False
+        self._is_answering = False
+        self._is_from_proxy = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -144,9 +151,7 @@ class _Connection(web.RequestHandler):
         super().connection_lost(exc)
 
     def begin(self, request: web.Request) -> None:
-        """Record that all headers of a request have arrived, and cancel the timer that limits how long a client may
-        take to send them.
-        """
+        """Record that all headers of a request have arrived, and cancel their timeout."""
         self._cancel_limit()
         self._is_answering = True
         self._body = request.content

@@ -25,7 +25,8 @@ class Log:
     """A Raft node's in-memory log.
 
     `base` describes the last entry that compaction discarded, and the entries after it run through `last_index`. Their
-    indexes are consecutive, and their terms never decrease.
+    indexes are consecutive, and their terms never decrease. For example, if `base.index` is 10, then `_entries[0]` has
+    the log index 11. In general, the log index `i` is at the list position `i - base.index - 1`.
     """
 
     __slots__ = ("_configs", "_entries", "base")
@@ -48,12 +49,14 @@ class Log:
     @property
     def config(self) -> Membership:
         """Return the membership in effect: the latest in the log, committed or not (§4.1 of the dissertation)."""
-        return self._configs[-1][1]
+        _index, membership = self._configs[-1]
+        return membership
 
     @property
     def config_index(self) -> int:
         """Return the log index of the membership that is in effect."""
-        return self._configs[-1][0]
+        index, _membership = self._configs[-1]
+        return index
 
     @property
     def config_before(self) -> Membership:
@@ -62,7 +65,8 @@ class Log:
         It takes effect again if the entry with the latest membership change is removed from the log.
         """
         if len(self._configs) > 1:
-            return self._configs[-2][1]
+            _index, membership = self._configs[-2]
+            return membership
         return self.config
 
     def term_of(self, index: int) -> int | None:
@@ -71,10 +75,10 @@ class Log:
 
         The term of the last discarded entry is still known.
         """
-        at = index - self.base.index
-        if 0 < at <= len(self._entries):
-            return self._entries[at - 1].term
-        return self.base.term if at == 0 else None
+        position = index - self.base.index - 1
+        if 0 <= position < len(self._entries):
+            return self._entries[position].term
+        return self.base.term if index == self.base.index else None
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`. Raise `ValueError` if the log does not cover it."""
@@ -104,7 +108,9 @@ class Log:
         The result is cut short if the payloads would exceed `bytes_max` bytes, but the first entry is returned
         regardless of its size.
         """
-        found = tuple(self._entries[first - self.base.index - 1 : last - self.base.index])
+        first_position = first - self.base.index - 1
+        last_position = last - self.base.index - 1
+        found = tuple(self._entries[first_position : last_position + 1])
         if bytes_max is None:
             return found
         size = 0
@@ -120,8 +126,10 @@ class Log:
         The result is the index of the last entry whose index is at most `up_to` and whose term is at most `term`. If
         there is no such entry, the result is the index of the last compacted entry.
         """
-        within = min(max(up_to - self.base.index, 0), len(self._entries))
-        return self.base.index + bisect_right(self._entries, term, 0, within, key=_term)
+        count_up_to = min(max(up_to - self.base.index, 0), len(self._entries))  # entries with an index at most `up_to`
+        # Terms never decrease, so a binary search counts how many of those entries have a term at most `term`.
+        matching_count = bisect_right(self._entries, term, 0, count_up_to, key=_term)
+        return self.base.index + matching_count
 
     def append(self, entries: Sequence[Entry]) -> None:
         """Append entries to the log. A membership entry among them takes effect at once."""
@@ -137,6 +145,7 @@ class Log:
         if index <= self.base.index:
             raise ValueError(f"{index} is covered by the state: the log begins after {self.base.index}")
         del self._entries[index - self.base.index - 1 :]
+        # Drop each membership whose log index, the first item of its pair, is in the removed range.
         while self._configs[-1][0] >= index:
             self._configs.pop()
 
@@ -147,6 +156,8 @@ class Log:
         """
         term = self.term_at(index)
         del self._entries[: index - self.base.index]
+        # Drop the oldest membership while its successor began at or before `index`. The first pair is then the
+        # membership that was in effect at `index`.
         while len(self._configs) > 1 and self._configs[1][0] <= index:
             del self._configs[0]
         self.base = Base(index=index, term=term, config=self._configs[0][1])

@@ -40,6 +40,7 @@ def _refusal(node: NodeState, leadership: Leadership, event: e.Conf, after: Memb
     # (Ongaro, raft-dev, 2015: "bug in single-server membership changes").
     if node.commit < leadership.first_index:
         return Refusal.NOT_READY
+    # Only one change may be in progress, so the previous one must be committed first.
     if node.log.config_index > node.commit:
         return Refusal.BUSY
     if leadership.transfer is not None:

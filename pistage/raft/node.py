@@ -72,9 +72,11 @@ class Node(NodeState):
             election.tick(self)
 
     def _durable(self, event: e.Durable) -> None:
+        """Handle the report that this node's disk writes, which are numbered, are durable up to `event.seq`."""
         # A write from an older term may cover entries that have since been replaced (§10.2.1 of the dissertation).
         is_of_this_term = event.term == self.term
         self.writes.settle(event.seq, is_of_this_term=is_of_this_term)
+        # A candidate counts its vote for itself only once that vote is on disk. `campaign_seq` numbers that write.
         if self.role is RoleName.CANDIDATE and event.seq >= self.campaign_seq:
             election.count(self, self.id)
         if self.leadership is not None and is_of_this_term:

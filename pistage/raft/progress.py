@@ -88,8 +88,11 @@ class FollowerProgress:
         self.is_paused = False
         self.match = max(self.match, index)
         self.next = max(self.next, self.match + 1)
-        while self._in_flight and self._in_flight[0][0] <= index:
-            _, size = self._in_flight.popleft()
+        while self._in_flight:
+            last_index, size = self._in_flight[0]
+            if last_index > index:  # the oldest append is not fully acknowledged yet
+                break
+            self._in_flight.popleft()
             self.in_flight_bytes -= size
         if self.feed is not FeedMode.STREAM and self.match + 1 >= first_index:
             self.feed = FeedMode.STREAM

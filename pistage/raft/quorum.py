@@ -26,7 +26,7 @@ class Membership(Frozen):
     learners: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        for name in ("voters", "learners"):
+        for name in ("voters", "learners"):  # sort both fields; `force_setattr` bypasses the freezing
             force_setattr(self, name, tuple(sorted(set(getattr(self, name)))))
         if both := set(self.voters) & set(self.learners):
             raise ValueError(f"both voter and learner: {sorted(both)}")
@@ -43,7 +43,8 @@ class Membership(Frozen):
     def agreed(self, match: Mapping[str, int]) -> int:
         """Return the highest log index that a majority of the voters has reached.
 
-        `match` maps each node id to the index that the node has reached, and a missing voter counts as 0.
+        `match` maps each node id to the index that the node has reached, and a missing voter counts as 0. For example,
+        if three voters have reached 9, 7 and 4, the result is 7.
         """
         reached = sorted((match.get(voter, 0) for voter in self.voters), reverse=True)
         return reached[len(reached) // 2] if reached else 0

@@ -94,7 +94,7 @@ def _begin_round(node: NodeState, leadership: Leadership) -> None:
     rounds.index = node.commit
     rounds.confirming, rounds.waiting = rounds.waiting, []
     heartbeats.beat(node, leadership)
-    _end_round(node, leadership)  # a single voter is its own majority
+    _end_round(node, leadership)  # the round ends at once if this node is the only voter
 
 
 def _end_round(node: NodeState, leadership: Leadership) -> None:

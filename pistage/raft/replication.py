@@ -1,4 +1,8 @@
-"""Log replication from the leader to its followers, and commitment (§5.3, §5.4 and figure 2 of the Raft paper)."""
+"""Log replication from the leader to its followers, and commitment (§5.3, §5.4 and figure 2 of the Raft paper).
+
+To "feed" a follower is to send it the entries that it lacks. `node.send` sends a message at once, whereas
+`node.promise` holds it back until this node's earlier writes are on disk.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +42,20 @@ def propose(node: NodeState, event: e.Propose) -> None:
         node.refuse(event.token, Refusal.NOT_LEADER)
     elif leadership.transfer is not None:
         node.refuse(event.token, Refusal.TRANSFERRING)
-    elif leadership.uncommitted_bytes and leadership.uncommitted_bytes + size > node.settings.uncommitted_bytes_max:
+    elif _is_overloaded(node, leadership, size):
         node.refuse(event.token, Refusal.OVERLOADED)
     else:
         first = node.log.last_index + 1
         entries = [Entry(index=first + n, term=node.term, payload=payload) for n, payload in enumerate(event.payloads)]
         node.emit(Reply(token=event.token, index=first, term=node.term))
         append_own(node, leadership, entries)
+
+
+def _is_overloaded(node: NodeState, leadership: Leadership, size: int) -> bool:
+    """Return whether a proposal of `size` bytes would exceed the limit on uncommitted data."""
+    if not leadership.uncommitted_bytes:  # a single proposal of any size is accepted, or it could never be made
+        return False
+    return leadership.uncommitted_bytes + size > node.settings.uncommitted_bytes_max
 
 
 def append_own(node: NodeState, leadership: Leadership, entries: list[Entry]) -> None:
@@ -72,7 +83,8 @@ def feed(node: NodeState, progress: FollowerProgress, peer: str, *, even_if_empt
     """
     settings = node.settings
     log = node.log
-    if progress.feed is not FeedMode.SNAPSHOT and progress.next <= log.base.index:
+    needs_compacted_entries = progress.next <= log.base.index
+    if needs_compacted_entries and progress.feed is not FeedMode.SNAPSHOT:
         snapshots.offer(node, progress, peer)
     room = settings.appends_in_flight_max, settings.in_flight_bytes_max
     while progress.has_room(*room) and progress.next <= log.last_index:
@@ -104,7 +116,7 @@ def on_append_resp(node: NodeState, leadership: Leadership, progress: FollowerPr
     """Handle a follower's acknowledgment that it durably stores the log through `match_index`."""
     if message.match_index > node.log.last_index:
         return  # the follower installed a later leader's snapshot, which proves nothing about this log
-    progress.acknowledged(message.match_index, node.log.base.index + 1)
+    progress.acknowledged(message.match_index, first_index=node.log.base.index + 1)
     if not advance_commit(node, leadership):  # advancing the commit index already feeds every follower
         feed(node, progress, message.src)
     transfer.proceed(node, leadership)
@@ -116,12 +128,19 @@ def on_append_reject(node: NodeState, progress: FollowerProgress, message: m.App
     The leader uses the hint in the rejection to skip back a whole term at a time, instead of one entry per round trip
     (§5.3).
     """
-    # Ignore an outdated rejection: one of an earlier probe, or of entries that the follower has since acknowledged.
+    # A rejection is ignored in three cases:
+    # - The leader is probing, one message at a time, and this rejects an earlier probe instead of the current one.
+    # - The follower has since acknowledged the rejected position.
+    # - The follower is fetching a snapshot.
     is_current = progress.feed is not FeedMode.PROBE or message.prev_index == progress.next - 1
     if not is_current or message.prev_index <= progress.match or progress.feed is FeedMode.SNAPSHOT:
         return
-    possible_match = node.log.newest_at_most(message.hint_term, min(message.hint_index, message.prev_index - 1))
-    progress.probe_from(min(possible_match + 1, message.hint_index + 1))
+    # The logs differ at `prev_index`, and the follower has ruled out everything after `hint_index`.
+    upper_bound = min(message.hint_index, message.prev_index - 1)
+    possible_match = node.log.newest_at_most(message.hint_term, upper_bound)
+    # `possible_match` is never below the leader's last compacted entry, and so can still exceed the hint.
+    last_shared = min(possible_match, message.hint_index)
+    progress.probe_from(last_shared + 1)
     feed(node, progress, message.src, even_if_empty=True)
 
 
@@ -181,7 +200,7 @@ def on_append(node: NodeState, message: m.Append) -> None:
     prev_index = message.prev_index
     prev_term = message.prev_term
     entries = message.entries
-    last_new = prev_index + len(entries)
+    last_new = prev_index + len(entries)  # the index up to which the logs will match once this message is stored
     if prev_index < node.commit:
         # Committed entries are identical on all nodes and may already be compacted here, so skip them.
         entries = entries[node.commit - prev_index :]
@@ -192,9 +211,9 @@ def on_append(node: NodeState, message: m.Append) -> None:
         _reject(node, message)
         return
     new = _without_known(node, entries)
-    if new and new[0].index <= node.log.last_index:
-        node.truncate_from(new[0].index)
     if new:
+        if new[0].index <= node.log.last_index:  # this log has a conflicting entry at that index
+            node.truncate_from(new[0].index)
         node.append(new)
     # Commit no further than this message has verified, because later entries may be from another leader.
     node.commit_to(max(node.commit, min(message.commit, last_new)))

@@ -75,7 +75,10 @@ class Remedy:
 
 
 def secret_command(name: str, repositories: Sequence[str], environments: Sequence[str] = (), *more: str) -> str:
-    """Return the command that sets the value of a secret for these repositories and environments."""
+    """Return the command that sets the value of a secret for these repositories and environments.
+
+    Empty names are left out. `more` has further arguments to append.
+    """
     words = ["pistage", "secret", "set", name]
     for option, names in (("--environment", environments), ("--repo", repositories)):
         for one in names:
@@ -85,7 +88,7 @@ def secret_command(name: str, repositories: Sequence[str], environments: Sequenc
 
 
 def takeover_warning(user: str) -> str:
-    """Return the risk of taking over a repository of `user` that no organization with a login controls."""
+    """Return the warning for an admin who takes over a repository from `user`, who may still be able to push to it."""
     return f"after a takeover, whoever can push to it gets this project's secrets, and that may include {user}"
 
 

@@ -183,7 +183,8 @@ class Model(Frozen, metaclass=_Validating, dict=True):
 
 def validated(kind: type[T], given: object) -> T:
     """Validate `given` and convert it to the type `kind`. Raise `InvalidValueError` if it is invalid."""
-    made: T = _reader(kind, True)(given)  # type: ignore[arg-type]  # types are hashable
+    is_lax = True  # a `Model` overrides this for its own fields
+    made: T = _reader(kind, is_lax)(given)  # type: ignore[arg-type]  # types are hashable
     return made
 
 
@@ -204,12 +205,7 @@ def _reader(hint: Any, is_lax: bool) -> _Reader:
     if hint in (Any, object):
         return lambda raw: raw
     if origin is Annotated:
-        # `parts` is the type followed by its metadata. The steps are: convert, check the type, check limits, convert.
-        steps = [one.convert for one in parts if isinstance(one, BeforeValidator)]
-        steps.append(_reader(parts[0], is_lax))
-        steps += [partial(_constrained, one) for one in parts if isinstance(one, Meta)]
-        steps += [one.convert for one in parts if isinstance(one, AfterValidator)]
-        return partial(_read_in_steps, steps)
+        return _annotated_reader(parts[0], metadata=parts[1:], is_lax=is_lax)
     if origin in (Union, UnionType) and len(parts) == 2 and parts[1] is NoneType:  # `X | None`
         read = _reader(parts[0], is_lax)
         return lambda raw: None if raw is None else read(raw)
@@ -220,8 +216,17 @@ def _reader(hint: Any, is_lax: bool) -> _Reader:
         read_key = _reader(parts[0], is_lax)
         read_value = _reader(parts[1], is_lax)
         return partial(_read_mapping, read_key, read_value)
-    # The instances of the metaclass `_Validating` are the subclasses of `Model`.
-    return partial(_read_model, hint) if isinstance(hint, _Validating) else partial(_read_plain, hint, is_lax)
+    is_model = isinstance(hint, _Validating)  # the instances of this metaclass are the subclasses of `Model`
+    return partial(_read_model, hint) if is_model else partial(_read_plain, hint, is_lax)
+
+
+def _annotated_reader(hint: Any, metadata: Sequence[Any], is_lax: bool) -> _Reader:
+    """Build the reader for `Annotated[hint, *metadata]`: convert, check the type, check the limits, and convert."""
+    steps = [one.convert for one in metadata if isinstance(one, BeforeValidator)]
+    steps.append(_reader(hint, is_lax))
+    steps += [partial(_constrained, one) for one in metadata if isinstance(one, Meta)]
+    steps += [one.convert for one in metadata if isinstance(one, AfterValidator)]
+    return partial(_read_in_steps, steps)
 
 
 def _read_in_steps(steps: Sequence[_Reader], value: Any) -> Any:
@@ -332,10 +337,20 @@ def _constrained(limits: Meta, value: Any) -> Any:
     """Check a value against the bounds, lengths and pattern of `limits`, and return it."""
     if value is None:
         return value
+    _check_bounds(limits, value)
+    _check_length(limits, value)
+    _check_text(limits, value)
+    return value
+
+
+def _check_bounds(limits: Meta, value: Any) -> None:
     for name, words in _BOUNDS.items():
         bound = getattr(limits, name)
         if bound is not None and not getattr(operator, name)(value, bound):
             raise InvalidValueError(f"expected {words} {bound:,}")
+
+
+def _check_length(limits: Meta, value: Any) -> None:
     unit = "character" if isinstance(value, str) else "item"
     least = limits.min_length
     if least is not None and len(value) < least:
@@ -344,13 +359,18 @@ def _constrained(limits: Meta, value: Any) -> Any:
     most = limits.max_length
     if most is not None and len(value) > most:
         raise InvalidValueError(f"expected at most {most:,} {unit}s")
-    has_text_limits = least or most or limits.pattern
+
+
+def _check_text(limits: Meta, value: Any) -> None:
+    has_text_limits = limits.min_length or limits.max_length or limits.pattern
     if isinstance(value, str) and has_text_limits and _SURROGATE.search(value):
         raise InvalidValueError("expected text, not half of a surrogate pair")
+    if limits.pattern is None:
+        return
     # A final `$` becomes `\Z`, because `$` would also match before a trailing newline.
-    if limits.pattern is not None and not re.search(re.sub(r"\$$", r"\\Z", limits.pattern), value):
+    strict_pattern = re.sub(r"\$$", r"\\Z", limits.pattern)
+    if not re.search(strict_pattern, value):
         raise InvalidValueError(f"expected a string that matches {limits.pattern}")
-    return value
 
 
 @cache

@@ -58,11 +58,13 @@ Hidden: TypeAlias = Annotated[_T, _HIDDEN]
 def _comparisons(key: Callable[[Any], Any], *, is_ordered: bool) -> dict[str, Any]:
     """Build methods such as `__eq__` and `__hash__`, by name, that compare objects of one class by `key` alone."""
 
-    def by(compare: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
+    def method_using(compare: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
         return lambda self, other: compare(key(self), key(other)) if type(other) is type(self) else NotImplemented
 
     names = ("eq", "ne", "lt", "le", "gt", "ge") if is_ordered else ("eq", "ne")
-    return {f"__{name}__": by(getattr(operator, name)) for name in names} | {"__hash__": lambda self: hash(key(self))}
+    methods: dict[str, Any] = {f"__{name}__": method_using(getattr(operator, name)) for name in names}
+    methods["__hash__"] = lambda self: hash(key(self))
+    return methods
 
 
 class KeywordOnly(StructMeta):
@@ -88,7 +90,8 @@ class _OfKind(KeywordOnly):
     """Metaclass of `Tagged`, the base class for the variants of a tagged union, such as protocol messages.
 
     The metaclass stores each class's tag in the attribute `kind`. Passing `kind=...` to a constructor creates the
-    variant with that tag.
+    variant with that tag, even if it is another class: if `Ping` and `Pong` are subclasses of `Message`, both
+    `Message(kind="pong")` and `Ping(kind="pong")` return a `Pong`.
 
     The class option `since` is the version that introduced the variant, and is stored in the attribute `first_version`.
     """
@@ -101,7 +104,7 @@ class _OfKind(KeywordOnly):
     def __call__(cls: Any, *arguments: Any, kind: str | None = None, **named: Any) -> Any:
         if kind is None or kind == cls.__struct_config__.tag:
             return super().__call__(*arguments, **named)
-        # The base class whose subclasses are the possible kinds, such as `Block`.
+        # The base class whose subclasses are the possible kinds: `Message` in the example above.
         family = cls if cls.__base__ is Tagged else cls.__base__
         for member in family.__subclasses__():
             if member.kind == kind:
@@ -188,13 +191,16 @@ def dataclass_fields_of(kind: type[Struct]) -> dict[str, Any]:
     import dataclasses  # noqa: PLC0415  # slow to import, and most commands do not need it
 
     tag = kind.__struct_config__.tag
-    described: list[Any] = [("kind", str, dataclasses.field(default=tag))] if tag is not None else []
+    described: list[Any] = []  # for `make_dataclass`: each field as (name, type, options), or only its name
+    if tag is not None:
+        described.append(("kind", str, dataclasses.field(default=tag)))
     try:
         for one in fields(kind):
             given = {"default": one.default, "default_factory": one.default_factory}
             defaults: Any = {key: value for key, value in given.items() if value is not NODEFAULT}
-            described.append((one.name, one.type, dataclasses.field(repr=one.name in shown_fields(kind), **defaults)))
+            is_shown = one.name in shown_fields(kind)
+            described.append((one.name, one.type, dataclasses.field(repr=is_shown, **defaults)))
     except NameError:  # an annotation uses a type that is only imported for mypy
         described += kind.__struct_fields__
-    like = dataclasses.make_dataclass(kind.__name__, described, kw_only=True)
-    return {one.name: one for one in dataclasses.fields(like)}
+    equivalent = dataclasses.make_dataclass(kind.__name__, described, kw_only=True)
+    return {one.name: one for one in dataclasses.fields(equivalent)}

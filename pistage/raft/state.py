@@ -60,7 +60,8 @@ class NodeState:
         self.digests.restart_at(applied, digest)
         self.writes = Writes(self.log.last_index)
         self.now = 0  # ticks since the start
-        self.heard_tick = -self.settings.election_ticks  # the tick of the last message from a leader
+        # The tick of the last message from a leader. It starts one election timeout in the past: no leader was heard.
+        self.heard_tick = -self.settings.election_ticks
         self.election_tick = 0  # the tick at which the election timer expires
         self.votes: set[str] = set()
         self.campaign_seq = 0  # `seq` of the write that persists this node's own vote
@@ -131,6 +132,7 @@ class NodeState:
     def write(self, *, install: Base | None = None, base: Base | None = None) -> int:
         """Request one disk write (`Persist`) for all changes to the log, term and vote since the previous one.
 
+        `install` also replaces the log with a fetched snapshot, and `base` drops the entries up to that position.
         Return the write's sequence number.
         """
         hard_state = HardState(term=self.term, vote=self.vote)
@@ -299,9 +301,12 @@ class ForwardedReads:
         Return the ids of those client requests, so that the caller can reject them.
         """
         found = []
-        while self._due and self._due[0][0] <= tick:
-            _, ticket = self._due.popleft()
-            if ticket in self.tokens:
+        while self._due:
+            due_tick, ticket = self._due[0]
+            if due_tick > tick:
+                break
+            self._due.popleft()
+            if ticket in self.tokens:  # otherwise the read has been answered
                 found.append(self.tokens.pop(ticket))
         return found
 

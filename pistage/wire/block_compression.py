@@ -1,7 +1,8 @@
 """The compressed form of a block of an artifact or a cache, on the wire and on the masters' disks.
 
-A block is always named by the digest of its plain content. That digest tells the two forms apart, so neither needs a
-marker, and a master can hand the plain form to a reader that knows no other.
+A block is either plain or compressed, but it is always named by the digest of its plain content. A reader finds out
+which form it has by checking that digest, so neither form needs a marker. A master can therefore still send plain
+blocks to an agent that does not support compression.
 """
 
 from __future__ import annotations

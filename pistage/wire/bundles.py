@@ -94,7 +94,7 @@ class FileBlock(Frozen, kw_only=False):
 
 
 class BundleRoot(Frozen):
-    """The top-level index of a stored artifact or cache, which identifiers call a bundle.
+    """The top-level index of a bundle, that is, of a stored artifact or cache.
 
     The data is stored in content-addressed blocks. `contents` lists the blocks with the file contents, and `entries`
     lists the blocks with the file list.
@@ -139,11 +139,12 @@ def unpack_root(packed: bytes) -> BundleRoot:
     """
     match _value(packed):
         case [int(version), list(contents), list(entries), int(files), int(size), *rest] if version == _VERSION:
-            # `rest` has the optional fields `top`, `outer_links` and `keeps_times`, in that order.
-            top = _text(rest[0]) if rest and isinstance(rest[0], bytes) else ""
+            # Up to three optional fields follow. One that is omitted, or has the wrong type, gets its default.
+            stored_top, stored_links, stored_keeps_times, *_ = [*rest, None, None, None]
+            top = _text(stored_top) if isinstance(stored_top, bytes) else ""
             if top and not is_clean(top):
                 raise _damaged()
-            links = rest[1] if len(rest) > 1 and isinstance(rest[1], bytes) else b""
+            links = stored_links if isinstance(stored_links, bytes) else b""
             return BundleRoot(
                 contents=_blocks(contents),
                 entries=_blocks(entries),
@@ -151,7 +152,7 @@ def unpack_root(packed: bytes) -> BundleRoot:
                 size=size,
                 top=top,
                 outer_links=links,
-                keeps_times=rest[2:3] == [True],  # the slice is empty if the field is omitted
+                keeps_times=stored_keeps_times == True,  # noqa: E712 - the stored value may have any type
             )
         case _:
             raise _damaged()
@@ -202,7 +203,7 @@ def pack_outer_links(links: Sequence[BundleEntry]) -> bytes:
 
 
 def fit_in_root(links: Sequence[BundleEntry]) -> bool:
-    """Return whether these outer links leave half of a root for its lists of blocks."""
+    """Return whether these outer links take at most half of a root block. The other half is for its lists of blocks."""
     return len(pack_outer_links(links)) <= BLOCK_BYTES_MAX // 2
 
 
@@ -217,8 +218,9 @@ def unpack_outer_links(root: BundleRoot) -> list[BundleEntry]:
 def _has_entry_below_a_leaf(entries: Sequence[BundleEntry]) -> bool:
     """Return whether a path passes through a file or a link.
 
-    Listing all ancestors would take quadratic memory for a deep path. With a trailing slash, the paths below a path
-    sort directly after it.
+    A file or link is a "leaf". If each path gets a trailing slash, the paths below a path sort directly after it: "a/"
+    is followed by "a/b/". Comparing neighbors is therefore enough. Listing all ancestors of every path instead would
+    take quadratic memory for a deep path.
     """
     leaves = {f"{entry.path}/" for entry in entries if entry.kind is not FileKind.DIRECTORY}
     ordered = sorted(f"{entry.path}/" for entry in entries)

@@ -4,7 +4,8 @@ Masters and agents compare their machines' clocks (`core.clocks`) and set the re
 in step logs and in the API are therefore consistent, even if a machine's clock is wrong or is being set.
 
 A correction is stored as a *base*: the time at which this machine booted. The base plus the time since boot gives the
-current time, whatever happens to the machine's clock. That clock is used as long as it is within `CLOCK_OFF_MS` of it.
+corrected time, whatever happens to the machine's clock. As long as the machine's clock is within `CLOCK_OFF_MS` of the
+corrected time, the machine's clock is used unchanged.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ from base64 import b64encode
 from pistage.value import Frozen, Hidden
 
 CHECKOUT_PATH = "/agent/v1/checkouts"
-#: The detail of a master's error `unavailable` that is true if the cause is a temporary error of the Git provider.
+#: A key in the `details` of a master's `unavailable` error. Its value is true if the Git provider is temporarily down.
 PROVIDER_OUTAGE = "is_provider_outage"
 
 

@@ -28,7 +28,10 @@ async def find_conflict(received: Sequence[StoredFiles], read_index: ReadIndex, 
 
 
 async def _compare(jobs: Sequence[StoredFiles], read_index: ReadIndex, read_block: ReadBlock) -> str | None:
-    """Compare the jobs' file lists first. Contents are downloaded only for files whose kind, size and target match."""
+    """Describe the first conflict between the jobs of one matrix, or return None.
+
+    The file lists are compared first. Contents are downloaded only for files whose kind, size and target match.
+    """
     first: dict[str, tuple[StoredFiles, BundleEntry]] = {}  # by path: the first job that has it, and its entry
     undecided: dict[StoredFiles, set[str]] = {}  # the paths at which only the contents can differ
     for job in sorted(jobs, key=lambda one: not one.is_counterpart):  # counterparts first
@@ -36,14 +39,23 @@ async def _compare(jobs: Sequence[StoredFiles], read_index: ReadIndex, read_bloc
         for entry in entries:
             path = posixpath.join(root.top, entry.path)
             other, known = first.setdefault(path, (job, entry))
-            if other.bundle == job.bundle or other.is_counterpart != job.is_counterpart:
+            is_same_bundle = other.bundle == job.bundle  # also true if this job is the first with the path
+            counterpart_wins = other.is_counterpart != job.is_counterpart
+            if is_same_bundle or counterpart_wins:
                 continue
             if (entry.kind, entry.size, entry.target) != (known.kind, known.size, known.target):
                 return _conflict(path, other, job)
             if entry.size:
                 undecided.setdefault(other, set()).add(path)
                 undecided.setdefault(job, set()).add(path)
-    seen: dict[str, tuple[StoredFiles, bytes]] = {}
+    return await _compare_contents(undecided, read_index, read_block)
+
+
+async def _compare_contents(
+    undecided: dict[StoredFiles, set[str]], read_index: ReadIndex, read_block: ReadBlock
+) -> str | None:
+    """Hash the files that `undecided` lists for each job, and describe the first path whose hashes differ."""
+    seen: dict[str, tuple[StoredFiles, bytes]] = {}  # by path: the first job that has it, and the file's hash
     for job, paths in undecided.items():
         for path, digest in (await _fetch_digests(job.bundle, paths, read_index, read_block)).items():
             other, known_digest = seen.setdefault(path, (job, digest))
@@ -61,23 +73,24 @@ async def _fetch_digests(
     """
     root, entries = await read_index(bundle)
     digests = {}
-    blocks = list(reversed(root.contents))
-    offset = 0  # within the current block, which is the last of `blocks`
+    blocks = iter(root.contents)
+    block = next(blocks, None)  # the current block, or None after the last one
+    offset = 0  # within the current block
     content = None  # of the current block, once it is downloaded
     for entry in entries:
         path = posixpath.join(root.top, entry.path)
         left = entry.size
         digest = hashlib.sha256()
-        while left and blocks:
-            length = min(left, blocks[-1].length - offset)
+        while left and block is not None:  # a file may span several blocks
+            length = min(left, block.length - offset)
             if path in paths:
                 if not content:
-                    content = await read_block(blocks[-1].name)
+                    content = await read_block(block.name)
                 digest.update(content[offset : offset + length])
             left = left - length
             offset = offset + length
-            if offset == blocks[-1].length:
-                blocks.pop()
+            if offset == block.length:
+                block = next(blocks, None)
                 offset = 0
                 content = None
         if path in paths:

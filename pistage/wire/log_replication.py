@@ -1,7 +1,7 @@
 """The protocol with which masters replicate the output logs of steps, separately from the Raft log.
 
 The leader sends each request as one msgpack list, `[kind, group id, ...fields in order]`, and the response is the list
-`[...fields]`. Identifiers call a request a "question". The records of a log's index are sent exactly as they are stored
+`[...fields]`. In names, a request is a "question". The records of a log's index are sent exactly as they are stored
 on disk.
 
 The field `term` is the leader's Raft term. Once a master has responded to a request, that master rejects all requests
@@ -163,6 +163,7 @@ def unpack_copy_question(raw: bytes) -> tuple[str, CopyQuestion]:
 
     Raise `PistageError` (`invalid`) if the body is malformed.
     """
+    # The first item is the request's position in `_QUESTIONS`: 0 for Survey, 1 for Inventory, 2 for Copy, 3 for Fetch.
     match unpack_value(raw):
         case [0, str(group_id), int(term), [*run_ids]] if all(isinstance(run_id, str) for run_id in run_ids):
             return group_id, Survey(term, tuple(run_ids))
@@ -209,6 +210,7 @@ def _batch(plain: Any) -> RecordBatch:
 
 
 def _stubs(plain: list[Any]) -> tuple[tuple[str, bytes], ...]:
+    """Convert a list of [attempt id, pointer into the archive] pairs, after checking the types in each pair."""
     if not all(isinstance(one, list) and list(map(type, one)) == [str, bytes] for one in plain):
         raise _invalid_message()
     return tuple((attempt_id, stub) for attempt_id, stub in plain)

@@ -56,13 +56,11 @@ class Histogram:
         buckets = self._metric.buckets
         is_over_limit = _bounded(key, self._seen_s) != key
         if is_over_limit:
-            oldest, seen_s = next(iter(self._seen_s.items()))
-            if seen_s <= now_s - _IDLE_S:
-                del self._seen_s[oldest], self._counts[oldest], self._sums[oldest]
-        key = _bounded(key, self._seen_s)
+            self._evict_oldest_if_idle(now_s)
+        key = _bounded(key, self._seen_s)  # the overflow series, if there is still no room
         is_overflow_series = set(key) == {OTHER}
         if not is_overflow_series:  # that series is never evicted, and does not count towards the limit
-            self._seen_s.pop(key, None)
+            self._seen_s.pop(key, None)  # moves the series to the end, as the most recently used
             self._seen_s[key] = now_s
         counts = self._counts.setdefault(key, [0] * (len(buckets) + 1))  # the last bucket is +Inf
         counts[bisect_left(buckets, value)] += 1
@@ -79,6 +77,11 @@ class Histogram:
                 yield _line(f"{name}_bucket", [*pairs, f'le="{bound}"'], count)
             yield _line(f"{name}_sum", pairs, self._sums[key])
             yield _line(f"{name}_count", pairs, sum(counts))
+
+    def _evict_oldest_if_idle(self, now_s: float) -> None:
+        oldest, seen_s = next(iter(self._seen_s.items()))
+        if seen_s <= now_s - _IDLE_S:
+            del self._seen_s[oldest], self._counts[oldest], self._sums[oldest]
 
 
 #: The samples of one metric: a number without labels, pairs of label values and a number, or a histogram. Pairs with

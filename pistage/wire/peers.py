@@ -64,7 +64,8 @@ def unpack_hello(raw: bytes) -> PeerHello:
 
 
 _CLOCK: Final = "clock"
-# A clock message is a list that starts with "clock". These bytes follow the one byte with the length of that list.
+# A clock message is a list that starts with "clock". In msgpack, that is a list header followed by `_CLOCK_PREFIX`.
+_LIST_HEADER_BYTES: Final = 1
 _CLOCK_PREFIX: Final = pack_value(_CLOCK)
 
 
@@ -98,12 +99,14 @@ def unpack_clock_answer(raw: bytes) -> tuple[int, int, int] | None:
 
 
 def _is_clock_message(raw: bytes) -> bool:
-    return raw[1 : 1 + len(_CLOCK_PREFIX)] == _CLOCK_PREFIX  # Raft messages start with a number
+    """Recognize a clock message without decoding it. The list of a Raft message starts with a number instead."""
+    return raw[_LIST_HEADER_BYTES : _LIST_HEADER_BYTES + len(_CLOCK_PREFIX)] == _CLOCK_PREFIX
 
 
 #: A message class's position in this tuple is its wire code, so only append new ones.
 _KINDS: Final[tuple[type[Any], ...]] = get_args(Message)
 _CODE: Final[Mapping[type[Any], int]] = {kind: n for n, kind in enumerate(_KINDS)}
+# Both are indexed by wire code: the names of a message's fields, and a function that returns their values as a tuple.
 _NAMES_OF: Final = [kind.__struct_fields__ for kind in _KINDS]
 _VALUES_OF: Final = [attrgetter(*names) for names in _NAMES_OF]
 _NUMBER_MAX: Final = 1 << 63  # the limit of SQLite's integers
@@ -161,8 +164,10 @@ def _refuse_wrong_types(values: Sequence[Any], types: Sequence[type[Any]]) -> No
 
 def _refuse_gaps(message: Append) -> None:
     """Check that the entries have consecutive indexes, and terms that never decrease or exceed the sender's."""
-    index, term = message.prev_index, message.prev_term
+    previous_index = message.prev_index
+    previous_term = message.prev_term
     for entry in message.entries:
-        if entry.index != index + 1 or not term <= entry.term <= message.term:
+        if entry.index != previous_index + 1 or not previous_term <= entry.term <= message.term:
             raise ValueError("the entries are not consecutive")
-        index, term = entry.index, entry.term
+        previous_index = entry.index
+        previous_term = entry.term

@@ -3,6 +3,9 @@
 A message is a frozen value with a `kind`. Each WebSocket message is one msgpack list, `[kind, fields]`. The exception
 is `OutputFrame`, which is `["log", attempt, step, stream, offset, at, codec, data]` so that its data is copied only
 once. `PROTOCOL` is incremented when a meaning changes, and both ends reject versions that they do not support.
+
+An attempt is one execution of a task on an agent. Its `fence` is a fencing token: a number by which the masters
+recognize and reject messages about an attempt that they have already replaced.
 """
 
 from __future__ import annotations
@@ -192,15 +195,18 @@ class StoredFiles(Frozen):
 
     `bundle` is the digest that identifies the files on the masters. `directory` is the subdirectory to extract them to,
     or "" for their original location. `source` is `TASK.ARTIFACT` for another task's artifact that has no directory.
+
+    If that task is a matrix, each of its jobs sends its own files to the same location. Suppose that the receiving job
+    has `os: linux`. The sending job with `os: linux` is then its counterpart, and the job with `os: macos` is foreign.
     """
 
     directory: str
     bundle: str
     source: str = ""
     job: str = ""  # with `source`, the matrix job that stored the files
-    is_counterpart: bool = False  # that job has the matrix values of the receiving job, so its files win
-    is_foreign: bool = False  # that job has other values, so only the files that all such jobs have are restored
-    alias: str = ""  # a further path of `directory`, with as many levels; see `core.plans.job_directories`
+    is_counterpart: bool = False  # the counterpart's files take precedence over those of other jobs
+    is_foreign: bool = False  # a file of a foreign job is restored only if all foreign jobs have it
+    alias: str = ""  # the path that `directory` had up to 0.5.0, if the task still uses it; the agent creates a link
 
 
 class Assign(Tagged, tag="assign"):
@@ -222,7 +228,7 @@ class Assign(Tagged, tag="assign"):
     task: Task
     networks: tuple[Network, ...] = ()
     volumes: tuple[Volume, ...] = ()
-    used_volumes: tuple[str, ...] | None = None  # those that must exist already; older masters do not say
+    used_volumes: tuple[str, ...] | None = None  # the volumes that must exist already; None from older masters
     scheduled_at: Instant | None = None  # the nominal time of a scheduled run, milliseconds UTC
     matrix: Mapping[str, str] = field(default_factory=dict)  # the values of a matrix job, by name
     masks: tuple[str, ...] = ()  # secrets to mask in the logs, in all their common encodings
@@ -239,18 +245,19 @@ class Assign(Tagged, tag="assign"):
     layer_cache: str = ""  # a digest of the cache owner, if the task's builds use a layer cache on the agent
     image_owner: str = ""  # a digest of the project and the run's trust, if the task may make or use an unpushed image
     stores_layers: bool = False  # whether the masters store the layers of the task's builds
-    stores_images: bool = False  # whether they store its unpushed images, because another task may name them
-    needs_runnable_image: bool = False  # whether such a task starts a container from the output `image`
+    stores_images: bool = False  # whether the masters store the task's unpushed images, which another task may use
+    needs_runnable_image: bool = False  # whether another task starts a container from this task's output `image`
     stores_checkout_as: str = ""  # the name of the artifact in which to store the checkout, if a rollback may need it
     stored_checkout: str = ""  # the bundle from which a task of a rollback takes its checkout
-    is_probe: bool = False  # the exit code 75 means "not yet", and is no failure
+    is_probe: bool = False  # the task tests a condition: its exit code 75 means "not yet", and is not a failure
     rerun: Rerun | None = None  # sent only by masters of 0.5.0, and ignored
 
     @property
     def numbered_volumes(self) -> Iterator[tuple[int, Volume]]:
         """Yield each volume with the number that identifies it in the run.
 
-        Each item of a call has its own volumes. With two volumes, item 0 gets 0 and 1, and item 1 gets 2 and 3.
+        A pipeline can call another pipeline once for each item of a list, and each item has its own volumes. With two
+        volumes, the tasks of item 0 get the numbers 0 and 1, and those of item 1 get 2 and 3.
         """
         return enumerate(self.volumes, self.task.item * len(self.volumes))
 
@@ -505,6 +512,7 @@ def unpack_message(raw: bytes) -> ToMaster | ToAgent:
 
 
 def _assign_in(fields: dict[str, Any]) -> Assign | UnknownAssign:
+    """Decode an assignment, or return an `UnknownAssign` that names the first part that this version cannot read."""
     try:
         assign: Assign = codec.from_plain(Assign, fields)
         part = next(_unknown_fields(fields, codec.to_plain(Assign, assign)), None)
@@ -531,7 +539,7 @@ def _unknown_fields(sent: Any, read: Any) -> Iterator[str]:
 
 
 def _checked(message: OutputFrame | OutputGap) -> OutputFrame | OutputGap:
-    """Return the message if the log index and the date types of readers can represent its values, or else raise."""
+    """Return the message, or raise `PistageError` if a value is too large to be stored or shown as a date."""
     if not (_is_step_id(message.step) and _has_numbers_in_range(message)):
         raise PistageError(Code.INVALID, "invalid log frame: its step, stream, offset or time is out of range")
     return message

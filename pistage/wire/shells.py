@@ -43,7 +43,7 @@ class ShellAnswer(StrEnum):
     BEGUN = "B"
     STDOUT = "1"  # also carries stderr if the shell has a terminal
     STDERR = "2"
-    TAKEN = "T"  # the data is the number of further input bytes that were consumed
+    TAKEN = "T"  # acknowledges input: the data is the number of bytes consumed since the previous `TAKEN`
     PONG = "P"
     EXIT = "X"  # the data is the exit code
     ERROR = "E"  # problem+json as in the API, or a plain message from the supervisor

@@ -1,6 +1,10 @@
 """The messages with which an agent announces the upload of an artifact or cache, or searches for a cache.
 
-These messages carry no file contents. The contents are split into blocks and transferred separately.
+These messages carry no file contents. The contents are split into blocks and transferred separately. A `bundle` is the
+hex digest that identifies one stored set of files.
+
+Each request names the attempt (one execution of a task) that makes it. `fence` is that attempt's fencing token, by
+which the masters reject the requests of an attempt that they have replaced.
 """
 
 from __future__ import annotations
@@ -38,8 +42,9 @@ class CacheRequest(Frozen):
     `files_hash` is the hash of the files that the cache depends on, such as a lock file. A cache that was saved with
     the same hash is preferred.
 
-    `skips_concurrent` excludes the caches that other runs have saved since the attempt was assigned. Tools such as
-    Ninja and Sphinx record the time of a build inside their files, and would find that build newer than the checkout.
+    `skips_concurrent` excludes the caches that other runs have saved since the attempt was assigned. Such a cache may
+    be newer than this attempt's checkout. Tools that record build times inside their files, such as Ninja and Sphinx,
+    would then take the cached build for up to date.
     """
 
     attempt_id: str
@@ -56,7 +61,7 @@ class FoundCache(Frozen):
     those files had different contents.
     """
 
-    bundle: str  # the digest of its root, in hex
+    bundle: str
     is_exact: bool
 
 
@@ -88,7 +93,7 @@ class FoundLayers(Frozen):
     """The response to a `LayersRequest`."""
 
     bundle: str  # "" on a miss
-    files_hash: str  # under which the build stores its layers
+    files_hash: str  # the `files_hash` to use when the build saves its new layers as a cache
     secrets: str  # a keyed digest of the secrets, which is safe to store
 
 

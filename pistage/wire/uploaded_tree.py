@@ -1,18 +1,24 @@
 """The layout of an uploaded tree: the bundle in which `pistage run --remote` sends a working tree.
 
+A bundle is a stored set of files. From this one, an agent rebuilds the user's working files and Git repositories. N is
+the position of a repository in the manifest: 0 is the main repository, and the others are submodules. DEPTH is a number
+of commits, as in `git clone --depth`.
+
 | path in the bundle | content |
 | --- | --- |
-| `listing` | the output of `git ls-tree -r -z` for a commit of all changes; always the first file |
+| `listing` | the working files as `git ls-tree -r -z` would list them after a commit; always the first file |
 | `manifest` | a `TreeManifest` |
-| `git/N/listing` | the same listing for the repository N of the manifest, if it is a submodule |
+| `git/N/listing` | the same listing for a submodule |
 | `git/N/committed` | the rows in which HEAD's tree differs from the listing; mode 000000 marks a path that HEAD lacks |
 | `git/N/refs-DEPTH` | the refs of a checkout with that depth, as lines of an object id, a space and a name |
-| `git/N/pack-DEPTH` | a Git pack with the objects that such a checkout needs beyond the smaller depths |
+| `git/N/pack-DEPTH` | a Git pack of the objects for that depth, except those in the packs of smaller depths |
 | `files/PATH` | a working file or link, or the directory of a submodule; for an LFS file, its pointer |
 | `lfs/PATH` | the content of an LFS file, if a task wants LFS |
 
-No pack has an object that the agent can rebuild from the files and listings, and no entry has a time. An edit or a
-commit therefore changes few blocks. A user has written all of it, so readers must validate what they use.
+The packs omit the objects that the agent can rebuild from the files and listings, and modification times are not
+stored. An edit or a commit therefore changes little of the bundle, and the next upload is small.
+
+The whole bundle comes from a user, so readers must validate what they use.
 """
 
 from __future__ import annotations
@@ -40,7 +46,7 @@ _ObjectId = Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{40}|[0-9a-f]{64}|)
 
 
 class UploadedHistory(Frozen):
-    """The commits for checkouts with one `depth`. `boundary` lists those whose parents are left out."""
+    """The Git history for checkouts with one `depth`. `boundary` lists the commits whose parents are left out."""
 
     depth: Annotated[int, msgspec.Meta(ge=0)]
     boundary: tuple[_ObjectId, ...] = ()
@@ -64,7 +70,7 @@ class TreeManifest(Frozen):
     """The repositories of an uploaded tree, each before its submodules."""
 
     repositories: Annotated[tuple[UploadedRepository, ...], msgspec.Meta(min_length=1)]
-    has_submodules: bool = False  # whether they were asked for
+    has_submodules: bool = False  # whether submodules were requested for the upload
     has_lfs: bool = False
 
     def pack(self) -> bytes:
@@ -86,11 +92,12 @@ def unpack_manifest(packed: bytes) -> TreeManifest:
 
 def git_file(repository: int, name: str) -> str:
     """Return the path of a file that describes the repository with this position in the manifest."""
-    return LISTING if (repository, name) == (0, LISTING) else f"{_GIT}{repository}/{name}"
+    is_main_listing = repository == 0 and name == LISTING
+    return LISTING if is_main_listing else f"{_GIT}{repository}/{name}"
 
 
 def listing_size(entries: Sequence[BundleEntry]) -> int:
-    """Return the size of the listing, with which the bundle's contents begin. The first page of `entries` suffices.
+    """Return the size of the listing, which is the bundle's first file. `entries` need only begin with that file.
 
     Raise `PistageError` (`invalid`) if there is no listing.
     """
@@ -103,19 +110,11 @@ def listing_size(entries: Sequence[BundleEntry]) -> int:
 
 def check_layout(entries: Sequence[BundleEntry]) -> None:
     """Raise `PistageError` (`invalid`) unless these are all entries of an uploaded tree."""
-    listing_size(entries)
+    listing_size(entries)  # called only for its checks
     if not any(entry.path == MANIFEST for entry in entries):
         raise damaged_tree("it has no manifest")
     for entry in entries:
-        if entry.is_outer:
-            raise damaged_tree("it has a link outside its list of files")
-        if entry.path.startswith(FILES):
-            if "/.git/" in f"{entry.path.lower()}/":
-                raise damaged_tree("it has a path in .git")
-            continue
-        is_known = entry.path in {LISTING, MANIFEST} or entry.path.startswith((_GIT, LFS_CONTENTS))
-        if not is_known or entry.kind is not FileKind.FILE:
-            raise damaged_tree("it has an unknown entry")
+        _check_entry(entry)
 
 
 def damaged_tree(reason: str) -> PistageError:
@@ -123,3 +122,15 @@ def damaged_tree(reason: str) -> PistageError:
     return PistageError(
         Code.INVALID, f"the uploaded tree is not valid: {reason}", hint="run `pistage run --remote` again"
     )
+
+
+def _check_entry(entry: BundleEntry) -> None:
+    if entry.is_outer:  # a link that points outside the bundle
+        raise damaged_tree("it has a link outside its list of files")
+    if entry.path.startswith(FILES):
+        if ".git" in entry.path.lower().split("/"):
+            raise damaged_tree("it has a path in .git")
+        return
+    is_known = entry.path in {LISTING, MANIFEST} or entry.path.startswith((_GIT, LFS_CONTENTS))
+    if not is_known or entry.kind is not FileKind.FILE:
+        raise damaged_tree("it has an unknown entry")

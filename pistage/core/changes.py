@@ -138,7 +138,11 @@ class RunActivated(Frozen, kw_only=False):
 
 
 class RunParked(Frozen, kw_only=False):
-    """Scheduler event: a started run only waits. Until `RunActivated`, it counts only in its concurrency group."""
+    """Scheduler event: a started run has nothing to do but wait.
+
+    It stops counting towards the limits of its queue and project until the next `RunActivated`. It still counts towards
+    the limit of its concurrency group.
+    """
 
     run_id: str
 

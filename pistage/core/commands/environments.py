@@ -14,8 +14,9 @@ class PutEnvironment(Tagged, tag="put_environment", since=5):
 
     The rule refers to repositories by name. These names are resolved to ids when the command is applied.
 
-    A new environment belongs to the rule's repository, unless the rule has several or `is_shared` is true. `repository`
-    selects the environment if the rule is empty.
+    An environment either belongs to one repository or is shared by the whole project. A new environment belongs to the
+    repository that its rule names. It is shared instead if the rule names several, or if `is_shared` is true. If the
+    rule is empty, `repository` says which repository's environment is meant.
     """
 
     at: int = 0

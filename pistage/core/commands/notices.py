@@ -42,8 +42,10 @@ class DeleteReceiver(Tagged, tag="delete_receiver"):
 class RecordTry(Tagged, tag="record_try"):
     """Record the result of an attempt to deliver a notification.
 
-    `number` counts attempts from 1, and `due_at` is the time of the next attempt, if any. Rejected unless this is the
-    next attempt of a pending notification; otherwise another leader has already recorded it.
+    `number` counts attempts from 1, and `due_at` is the time of the next attempt, if any.
+
+    The command is rejected unless the notification is pending and `number` follows its last recorded attempt. A
+    rejection means that another leader has already recorded this attempt.
     """
 
     at: int = 0
@@ -58,7 +60,9 @@ class RecordTry(Tagged, tag="record_try"):
     def __post_init__(self) -> None:
         # Reject a mismatch before the command is proposed. Once applied, it would leave a notification that is never
         # retried or finished.
-        if (self.due_at is not None) != (self.verdict is NoticeState.WAITING):
+        has_next_attempt = self.due_at is not None
+        needs_next_attempt = self.verdict is NoticeState.WAITING
+        if has_next_attempt != needs_next_attempt:
             raise ValueError("expected `due_at` for a waiting notice, and for no other")
 
 

@@ -16,7 +16,8 @@ class ReuseDecision(Frozen):
 
     - `key` is the reuse key, a digest of the task's inputs. If it is empty, the task neither stores nor invalidates a
       result.
-    - `files` is the digest that the agent must report for its copy of a local working tree.
+    - `files` is for a run of a local working tree. It is the digest of the files from which the key was computed. The
+      agent must report the same digest for its copy of the tree.
     - `inputs` has a digest of each input, so that later runs can report which one changed.
     - `files_key` is the same for all tasks with the same name and checkout. When one of them fails, this key finds the
       results to invalidate.

@@ -17,7 +17,8 @@ class LinkAccount(Tagged, tag="link_account", since=5):
     account_id: str = ""
     login: str = ""
     is_sso: bool = False  # the user logs in with this account, which replaces any earlier one
-    # The user made the link. It proves that this account is theirs, but not that they have no other at the provider.
+    # True if the user made the link, instead of an administrator. Such a link proves that the user owns this account.
+    # The user may still have further accounts at the provider that they have not linked.
     is_self: Annotated[bool, Since(8)] = False
 
 

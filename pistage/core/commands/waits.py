@@ -9,19 +9,27 @@ from pistage.value import Frozen, Tagged
 
 
 class AwaitedRuns(Frozen):
-    """What the leader found out about the runs that a task waits for."""
+    """What the leader found out about the runs that a task waits for.
 
-    # For each pipeline that is not ready: its name, the first date or time that has not succeeded, and its `TimeState`.
+    For example, a report for Monday may wait for Monday's runs of the pipelines `extract` and `load`.
+    """
+
+    # One item for each pipeline that is not ready: (pipeline name, first date or time that has not succeeded, state of
+    # that date or time). The state is a `TimeState`, such as "running" or "failed".
     missing: tuple[tuple[str, str, str], ...] = ()
     schedules: tuple[str, ...] = ()  # the ids of the schedules whose runs matter; empty if any run may matter
-    values: str = ""  # the JSON of `.needs.TASK.runs`, if nothing is missing
-    failure: str = ""  # why the task cannot wait for them
-    # For each pipeline of `missing` whose time a person must run: its name, and the name of the schedule to run.
+    values: str = ""  # if nothing is missing, the runs as JSON, which templates can read as `.needs.TASK.runs`
+    failure: str = ""  # if set, the reason why the task cannot wait for these runs
+    # The missing runs that will not happen unless a person starts them. Each item is (pipeline name, name of the
+    # schedule to run).
     reruns: Annotated[tuple[tuple[str, str], ...], Since(8)] = ()
 
 
 class DueWait(Frozen):
-    """A task whose wait is due. `version` is the task's `wait_version` when the leader read `runs`."""
+    """A waiting task that is due to be checked.
+
+    `version` is the value that the task's column `wait_version` had when the leader read `runs`.
+    """
 
     run_id: str
     position: int

@@ -42,8 +42,8 @@ async def _watch(config: Config[ClientConfig], name: str, *, is_plain: bool, fmt
     async with connect(config, needs_agent=True) as connection:
         run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
         ended = await follow_to_end(connection, run, FollowOptions(is_plain=is_plain).in_format(fmt))
-        stdio.print_result(ended, fmt=fmt)
-        return run_follower.print_result(ended)
+        stdio.print_result(ended, fmt=fmt)  # prints the run as JSON or YAML, if that was requested
+        return run_follower.print_result(ended)  # prints the run's failures, and returns the exit code
 
 
 @click.command(

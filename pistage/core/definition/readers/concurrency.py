@@ -32,10 +32,11 @@ CONCURRENCY: Final = level_of(
         example="cancel-old",
     ),
 )
+_LIMIT_KEY: Final = CONCURRENCY.declared[1]  # the key `limit` above, which a task has too
 TASK_CONCURRENCY: Final = level_of(
     "a task's concurrency",
     KeySpec("group", "The group, shared in the project.", schemas.name(), default_text="`PIPELINE/TASK`", example="db"),
-    replace(CONCURRENCY.declared[1], help="The maximum number of concurrent tasks and matrix jobs."),
+    replace(_LIMIT_KEY, help="The maximum number of concurrent tasks and matrix jobs."),
 )
 
 

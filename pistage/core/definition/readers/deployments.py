@@ -12,7 +12,9 @@ from pistage.core.values.nodes import Node, shortened
 def deploys_field(report: DocumentReport, node: Node | None, key: str = "deploys") -> str | None:
     """Read the environment name from a rendered value of `key`, which is `deploys` or `retires`."""
     name = text_field(report, node, key)
-    if node is not None and isinstance(name, RuntimeString):
+    if node is None or name is None:
+        return name
+    if isinstance(name, RuntimeString):  # the name has a template that can only be evaluated during the run
         message = "the name of an environment cannot use matrix values or outputs: a matrix is one deployment"
         report.error(
             node,
@@ -21,8 +23,6 @@ def deploys_field(report: DocumentReport, node: Node | None, key: str = "deploys
             "use a fixed name, or move the task to a file and 'call' it with the matrix",
         )
         return None
-    if node is None or name is None:
-        return name
     if key == "retires" and not name.startswith(PREVIEWS):
         message = f"only an environment in {PREVIEWS} can be retired, not {shortened(name)!r}"
         report.error(node, "bad-name", message, f"write {PREVIEWS}NAME in 'deploys' and in 'retires'")

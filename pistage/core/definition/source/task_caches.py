@@ -1,4 +1,8 @@
-"""A task's `cache`, which is short for the same cache with `save: task` in its first step."""
+"""Expands the key `cache` of a task, which is a shorthand for a `cache` on the task's first step.
+
+For example, `cache: {paths: [~/.npm], key: node22}` on a task becomes `cache: {paths: [~/.npm], key: node22, save:
+task}` on its first step.
+"""
 
 from __future__ import annotations
 
@@ -17,15 +21,14 @@ def with_cache_of_task(task: MapNode, steps: Sequence[MapNode], report: Document
     first = steps[0]
     cache = task.entries["cache"]
     at = task.keys["cache"]
-    has_other_work = any(step.get(key) is not None for step in steps for key in ("dep", "build", "publish"))
-    if has_other_work or any(step.get("image") is not None for step in steps[1:]):
+    if _uses_several_containers(steps):
         problem = "needs all its steps in one container"
     elif any(first.get(key) is not None for key in ("cache", "when", "async")):
         problem = "needs a first step without 'cache', 'when' and 'async'"
-    elif not isinstance(cache, MapNode) or "save" in cache.entries or (report.forgives_slips and _is_invalid(cache)):
+    elif not isinstance(cache, MapNode) or "save" in cache.entries or _must_be_ignored(cache, report):
         problem = "must be a valid mapping with 'paths' and 'key', without 'save'"
     else:
-        save = replace(at, text=CacheSpan.TASK)
+        save = replace(at, text=CacheSpan.TASK)  # the value `task`, with the source position of the key `cache`
         cache = replace(cache, entries={**cache.entries, "save": save}, keys={**cache.keys, "save": at})
         return replace(first, entries={**first.entries, "cache": cache}, keys={**first.keys, "cache": at})
     hint = "in a step that uses the files, write cache: {paths: [~/.npm], key: node22}"
@@ -33,8 +36,20 @@ def with_cache_of_task(task: MapNode, steps: Sequence[MapNode], report: Document
     return first
 
 
-def _is_invalid(cache: Node) -> bool:
-    """Return whether a cache has errors. Earlier releases ignored it, so they must not break a stored file."""
+def _uses_several_containers(steps: Sequence[MapNode]) -> bool:
+    """Return whether a step calls an action, builds or publishes an image, or switches to another image."""
+    has_other_work = any(step.get(key) is not None for step in steps for key in ("dep", "build", "publish"))
+    return has_other_work or any(step.get("image") is not None for step in steps[1:])
+
+
+def _must_be_ignored(cache: Node, report: DocumentReport) -> bool:
+    """Return whether a cache has errors, and is in a file that has to keep working, such as a stored file.
+
+    Earlier releases ignored a task's `cache`, so they accepted such files. In a new file, the errors are reported when
+    the step is read.
+    """
+    if not report.forgives_slips:
+        return False
     trial = LintReport(is_stored=True)
     FilesReader(trial.for_document(), Renderer(is_strict=False), Scope()).of_step(cache)
     return bool(trial.errors)

@@ -9,6 +9,7 @@ from pistage.core import limits
 from pistage.core.model import StreamEnd
 
 _TAIL_BYTES = 1_000  # the end of the log that is searched for failure hints
+_UNKNOWN_CHECKSUM = ""
 
 
 class SentStream:
@@ -30,7 +31,8 @@ class SentStream:
         `kept` is the length of that output, and how many of its bytes are recorded as missing.
         """
         self._outbox.open(self.key, is_new=False, kept=kept)
-        self.length = kept[0]
+        kept_length, _missing = kept
+        self.length = kept_length
         self.tail = tail
         self._is_hashed = self.length == 0
 
@@ -46,10 +48,10 @@ class SentStream:
 
     def end(self) -> StreamEnd:
         """Return the final length and checksum. Bytes that the master has not acknowledged count as missing."""
-        kept_to, missing = self._outbox.kept_of(self.key)
-        if kept_to > self.length:
-            # An earlier agent process read more than this one could re-read, so the checksum is unknown.
-            return StreamEnd(length=kept_to, sha256="", missing=missing)
-        missing += self.length - kept_to
-        sha256 = self._digest.hexdigest() if self._is_hashed else ""
+        acknowledged, missing = self._outbox.kept_of(self.key)
+        if acknowledged > self.length:
+            # An earlier agent process sent more output than this process has seen, so the checksum is unknown.
+            return StreamEnd(length=acknowledged, sha256=_UNKNOWN_CHECKSUM, missing=missing)
+        missing += self.length - acknowledged
+        sha256 = self._digest.hexdigest() if self._is_hashed else _UNKNOWN_CHECKSUM
         return StreamEnd(length=self.length, sha256=sha256, missing=missing)

@@ -28,9 +28,10 @@ class TreeEntry(NamedTuple):
 def tree_entries(listed: bytes) -> list[TreeEntry]:
     """Parse the output of `git ls-tree -r -t -l -z`. Raises ExecutionError for a path that is unsafe to check out."""
     entries = []
+    # Each line is "MODE TYPE OBJECT_ID SIZE", a tab, the path and a NUL. A directory or submodule has the size "-".
     for line in os.fsdecode(listed).split("\0")[:-1]:
         about, _, path = line.partition("\t")
-        mode, _, name, size = about.split()
+        mode, _type, name, size = about.split()
         if not is_clean(path) or ".git" in path.lower().split("/"):
             raise refusal(f"it has the path {display_path(path)}, which Git forbids")
         entries.append(TreeEntry(mode, name, int(size) if size.isdigit() else 0, path))

@@ -70,19 +70,17 @@ class PendingAssignments:
         del self._pending[pending.assign.attempt_id]
 
     def stop(self, message: Cancel | Evict) -> None:
-        """Remember a request to cancel or evict an attempt that is assigned but not started yet, so that it can be
-        applied at the start.
+        """Remember a request to cancel or evict a pending attempt. It is applied when the attempt starts.
 
-        Does nothing for any other attempt.
+        Does nothing if the attempt is not pending.
         """
         if (pending := self._pending.get(message.attempt_id)) is not None and pending.stop is None:
             pending.stop = message
 
     def abandon(self, attempt_id: str) -> None:
-        """Prevent an attempt that is assigned but not started yet from ever starting, because the masters have
-        discarded it.
+        """Prevent a pending attempt from ever starting, because the masters have discarded it.
 
-        Does nothing for any other attempt.
+        Does nothing if the attempt is not pending.
         """
         if (pending := self._pending.get(attempt_id)) is not None:
             pending.is_abandoned = True

@@ -35,7 +35,7 @@ class DiskCache(Frozen):
 
     directory: Path | None
     list_unused: Callable[[], Awaitable[Sequence[CachedItem]]]
-    has_layer_caches: bool = False
+    has_layer_caches: bool = False  # the items are the layer caches of image builds
 
 
 @runtime_checkable

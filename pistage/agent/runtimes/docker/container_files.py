@@ -28,7 +28,10 @@ class ContainerTree(EndpointTree):
     def __init__(
         self, engine: Engine, opened: Callable[[], Awaitable[str]], *, top: str, user: str, home: str = ""
     ) -> None:
-        # Root writes the files, so that a cache can be restored into a directory that the step's user cannot create.
+        # An "order" is an encoded request to the supervisor.
+        # `owner` is sent before files are written. Root writes them and gives them to `user`, so that a cache can be
+        # restored into a directory that `user` cannot create.
+        # `become` switches to `user` for the other operations. It is empty if that user is root.
         owner = order(SupervisorOrder.OWNER, complete_user(user))
         become = b"" if is_root(user) else order(SupervisorOrder.USER, complete_user(user))
         super().__init__(_FileEndpoint(engine, opened), top=top, become=become, owner=owner)

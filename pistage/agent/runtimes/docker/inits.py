@@ -15,7 +15,8 @@ SYSTEM_INITS: Final = frozenset({"init", "my_init", "s6-svscan", "systemd"})
 _NAMES: Final = SYSTEM_INITS | {"catatonit", "docker-init", "dumb-init", "tini", "tini-static"}
 #: Error message fragments that show that the engine cannot find its init binary.
 _MISSING: Final = ("docker-init", "init binary", "catatonit")
-#: The last stderr line of Docker's init (tini), or of the supervisor's `feed`, when it cannot start a program.
+#: The last stderr line when a program cannot be started, such as "[FATAL tini (7)] exec make failed: No such file".
+#: It comes from Docker's init (tini), or from the subcommand `feed` of Pistage's step supervisor.
 _COMPLAINT: Final = re.compile(rb"\[(?:FATAL tini \(\d+\)|pistage)\] (exec .+ failed: .+)")
 
 

@@ -23,8 +23,7 @@ _EXECS_BEGUN_MAX: Final = 16  # concurrent exec starts per node, so that a hung 
 
 
 class AgentNamespace:
-    """The Kubernetes state that all attempts of one agent share, such as the API client, the pod watch and the volume
-    claims.
+    """The Kubernetes state that all attempts of one agent share, such as the API client and the volume claims.
 
     `lease_left_s` returns for how many more seconds the agent may run tasks without contact with the masters.
     """
@@ -60,7 +59,7 @@ class AgentNamespace:
 
     def begin(self, job: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Run a coroutine in the background and return its task, or None if the agent is shutting down."""
-        with suppress(asyncio.CancelledError):
+        with suppress(asyncio.CancelledError):  # `start_in_group` raises this if the group is shutting down
             return start_in_group(self._background, job)
         return None
 

@@ -1,4 +1,8 @@
-"""Service containers in the oci runtime. They run in a network that belongs to the attempt."""
+"""Service containers in the oci runtime. They run in a network that belongs to the attempt.
+
+A supervisor program in each container runs commands for the agent, and an "order" is an encoded request to it. `words`
+is a command line, and a `key` identifies one command in a container. The service's main command has the key `KEY`.
+"""
 
 from __future__ import annotations
 
@@ -56,21 +60,29 @@ class OciService(SupervisedService):
         return (await self._images.ensure(self._service.image, self._service.auth)).configuration
 
     async def launch(self, words: Sequence[str]) -> None:
+        """Start the service's main command, unless it has already been started."""
         container = await self._containers.opened(self._name, self._make)
-        if not container.has_spool(KEY):  # a spool, which holds the command's output, shows that it was started before
-            service = self._service
-            image = await self.image()
-            own = (*own_volumes(self._assign, service), *empty_volumes(self._machine, self._assign, service))
-            # Paths before "--" are created if they are missing. Those after it are given to the service's user.
-            await container.carry_out(
-                order(SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, image.workdir or "/", *image.volumes),
-                order(SupervisorOrder.DIRECTORIES, owner_of([service.user or image.user]), "--", *own),
-                *link_orders(service),
-            )
-            command = await self._started(KEY, words, *secret_orders(self.command))
-            command.let_go()
+        if container.has_spool(KEY):  # a spool holds a command's output, and so shows that the command was started
+            return
+        await self._prepare_directories(container)
+        command = await self._started(KEY, words, *secret_orders(self.command))
+        command.let_go()  # closes the connection, while the command keeps running
+
+    async def _prepare_directories(self, container: OciContainer) -> None:
+        service = self._service
+        image = await self.image()
+        volumes = (*own_volumes(self._assign, service), *empty_volumes(self._machine, self._assign, service))
+        # In a DIRECTORIES order, paths before "--" are created if they are missing. Those after it get the given owner.
+        create_directories = order(
+            SupervisorOrder.DIRECTORIES, DirectoryOwner.ROOT, image.workdir or "/", *image.volumes
+        )
+        give_volumes_to_user = order(
+            SupervisorOrder.DIRECTORIES, owner_of([service.user or image.user]), "--", *volumes
+        )
+        await container.carry_out(create_directories, give_volumes_to_user, *link_orders(service))
 
     async def found(self) -> RunningCommand:
+        """Return the main command, which `launch` has already started."""
         return self._containers.command(self._name, KEY)
 
     async def _make(self, container: OciContainer) -> None:
@@ -81,11 +93,13 @@ class OciService(SupervisedService):
             await container.start(image, options, [(self._containers.network, (self._service.name,))])
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+        """Run a health check command, write its output to `said`, and return its exit code."""
         command = await self._started(key, words)
         ended = await command.ended(said)
         return ended.code
 
     async def _started(self, key: str, words: Sequence[str], *orders: bytes) -> SupervisedCommand:
+        """Start a command as the service's user, after the supervisor has carried out `orders`."""
         image = await self.image()
         command = self._containers.command(self._name, key)
         before = [self._containers.named(self._name).become(self._service.user or image.user), *orders]
@@ -95,8 +109,9 @@ class OciService(SupervisedService):
         return command
 
     async def look(self) -> tuple[Exit | None, bytes]:
+        """Return the service's exit status, which is None while it runs, and the end of its log."""
         container = self._containers.named(self._name)
         ended, output = container.last_words(self._containers.command(self._name, KEY), LOG_EXCERPT_CHARS)
         if ended is None and self._containers.is_used(self._name) and not container.is_there:
-            ended = Exit(code=_KILLED)
+            ended = Exit(code=_KILLED)  # the container has vanished after the start, without leaving an exit status
         return ended, output

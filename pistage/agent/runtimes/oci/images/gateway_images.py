@@ -1,7 +1,11 @@
 """The oci runtime's side of the image gateway.
 
-The store has only unpacked layers, which cannot be served. Pulls therefore also fill the gateway's files, and built
-images stay in those files, from where the store unpacks them on first use.
+The gateway serves the agent's images to a task's private container engine, and needs them as packed layers. The oci
+runtime's own image store has only unpacked layers, so it cannot provide them. The gateway gets images in other ways:
+
+- A pull also saves the packed layers in the gateway's files.
+- A built image stays in the gateway's files. The image store unpacks it from there on first use.
+- An image from an archive is exported by the class in this module.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ class ArchivedImages:
         self.tags = tags
 
     async def find_exportable(self, name: str) -> str:
+        """Return the id of the image `name`, or "" if no archive has it."""
         found = await self._archives.find(parse_reference(name))
         if found is None:
             return ""
@@ -31,10 +36,14 @@ class ArchivedImages:
 
     @asynccontextmanager
     async def export(self, name: str, image_id: str) -> AsyncIterator[tuple[ImageContents, ImageArchive]]:
-        found = await self._archives.find(parse_reference(name))  # the image and its archive
-        if found is None or found[0].id != image_id:
-            raise RegistryError("its archive has changed")
-        yield found
+        """Yield the image `name` and its archive. Raise RegistryError unless the image still has the id `image_id`."""
+        found = await self._archives.find(parse_reference(name))
+        if found is not None:
+            image, archive = found
+            if image.id == image_id:
+                yield image, archive
+                return
+        raise RegistryError("its archive has changed")
 
     async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
         """Do nothing, because the store finds built images itself."""

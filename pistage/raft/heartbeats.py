@@ -11,10 +11,12 @@ def beat(node: NodeState, leadership: Leadership) -> None:
     """Send a heartbeat to every follower.
 
     Each heartbeat carries a round number, so that the responses can confirm this node's leadership for pending
-    linearizable reads.
+    linearizable reads. It also carries a digest of the leader's state, which lets a follower detect that the two states
+    have diverged.
     """
     digest = node.digests.at(node.applied)
-    # Find the highest index at which a majority is known to have the same state as this leader.
+    # A follower's `same_at` is the highest log index at which its state is known to equal the leader's. `agreed` finds
+    # the highest such index that a majority has reached.
     same_at_by_peer = {peer: progress.same_at for peer, progress in leadership.followers.items()}
     same_at = node.log.config.agreed(same_at_by_peer | {node.id: node.applied})
     for peer, progress in leadership.followers.items():
@@ -23,6 +25,7 @@ def beat(node: NodeState, leadership: Leadership) -> None:
                 src=node.id,
                 dst=peer,
                 term=node.term,
+                # Beyond `match`, the follower's log may differ from the leader's, so it must not commit those entries.
                 commit=min(node.commit, progress.match),
                 round=leadership.reads.newest,
                 applied=node.applied,

@@ -23,7 +23,9 @@ class RaftSettings(Frozen):
     reads_waiting_max: int = 10_000
     # Entries that a learner may lack when it is promoted; catching up then takes only seconds.
     promote_lag_max: int = 1024
-    digests_kept: int = 4096  # how far the leader's state may lag a follower's and still be compared
+    # Nodes compare digests of their states at equal log indexes. Each node keeps the digests of this many entries, so a
+    # follower can still compare when it is that far ahead of the leader.
+    digests_kept: int = 4096
 
     def __post_init__(self) -> None:
         if not 0 < self.heartbeat_ticks < self.election_ticks:

@@ -60,8 +60,7 @@ def parse_join_token(line: str) -> Invitation:
     padding = "=" * (-len(text) % 4)  # `Invitation.line` removes the padding of base64
     try:
         match json.loads(base64.urlsafe_b64decode(text + padding)):
-            # The token is [masters, authority, secret], where `masters` is a list of at least one string.
-            case [[str(), *_] as masters, str(authority), str(secret)] if all(isinstance(one, str) for one in masters):
+            case [list(masters), str(authority), str(secret)] if _are_urls(masters):
                 return Invitation(masters=tuple(masters), authority=authority, secret=secret)
     except ValueError:  # includes UnicodeDecodeError and binascii.Error
         pass
@@ -70,3 +69,8 @@ def parse_join_token(line: str) -> Invitation:
         "the value of `join` is not a join token from `pistage agent token`",
         hint="copy the whole token; it starts with " + _PREFIX,
     )
+
+
+def _are_urls(masters: list[object]) -> bool:
+    """Return whether the list has at least one item, and only strings."""
+    return bool(masters) and all(isinstance(url, str) for url in masters)

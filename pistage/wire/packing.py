@@ -51,10 +51,12 @@ def pack_with_bytes(values: Sequence[Any], data: bytes) -> bytes:
     The result is equivalent to `pack_value([*values, data])`, but `data` is copied once instead of four times. `values`
     may have at most 14 items.
     """
-    head = pack_value(list(values))
-    count = bytes([head[0] + 1])  # an array of up to 15 items starts with 0x90 plus its length
+    packed = pack_value(list(values))
+    # An array of up to 15 items is one header byte, 0x90 plus its length, followed by the items.
+    packed_items = memoryview(packed)[1:]
+    array_header = bytes([packed[0] + 1])  # the length grows by one, for `data`
     data_header = b"\xc6" + len(data).to_bytes(4, "big")  # msgpack's "bin 32": a marker and the length
-    return b"".join((count, memoryview(head)[1:], data_header, data))
+    return b"".join((array_header, packed_items, data_header, data))
 
 
 def unpack_value(raw: bytes) -> Any:

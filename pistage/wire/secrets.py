@@ -1,6 +1,9 @@
 """The messages with which an agent fetches an attempt's secrets and registry credentials.
 
 Secret values are sent only in these responses, never in an assignment, because assignments are written to disk.
+
+An attempt is one execution of a task. In a request, `fence` is the attempt's fencing token, which shows that the
+assignment is still current. `incarnation` identifies the agent's process.
 """
 
 from __future__ import annotations

@@ -18,16 +18,21 @@ def refuse_in_trial(routes: Sequence[Route], permissions: Permissions) -> Middle
 
     Agents get `unavailable`, so that they try another master.
     """
+    # Some routes are allowed although their method is not GET or HEAD. This maps their handlers to their paths.
     allowed = {route.handler: route.path for route in routes if route.is_in_trial or route.changes_nothing}
+
+    def is_allowed(request: web.Request) -> bool:
+        if request.method in {"GET", "HEAD"}:
+            return True
+        if request.match_info.http_exception is None:  # a route matches the request
+            return request.match_info.handler in allowed
+        # No route matches, for example because the method is wrong. On an allowed path, let the usual error report it.
+        return request.path in allowed.values()
 
     @web.middleware
     async def middleware(request: web.Request, handler: Handler) -> web.StreamResponse:
-        match = request.match_info
         is_of_agent = permission_for(request, permissions) in {Permission.AGENT, Permission.INVITATION}
-        has_route = match.http_exception is None  # otherwise, as for a wrong method, only the path can be compared
-        is_allowed = match.handler in allowed if has_route else request.path in allowed.values()
-        is_forbidden_change = request.method not in {"GET", "HEAD"} and not is_allowed
-        if is_of_agent or is_forbidden_change:
+        if is_of_agent or not is_allowed(request):
             raise PistageError(
                 Code.UNAVAILABLE if is_of_agent else Code.CONFLICT,
                 "this master is a test restore: it is read-only and runs nothing",

@@ -1,4 +1,6 @@
-"""Completes what a comment says about a run with data from outside the state: the merge base, and log lines."""
+"""Adds details to the pull request comment about a run that are not in the state database: the merge base, from the
+repository's Git mirror, and excerpts of the logs.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,7 @@ _WITHIN_S: Final = 30.0
 
 
 class CommentSources(Frozen, kw_only=False):
-    """The mirror and the logs. What they cannot provide is left out, because the comment is useful without it."""
+    """Access to the Git mirror and to the logs. A detail that cannot be loaded in time is left out of the comment."""
 
     polling: PollContext
     load_excerpt: LoadExcerpt
@@ -31,7 +33,11 @@ class CommentSources(Frozen, kw_only=False):
     async def complete(
         self, details: RunDetails, repository: StoredRepository, comment: OpenComment, run: CommentedRun
     ) -> RunDetails:
-        """Compare the coverage with the merge base, and add the logs of failed tasks that have reported no error."""
+        """Return `details` with two additions.
+
+        A failed task that has reported no error of its own gets an excerpt of its log. If the run has measured test
+        coverage, the details are loaded again to compare it with the coverage at the pull request's merge base.
+        """
         excerpts = {}
         tasks = [one for one in details.problems["tasks"] if one["step"] and not one["has_errors"]]
         with suppress(PistageError, TimeoutError):

@@ -34,8 +34,10 @@ async def check_paths(parts: PollContext, project: str, plan: Plan, paths: Mappi
         passes = await last_passes(snapshot, repository.id, git, "paths")
     if not passes:  # no earlier success shows which patterns used to match
         return plan
-    # The run of a tag is planned during a poll, which holds the mirror's lock.
+    # The run of a tag is planned during a poll of the repository. That poll holds the lock of the repository's Git
+    # mirror, so no fetch may be started here.
     history = CommitHistory(parts, repository, may_fetch=git.event is not GitEvent.TAG)
     files = await load_files(history.list_files(git.commit))
     filters = await asyncio.to_thread(filters_of, plan, paths)
-    return with_failures(plan, await StalePatterns(history.list_earlier_files, git, passes).failures(files, filters))
+    stale_patterns = StalePatterns(history.list_earlier_files, git, passes)
+    return with_failures(plan, await stale_patterns.failures(files, filters))

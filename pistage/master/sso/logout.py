@@ -30,11 +30,11 @@ class LogoutCookies:
         """Remember that the browser has logged in at the provider."""
         kept = id_token if len(id_token) <= _TOKEN_CHARS_MAX else _NO_TOKEN
         self._set(response, self._token, "session", kept, limits.LOGIN_AGE_MS // 1000)
-        self._set(response, self._logged_out, "sso/login", "", 0)
+        self._delete(response, self._logged_out, "sso/login")
 
     def note_logout(self, response: web.Response) -> None:
         """Remember that the browser has logged out, and discard its ID token."""
-        self._set(response, self._token, "session", "", 0)
+        self._delete(response, self._token, "session")
         self._set(response, self._logged_out, "sso/login", "1", _LOGGED_OUT_S)
 
     def id_token_in(self, request: web.Request) -> str | None:
@@ -45,6 +45,9 @@ class LogoutCookies:
     def has_logged_out(self, request: web.Request) -> bool:
         """Return whether the browser has logged out since its last login at the provider."""
         return bool(request.cookies.get(self._logged_out))
+
+    def _delete(self, response: web.Response, name: str, route: str) -> None:
+        self._set(response, name, route, value="", age_s=0)
 
     def _set(self, response: web.Response, name: str, route: str, value: str, age_s: int) -> None:
         """Set a cookie that the browser sends only to the API route `route`. An `age_s` of 0 deletes it."""

@@ -38,8 +38,9 @@ class ClusterAuthority:
         public = self._key.public_key()
         self._identifier = x509.SubjectKeyIdentifier.from_public_key(public)
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"Pistage {key.fingerprint}")])
-        # The serial number is derived from the key. It has at most 127 bits, and `| 1` keeps it above zero.
-        serial_number = (int.from_bytes(sha256(self._identifier.digest).digest()[:16], "big") >> 1) | 1
+        # The serial number is derived from the key. `>> 1` leaves at most 127 bits, and `| 1` keeps it above zero.
+        first_128_bits = int.from_bytes(sha256(self._identifier.digest).digest()[:16], "big")
+        serial_number = (first_128_bits >> 1) | 1
         self._certificate = (
             x509.CertificateBuilder()
             .subject_name(name)

@@ -15,6 +15,7 @@ from pistage.master.logs.reading.walk import OutputPiece
 LISTED_DEFAULT: Final = 100_000
 _PROGRESS_EVERY_S: Final = 0.2
 _NUMBERS_AT_ONCE: Final = 2_000
+_NO_MATCH_YET: Final = -1  # line numbers start at 0
 
 
 async def write_hits(
@@ -34,7 +35,7 @@ async def write_hits(
     """
     count = 0
     listed = 0
-    last = -1
+    last_match = _NO_MATCH_YET  # the number of the latest matching line
     numbers: list[int] = []
     sent_at = time.monotonic()
 
@@ -46,15 +47,15 @@ async def write_hits(
 
     async for lines in found:
         for one in lines:
-            # A line cut short by a gap shares the next line's number.
-            if isinstance(one, LineSpan) and one.number != last:
-                last = one.number
+            # Missing output can split a line into parts that share one number. Count such a line only once.
+            if isinstance(one, LineSpan) and one.number != last_match:
+                last_match = one.number
                 count += 1
                 if listed < listed_max:
                     listed += 1
                     numbers.append(one.number)
         if len(numbers) >= _NUMBERS_AT_ONCE or time.monotonic() - sent_at > _PROGRESS_EVERY_S:
-            lines_searched = max(searched(), last + 1)
+            lines_searched = max(searched(), last_match + 1)  # at least the lines up to and including that match
             await send_progress("hits", min(lines_searched, total))
             sent_at = time.monotonic()
     total = max(total, searched())

@@ -1,4 +1,8 @@
-"""The API route that stops a preview environment."""
+"""The API route that stops a preview environment.
+
+A preview is the deployment of one pull request. It is normally removed ("retired") when the pull request is closed, by
+a task that has the key `retires`. This route runs that task while the pull request is still open.
+"""
 
 from __future__ import annotations
 
@@ -39,13 +43,14 @@ class RetirementHandlers(ClientHandlers, kw_only=False):
             row = await environment_queries.named(snapshot, project, name, request.query.get("repository", ""))
             last = await environment_queries.current(snapshot, project, name, row["scope"])
             repository_id = last["repository_id"] if last else ""
-            pull_request = (await deployment_queries.live_previews(snapshot, project, repository_id)).get(name)
+            previews = await deployment_queries.live_previews(snapshot, project, repository_id)
+        pull_request = previews.get(name)
         if pull_request is None:
             hint = "remove other previews with a manual run whose task has `retires`"
             raise PistageError(Code.CONFLICT, f"{name!r} is not the deployed preview of a pull request", hint=hint)
-        run = await self.watcher.read_now(
-            repository_id, partial(retirement_of, self.planner, project, name, pull_request)
-        )
+        # Poll the repository, and plan the retiring task from its current commits.
+        plan_retirement = partial(retirement_of, self.planner, project, name, pull_request)
+        run = await self.watcher.read_now(repository_id, plan_retirement)
         if run is None:
             hint = "add a task with `retires` to a file with `on: pull_request_closed` on the default branch"
             raise PistageError(Code.CONFLICT, f"no task retires {name!r}", hint=hint)

@@ -21,6 +21,7 @@ from pistage.master.web.permissions import Permission
 
 #: Parsed summaries by their text. They are kept as JSON, whose size is known.
 _PARSED: Final = BoundedCache[str](8 * limits.MIB, entry_bytes_max=2 * limits.MIB)
+_BEFORE_FIRST_TASK: Final = -1  # the cursor is a task's position, and positions start at 0
 
 
 class SummaryHandlers(ClientHandlers, kw_only=False):
@@ -38,7 +39,7 @@ class SummaryHandlers(ClientHandlers, kw_only=False):
     ?needed_by= needs; &cursor=. &blocks=1 adds the parsed document.""")
     async def summaries(self, request: web.Request) -> web.Response:
         needed_by = request.query.get("needed_by")
-        after = http.number_in(request, "cursor", -1, least=0, most=10**9)
+        after = http.number_in(request, "cursor", _BEFORE_FIRST_TASK, least=0, most=10**9)
         async with self.replica.reader.snapshot() as snapshot:
             run_id = await self.callers.run_of(request, snapshot, task=needed_by)
             items, last = await summary_queries.summary_page(snapshot, run_id, after=after, needed_by=needed_by)

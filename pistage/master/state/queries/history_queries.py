@@ -1,4 +1,7 @@
-"""Queries for history compaction, and the decorator for queries that read the details of a finished run."""
+"""Queries for history compaction, and the decorator for queries that read the details of a finished run.
+
+Compaction compresses the details of an old run, such as its tasks and steps. `Snapshot.of_runs` unpacks them again.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,8 @@ from pistage.master.state.database import Snapshot
 P = ParamSpec("P")
 T = TypeVar("T")
 
-# Only a compacted run has `task_counts`. If `postponed_to` is set, the run's age counts from then instead of its end.
+# `task_counts` is NULL until a run is compacted. A run's age counts from `postponed_to` if that is set, and otherwise
+# from its end.
 _DUE: Final = f"""
 SELECT id, {DETAILS_BYTES} AS size FROM run INDEXED BY run_to_compact
 WHERE finished_at IS NOT NULL AND task_counts IS NULL AND COALESCE(postponed_to, finished_at) < ?

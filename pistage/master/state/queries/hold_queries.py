@@ -58,6 +58,7 @@ def _view(row: Row) -> Hold:
     }
 
 
+# `kept_from` is the earlier run from which a task was carried over, or NULL if the task belongs to this run itself.
 _OF_RUN: Final = """
 SELECT attempt_id, number, step, step_name, held_at, until, failure, exit_code, reason, outcome, decided_by, ended_at
 FROM hold WHERE run_id IN (SELECT COALESCE(kept_from, run_id) FROM task WHERE run_id = ?) ORDER BY attempt_id, number

@@ -22,9 +22,11 @@ async def times_ms(snapshot: Snapshot, pipeline: tuple[str, ...], title: str) ->
 
     `pipeline` is the (repository id, project, pipeline) from `run`, and `title` identifies the task.
     """
-    return dict(json.loads(await snapshot.value(TIMES, (*pipeline, title)) or "{}"))
+    stored = await snapshot.value(TIMES, (*pipeline, title))
+    return dict(json.loads(stored or "{}"))
 
 
 async def partition(snapshot: Snapshot, key: str) -> list[int]:
     """Return the job number of each file in an earlier run with the same files, or an empty list."""
-    return list(json.loads(await snapshot.value("SELECT numbers FROM split_partition WHERE key = ?", (key,)) or "[]"))
+    stored = await snapshot.value("SELECT numbers FROM split_partition WHERE key = ?", (key,))
+    return list(json.loads(stored or "[]"))

@@ -8,14 +8,18 @@ from typing import Final
 from pistage.core.machine.cluster.invitations import IS_OPEN
 from pistage.master.state.database import Snapshot
 
+# Selects tokens that expire after the time ?1, and at or before the time ?2. ?3 is a user's name.
 _USED_TOKENS: Final = """
 SELECT id, token.name, user, project, made_at, ends_at, kind
 FROM token JOIN user ON user.name = token.user
 WHERE ends_at > ?1 AND ends_at <= ?2 AND used_at IS NOT NULL AND (kind = 'service' OR user = ?3)
 ORDER BY ends_at, id
 """
-# `maker` is the digest of the credential that created a join token. If that is an API token, the join token expires
-# with it at the latest. The state does not record when a join token was created, so `used_at` gives its first use.
+# The parameter is the current time, for `IS_OPEN`. `maker` is the digest of the credential that created a join token.
+# - `ends_at` is the join token's own expiry, or that of the API token that created it if that is earlier.
+# - `used_at` is the time of its first use. It stands in for the time of its creation, which the state does not record.
+# - NOT EXISTS leaves out the join tokens that a browser session (`login`) created.
+# - `ORDER BY 2` sorts by the computed `ends_at`.
 _USED_JOIN_TOKENS: Final = f"""
 SELECT digest,
   MIN(ends_at, COALESCE((SELECT token.ends_at FROM token WHERE token.digest = maker), ends_at)) AS ends_at,

@@ -24,12 +24,15 @@ WHERE task.run_id = ? AND task.name = ? AND attempt.state = 'running'
 _TITLE_AND_STATE: Final = """
 SELECT run.name, run.number, task.state FROM run JOIN task ON task.run_id = run.id WHERE run.id = ? AND task.name = ?
 """
+# ?1 is the attempt's id. A `hold` without an outcome is a pause for debugging that has not ended. Step ids are numbers
+# that are stored as text, hence the CAST.
 _OPEN_STEPS: Final = """
 SELECT id, EXISTS (SELECT 1 FROM hold WHERE attempt_id = ?1 AND hold.step = step.id AND outcome IS NULL) AS is_held
 FROM step WHERE attempt_id = ?1 AND state = 'running' ORDER BY CAST(id AS INTEGER)
 """
-# The task at position ?2 of the run ?1 first, then the other tasks of its gang: those that share volumes or networks
-# with it. `late` holds the values of a task's runtime expressions.
+# ?1 is the run's id, and ?2 a task's position. Selects that task and the rest of its `gang`, which are the tasks that
+# share volumes or networks with it. `task.position <> ?2` is 0 only for the task itself, so it sorts first.
+# `late` holds the values of a task's runtime expressions. `began_at` is NULL for a task that never had an attempt.
 _WITHIN_REACH: Final = f"""
 SELECT task.name, {SPEC} AS spec,
   (SELECT late FROM task_values WHERE run_id = task.run_id AND position = task.position) AS late,

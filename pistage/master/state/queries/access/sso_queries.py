@@ -30,4 +30,5 @@ async def has_lapsed_groups(snapshot: Snapshot, at: int) -> bool:
 
     The Raft command `LapseGroups` removes such roles, and is needed only if the result is True.
     """
-    return await snapshot.row(group_expiry.DUE, (None, at)) is not None
+    any_project = None
+    return await snapshot.row(group_expiry.DUE, (any_project, at)) is not None

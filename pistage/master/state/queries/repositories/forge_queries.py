@@ -16,9 +16,12 @@ SELECT name, owner, at, spec,
        (SELECT COUNT(*) FROM repository WHERE project = forge.project AND forge = forge.name) AS repositories
 FROM forge WHERE project = ? AND name > ? ORDER BY name LIMIT ?
 """
-# Each account ID at a provider, with a JSON list of its logins. ?1 is the provider's URL, ?2 that URL without its
-# scheme, and ?3 the row limit. The second SELECT finds users who log in there: their `subject` is `ISSUER ID`, where
-# the issuer may end in a slash. They appear under the ID '' without logins, which only shows that such users exist.
+# Selects each account ID at a provider, with a JSON list of its logins. ?1 is the provider's URL, ?2 that URL without
+# its scheme, and ?3 the row limit.
+# - The first inner SELECT finds the accounts that are linked to users.
+# - The second finds the users who log in through the provider. Their `subject` is "URL ID" or "URL/ ID". They are all
+#   merged into one row with the ID '' and no logins, which only shows that such users exist.
+# - Accounts with logins sort first, because `logins = '[]'` is 0 for them. Then the newest come first.
 _ACCOUNTS_AT: Final = """
 SELECT account_id, json_group_array(DISTINCT login) FILTER (WHERE account_id != '' AND login != '') AS logins FROM (
   SELECT account_id, login, at FROM linked_account WHERE provider IN ('https://' || ?2, 'http://' || ?2)

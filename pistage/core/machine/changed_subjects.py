@@ -28,9 +28,10 @@ def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PL
     """
     match command:
         case c.PutAction() | c.AcceptAction() | c.DeleteAction():
-            return (Subject("action", command.project, command.name, isinstance(command, c.DeleteAction)),)
+            return (Subject("action", command.project, command.name, is_gone=isinstance(command, c.DeleteAction)),)
         case c.PutEnvironment() | c.DeleteEnvironment() | c.FreezeEnvironment():
-            return (Subject("environment", command.project, command.name, isinstance(command, c.DeleteEnvironment)),)
+            is_gone = isinstance(command, c.DeleteEnvironment)
+            return (Subject("environment", command.project, command.name, is_gone=is_gone),)
         case c.PutQueue():
             return (Subject("queue", "", command.queue.name),)
         case c.DeleteQueue():
@@ -40,17 +41,18 @@ def subjects_of(command: c.Command) -> tuple[Subject, ...]:  # noqa: PLR0911, PL
         case c.DeleteSchedule():
             return (Subject("schedule", command.project, command.name, is_gone=True),)
         case c.PutWebhook() | c.DeleteWebhook():
-            return (Subject("webhook", command.project, command.name, isinstance(command, c.DeleteWebhook)),)
+            return (Subject("webhook", command.project, command.name, is_gone=isinstance(command, c.DeleteWebhook)),)
         case c.PutAfter() | c.DeleteAfter():
-            return (Subject("after", command.project, command.definition, isinstance(command, c.DeleteAfter)),)
+            return (Subject("after", command.project, command.definition, is_gone=isinstance(command, c.DeleteAfter)),)
         case c.PutReceiver() | c.DeleteReceiver():
-            return (Subject("notice", command.project, command.name, isinstance(command, c.DeleteReceiver)),)
+            return (Subject("notice", command.project, command.name, is_gone=isinstance(command, c.DeleteReceiver)),)
         case c.PutSecret():
             return (_subject_of_secret(command.secret.project, command.secret.name),)
         case c.DeleteSecret():
             return (replace(_subject_of_secret(command.project, command.name), is_gone=True),)
         case c.PutRetention() | c.DeleteRetention():
-            return (Subject("retention", command.project, command.name, isinstance(command, c.DeleteRetention)),)
+            is_gone = isinstance(command, c.DeleteRetention)
+            return (Subject("retention", command.project, command.name, is_gone=is_gone),)
         case c.RegisterMaster() | c.RaiseVersion():
             return (Subject("master"),)
         case _:

@@ -9,8 +9,9 @@ from pistage.core.commands import versions
 from pistage.core.machine.masters import command_version
 from pistage.core.machine.outcome import Transaction
 
-#: SQL condition: the failure is more recent than the time ?1, or its channel exists. A URL can disappear from a
-#: pipeline file without notice, so its failure must expire.
+#: SQL condition: a failure is still relevant. The failure of a channel ("receiver") is relevant while that channel
+#: exists. Pistage does not learn when a URL is removed from a pipeline file, so any other failure expires: it is
+#: relevant only if it happened after the time ?1.
 IS_CURRENT: Final = """(failing_notice.at > ?1 OR EXISTS (
   SELECT 1 FROM receiver WHERE receiver.project = failing_notice.project AND name = failing_notice.receiver))"""
 # The first four columns identify the destination: (project, channel, '', 0) for a channel, and (project, '', pipeline,
@@ -34,10 +35,11 @@ def note_result(tx: Transaction, run_id: str, position: int) -> None:
     if is_delivered:
         tx.db.execute(_CLEAR, destination)
     else:
-        tx.db.execute(f"DELETE FROM failing_notice WHERE NOT {IS_CURRENT}", (tx.at - limits.NOTICE_AGE_MAX_MS,))
+        expired_until = tx.at - limits.NOTICE_AGE_MAX_MS
+        tx.db.execute(f"DELETE FROM failing_notice WHERE NOT {IS_CURRENT}", (expired_until,))
         tx.db.execute(_NOTE, (*destination, reason, tx.at))
 
 
 def clear(tx: Transaction, project: str, receiver: str) -> None:
     """Forget the failure of a channel that was replaced, removed or tested successfully."""
-    tx.db.execute(_CLEAR, (project, receiver, "", 0))
+    tx.db.execute(_CLEAR, (project, receiver, "", 0))  # a channel has no pipeline and no index in `notify`

@@ -8,7 +8,8 @@ from pistage.core.machine.masters import has_allow_list
 from pistage.core.machine.outcome import Transaction
 from pistage.errors import Code, PistageError
 
-# If ?5 is NULL, an existing queue keeps its `allows_untrusted`, and a new queue does not allow untrusted runs.
+# ?1 to ?5 are the new values of the five listed columns. If ?5 is NULL, an existing queue keeps its `allows_untrusted`,
+# and a new queue does not allow untrusted runs.
 _PUT = """
 INSERT INTO queue (name, priority, run_limit, placing, allows_untrusted) VALUES (?1, ?2, ?3, ?4, COALESCE(?5, 0))
 ON CONFLICT (name) DO UPDATE
@@ -25,7 +26,7 @@ def carry_out(tx: Transaction, command: c.QueueCommand) -> dict[str, object]:
 def _put(tx: Transaction, command: c.PutQueue) -> dict[str, object]:
     """Change the settings of a queue. Runs that have started are not affected."""
     queue = command.queue
-    # Until all masters restrict untrusted runs by an allow-list, every queue accepts them.
+    # Older masters let untrusted runs use every queue. The setting is honored only once all masters are upgraded.
     allows_untrusted = command.allows_untrusted if has_allow_list(tx.db) else True
     tx.db.execute(_PUT, (queue.name, queue.priority, queue.limit, queue.placing, allows_untrusted))
     tx.changes.append(QueueChanged(queue))

@@ -14,8 +14,11 @@ from pistage.errors import Code, PistageError
 from pistage.value import Frozen
 
 _OTHER_PROJECT: Final = "SELECT 1 FROM project WHERE name != ? LIMIT 1"
-# Selects a row if ?1 is the only project besides `default`, and no other project has had a run. A project from the
-# masters' configuration has no row in `project`. It never counts as the only one, because others like it may exist.
+# ?1 is a project's name. A row is selected if all of these hold:
+# - The project has a row in `project`. A project from the masters' configuration has none, so it never counts as the
+#   only project: the configuration may have more projects, which the database cannot see.
+# - There is no other project besides `default`.
+# - No other project has had a run, which would have left a row in `pipeline`.
 _IS_ONLY_ADDED: Final = f"""
 SELECT 1 FROM project WHERE name = ?1 AND NOT EXISTS (SELECT 1 FROM project WHERE name NOT IN (?1, '{DEFAULT_PROJECT}'))
 AND NOT EXISTS (SELECT 1 FROM pipeline WHERE project != ?1)
@@ -45,8 +48,9 @@ class SharedLimit(Frozen):
             raise PistageError(
                 Code.CONFLICT, f"there are {total} {self.things}; a cluster has at most {most}", hint=hint
             )
-        share = share_of(most, of_others=total - own, is_lone=own == total and _is_lone(tx, project))
-        # Shares are enforced from the command version that also introduced allow lists.
+        is_lone = own == total and _is_lone(tx, project)
+        share = share_of(most, of_others=total - own, is_lone=is_lone)
+        # Older masters enforce no shares. `has_allow_list` tests for the command version that introduced them.
         if more > 0 and own + more > share and has_allow_list(tx.db):
             message = f"project {project} has {own} {self.things}; its share of the cluster's {most} is {share}"
             raise PistageError(Code.CONFLICT, message, hint=hint)

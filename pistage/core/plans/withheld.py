@@ -1,4 +1,8 @@
-"""The work that a remote run skips, because it needs something that an untrusted run does not get."""
+"""The work that a remote run skips.
+
+A remote run (`pistage run --remote`) runs a user's uploaded working tree on the cluster. It is untrusted, so it skips
+work that needs something privileged, such as a secret.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +21,12 @@ class WithheldNeed(StrEnum):
     PUBLISH = auto()
     DEPLOYMENT = auto()
     WAIT = auto()  # for other runs
-    AGENT = auto()  # one that does not accept it as untrusted
+    AGENT = auto()  # an agent that would take the task only in a trusted run
     TASK = auto()  # another task that is skipped for one of these reasons
 
 
 class Withheld(Frozen):
-    """A cause for which a remote run skips a task or, unless `is_whole`, some of its steps or matrix jobs."""
+    """Why a remote run skips a task. If `is_whole` is false, only some of its steps or matrix jobs are skipped."""
 
     task: str
     need: WithheldNeed

@@ -10,8 +10,9 @@ from pistage.core.changes import TaskId, WaitingTask
 #: The sort key of a queued task: its run's creation time, the run ID, and its rank in the run.
 Place = tuple[int, str, int]
 _GAP_MAX = 512  # removed entries stay at the front of the list until they exceed both this and half of the list
-#: A rank packs two sort criteria into one number: `position - path_s * _POSITIONS`. A longer path (see `hints`) sorts
-#: first, and `rank % _POSITIONS` gives the position back, because every position is less than this.
+#: A rank packs two sort criteria into one number: `position - path_s * _POSITIONS`. `position` is the task's number in
+#: its run. `path_s` estimates the duration of the longest chain of tasks that starts with it (see `hints`). A longer
+#: chain sorts first. `rank % _POSITIONS` gives the position back, because every position is less than this.
 _POSITIONS = 1 << 32
 
 

@@ -27,7 +27,8 @@ def leaves_of(value: Any, place: str = "") -> Iterator[tuple[str, Any]]:
 def with_leaves(value: Any, leaves: Mapping[str, Any], place: str = "") -> Any:
     """Return a copy of `value` in which the scalars at the paths in `leaves` are replaced."""
     if isinstance(value, Mapping):
-        return dict(zip(value, with_leaves(list(value.values()), leaves, place), strict=True))
+        new_values = with_leaves(list(value.values()), leaves, place)  # paths address a mapping like a list
+        return dict(zip(value, new_values, strict=True))
     if isinstance(value, list):
         return [with_leaves(item, leaves, f"{place}{INSIDE}{number}") for number, item in enumerate(value)]
     return leaves.get(place, value)

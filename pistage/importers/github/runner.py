@@ -21,9 +21,17 @@ _START: Final[Draft] = {
     "name": START_NAME,
     "run": "printf '%s\\n' /home/runner/{go,.cargo,.local}/bin >>\"$GITHUB_PATH\"",
 }
-#: Debian and Ubuntu have these packages under the same names, except that Debian 11 lacks pipx. Unpacking the installed
-#: files takes a tenth of the time that dpkg needs, and an archive keeps the owners and the setuid bit of sudo.
-#: A restore writes `script` after `files.tar`, so an incomplete archive is never used.
+#: Installs the programs that GitHub's runners have, and creates the user `runner` with sudo rights.
+#:
+#: The first run installs with apt, and packs every file that changed into `files.tar` in the step's cache. Later runs
+#: only unpack that archive, which takes a tenth of the time and keeps the owners and the setuid bit of sudo.
+#:
+#: The cache also has a copy of this script, `script`. The archive is used only if that copy equals the running script.
+#: Restoring a cache writes `script` after `files.tar`, so an incomplete archive is never used.
+#:
+#: Debian and Ubuntu have these packages under the same names. Only Debian 11 lacks pipx, so `apt-cache` checks for it.
+#: To keep the archive small and current, the package lists are deleted, and wrappers around `apt` and `apt-get` fetch
+#: them when a job needs them.
 _INSTALL: Final = """\
 [[ $PATH = */pistage/tools-* ]] || exit 0  # without a container, use the programs of the machine
 cd /; cache=/srv/pistage-runner
@@ -53,7 +61,8 @@ find /opt /usr/local $(ls -d /usr/share/dotnet 2>/dev/null) -xdev -type d -exec 
 chown runner: /workspace; chmod 755 /workspace
 echo USER=runner >>"$GITHUB_ENV"
 """
-#: The archive replaces these files, and they describe the image's packages and architecture.
+#: The hash of these files identifies the cache. They describe the image's packages and architecture, and the archive
+#: overwrites them, so an archive must be used only with the image that it was made from.
 _IMAGE_FILES: Final = ["/var/lib/dpkg/status", "/etc/passwd", "/etc/group", "/etc/ld.so.cache"]
 #: The cache is saved right after this step, so it has nothing that the job's own steps install.
 _SET_UP: Final[Draft] = {

@@ -19,9 +19,10 @@ RETURNS_MAX: Final[dict[FailureClass | None, int]] = {FailureClass.LOST: 20, Fai
 # The delay before a task with co-located tasks (a "gang") is rescheduled. Without it, the task would go straight back
 # to the same agent, until that agent has given back the other tasks too.
 _GANG_WAIT_MS: Final = 3_000
+_AT_ONCE: Final = 0  # as the earliest time for rescheduling: no delay
 
-# For the task ?1, ?2 (its run and position), also selects how often it was returned with the failure class ?3, and
-# whether its current attempt has started a step.
+# ?1 is the run's id, ?2 the task's position, and ?3 a failure class. The two subqueries count how often the task was
+# returned with that failure class, and check whether its current attempt has started a step.
 _RETURNED: Final = """
 SELECT gang, ready_at,
   (SELECT COUNT(*) FROM attempt WHERE run_id = ?1 AND position = ?2 AND is_returned AND failure = ?3),
@@ -38,11 +39,12 @@ def mark_returned(tx: Transaction, key: TaskKey, attempt_id: str, result: Result
 
     If a step has already started, or the task was given back too often, record nothing and return None.
     """
-    gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (*key.id, result.failure)).fetchone()
+    run_id, position = key.id
+    gang, ready_at, count, has_begun = tx.db.execute(_RETURNED, (run_id, position, result.failure)).fetchone()
     if has_begun or count >= RETURNS_MAX.get(result.failure, 0):
         return None
     is_still_bound = release(tx, key, attempt_id, gang)
-    not_before = tx.at + _GANG_WAIT_MS if is_still_bound else 0
+    not_before = tx.at + _GANG_WAIT_MS if is_still_bound else _AT_ONCE
     return ready_at, not_before
 
 

@@ -34,15 +34,15 @@ class StoredRepository(Frozen):
     project: str
     name: str
     owner: str
-    fence: int
+    fence: int  # the Raft log index of the repository's last change
     default_branch: str
-    has_heads: bool
+    has_heads: bool  # false until its initial refs are recorded
     problem: str
     settings: Repository
-    is_lost: bool = False
-    is_restored: bool = False
-    status_scope: str = ""
-    forge_id: str = ""
+    is_lost: bool = False  # its server reports it as moved or unknown, or denies access
+    is_restored: bool = False  # its refs come from a backup, so newer commits may have run already
+    status_scope: str = ""  # added to the names of its commit statuses if another repository had the URL first
+    forge_id: str = ""  # its id at the Git provider; "" until the provider reports it
     standing: RepositoryStanding = RepositoryStanding.SAME
     organization_id: str = ""
 

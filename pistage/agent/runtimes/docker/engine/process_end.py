@@ -57,7 +57,10 @@ async def process_end(engine: Engine, container: str, note_kill: Callable[[], No
 
 
 def has_seen_kill(engine: Engine, known: Mapping[str, Any]) -> bool:
-    """Return whether the engine or a visible cgroup reports an OOM kill in a container, given its inspect data."""
+    """Return whether the kernel's OOM killer has killed a process of a container. `known` is its inspect data.
+
+    The engine may report the kill. If the container's process is visible on this machine, its cgroup is checked too.
+    """
     pid = known["State"].get("Pid")
     is_visible = bool(pid) and engine.socket_path is not None and _is_of(pid, known["Id"])
     if known["State"].get("OOMKilled"):
@@ -68,11 +71,13 @@ def has_seen_kill(engine: Engine, known: Mapping[str, Any]) -> bool:
 def _pidfd_open(pid: int) -> int:
     """Call `pidfd_open`, even if Python was built without `os.pidfd_open`, as on conda-forge.
 
-    Without it, a step's output would have to be read from the engine's log, which takes several times as long.
+    Without a pidfd, a step's output would have to be read from the engine's log, which takes several times as long.
     """
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
-    descriptor: int = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0)))
+    libc = ctypes.CDLL(None, use_errno=True)
+    no_flags = ctypes.c_long(0)
+    descriptor: int = libc.syscall(ctypes.c_long(_SYS_PIDFD_OPEN), ctypes.c_long(pid), no_flags)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     return descriptor

@@ -184,12 +184,12 @@ class RaftLog:
 
     def write(self, writes: Sequence[raft.Persist]) -> None:
         """Make all writes durable, in order, in one transaction with one fsync."""
+        # `_execute` changes these attributes, so save them for a rollback.
+        last_index = self.last_index
+        last_crc = self._last_crc
+        generation = self.generation
         try:
             self._db.execute("BEGIN IMMEDIATE")
-            # `_execute` changes these attributes, so save them for a rollback.
-            last_index = self.last_index
-            last_crc = self._last_crc
-            generation = self.generation
             size = 0
             for write in writes:
                 size += self._execute(write)

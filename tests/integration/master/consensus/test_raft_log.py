@@ -145,6 +145,18 @@ def test_a_write_to_a_full_disk_changes_nothing_in_the_raft_log(tmp_path: Path) 
     assert reopened(tmp_path).hard_state.term == 0
 
 
+def test_a_transaction_that_cannot_begin_raises_the_error_of_the_database(tmp_path: Path) -> None:
+    store = a_log(tmp_path)
+    write(store, entries(1, 3))
+    store._db.execute("PRAGMA query_only = ON")
+    with pytest.raises(sqlite3.OperationalError, match="readonly database"):
+        write(store, entries(4, 4))
+    store._db.execute("PRAGMA query_only = OFF")
+    write(store, entries(4, 4))
+    assert store.last_index == 4
+    store.close()
+
+
 SECRET = b"hunter2"
 
 

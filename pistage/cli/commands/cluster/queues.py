@@ -9,7 +9,7 @@ import click
 from pistage.cli import completion
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.parsed import ParsedParamType
+from pistage.cli.arguments.parsed import ParsedParamType, parse_run_limit
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client
@@ -52,12 +52,7 @@ def _limit(value: str) -> int:
     """Parse a queue's concurrency limit. `none` is returned as `_NO_LIMIT`."""
     if value.lower() == "none":
         return _NO_LIMIT
-    is_number = value.isascii() and value.isdigit()
-    # Nine digits are enough to see that a number is too large, and `int` rejects a very long one.
-    if not is_number or not 1 <= int(value[:9]) <= limits.CONCURRENCY_MAX:
-        most = f"{limits.CONCURRENCY_MAX:,}"
-        raise ValueError(f"expected a number of runs, 1 to {most}, or none; got {value!r}")
-    return int(value)
+    return parse_run_limit(value, limits.CONCURRENCY_MAX)
 
 
 @queue_verb.command("set", help="Configure a queue. Settings that you omit keep their values.")

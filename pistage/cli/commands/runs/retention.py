@@ -9,7 +9,7 @@ import click
 from pistage.cli import completion, references
 from pistage.cli.arguments import options
 from pistage.cli.arguments.command_group import CommandGroup
-from pistage.cli.arguments.parsed import ParsedParamType
+from pistage.cli.arguments.parsed import ParsedParamType, parse_run_limit
 from pistage.cli.connection import call_cluster, connected
 from pistage.cli.screen import stdio
 from pistage.client import Client
@@ -88,12 +88,7 @@ def _parse_size(value: str) -> int:
 def _parse_run_count(value: str) -> int:
     if value.lower() == "none":
         return _NO_LIMIT
-    is_number = value.isascii() and value.isdigit()
-    # Only the first nine digits are parsed here, because `int` rejects very long strings. They suffice for the range
-    # check, since RUNS_MAX has fewer digits.
-    if not (is_number and 1 <= int(value[:9]) <= RUNS_MAX):
-        raise ValueError(f"expected a number of runs, 1 to {RUNS_MAX:,}, or none; got {value!r}")
-    return int(value)
+    return parse_run_limit(value, RUNS_MAX)
 
 
 @retention_verb.command(

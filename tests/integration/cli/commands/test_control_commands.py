@@ -233,7 +233,7 @@ def test_queue_is_listed_partly_updated_and_removed(
     assert capsys.readouterr().out.splitlines()[1].split() == ["q", "5", "3", "pack", "1", "2", "yes", "yes"]
     assert pistage("queue", "set", "q", "--limit", "none") == 0
     assert master.requests[-1] == ("PUT", "/queues/q", {"priority": 5, "limit": None, "placing": "pack"})
-    assert pistage("queue", "set", "new", "--limit", "2") == 0
+    assert pistage("queue", "set", "new", "--limit", "0000000002") == 0
     assert master.requests[-1] == ("PUT", "/queues/new", {"priority": 0, "limit": 2, "placing": "spread"})
     assert pistage("queue", "set", "new", "--untrusted") == 0
     assert master.requests[-1][2]["allows_untrusted"] is True
@@ -241,6 +241,7 @@ def test_queue_is_listed_partly_updated_and_removed(
     capsys.readouterr()
     for argv in (["--limit", "0"], ["--limit", "many"], ["--placing", "best"], ["--priority", "-1"], []):
         assert pistage("queue", "set", "q", *argv) == 2
+    assert pistage("queue", "set", "q", "--limit", "0000000019999999") == 2
 
 
 def test_drain_waits_until_the_agent_is_idle_or_the_timeout(

@@ -97,6 +97,15 @@ def test_invalid_retention_limit_is_rejected(pistage: Pistage, master: KeepingMa
     assert master.requests == []
 
 
+@pytest.mark.parametrize("runs", ["1000001", "0000000019999999", "9" * 5_000, "00"], ids=lambda runs: runs[:20])
+def test_run_count_outside_its_range_is_rejected(
+    pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str], runs: str
+) -> None:
+    assert pistage("retention", "set", "q", "--runs", runs) == 2
+    assert "expected a number of runs, 1 to 1,000,000" in capsys.readouterr().err
+    assert master.requests == []
+
+
 def test_history_age_without_a_unit_is_rejected(
     pistage: Pistage, master: KeepingMaster, capsys: pytest.CaptureFixture[str]
 ) -> None:

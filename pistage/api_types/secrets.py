@@ -22,7 +22,7 @@ class SuspendedBinding(TypedDict, total=False):
 
 
 class SuspendedBranch(TypedDict, total=False):
-    """A branch whose name may have been reused. It gets no identity tokens, and satisfies no rule that names it."""
+    """A branch whose name may have been reused. It satisfies no rule that names it, and its identity tokens say so."""
 
     branch: str  # "" for the whole repository
     reason: str

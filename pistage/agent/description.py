@@ -11,7 +11,8 @@ from pistage.agent.gpus import Gpu
 from pistage.agent.runtimes.common.contract import Runtime
 from pistage.config.services import AgentConfig
 from pistage.core.demand import PERMISSIONS, PROGRAMS
-from pistage.core.model import AgentInfo, Feature
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo
 from pistage.core.runtimes import WITH_IMAGES
 
 

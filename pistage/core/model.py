@@ -10,7 +10,6 @@ from typing import Annotated, Final
 
 from msgspec import Meta
 
-from pistage.core.features import Feature as Feature  # noqa: PLC0414 - plans need it, and this module needs plans
 from pistage.core.limits import LEASE_MAX_S
 from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen, field

@@ -16,7 +16,7 @@ import msgpack
 
 from pistage.background import wait_at_most
 from pistage.core import ids
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.wire import PROTOCOL
 
 _HEARTBEAT_S = 2.0

@@ -24,7 +24,8 @@ from pistage.agent.session.connection import Send
 from pistage.agent.session.master_calls import MasterCalls
 from pistage.agent.session.reports import Reports
 from pistage.core import commands as c
-from pistage.core.model import AgentInfo, Capacity, Feature, Result, State, StreamEnd
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo, Capacity, Result, State, StreamEnd
 from pistage.core.plans.plan import Step
 from pistage.wire.bundles import BundleEntry, BundleRoot, FileBlock, block_of, pack_entries, unpack_root
 from pistage.wire.secrets import SECRETS_PATH, SecretsRequest

@@ -17,7 +17,7 @@ from msgspec import inspect as types
 
 from pistage.core import codec
 from pistage.core.demand import demand_of_variant, demands_of, from_json, to_json
-from pistage.core.model import Feature
+from pistage.core.model import Feature  # 0.6.0 has it only in this module
 from pistage.core.plans.plan import Plan, Task
 from pistage.core.reuse.keys import TaskInputs, key_of
 from pistage.core.values.structures import INSIDE

@@ -26,7 +26,7 @@ from typing import assert_never
 
 from pistage.core import changes as ch
 from pistage.core.changes import QueueSettings, TaskId, WaitingTask
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.scheduler.agents import AgentLoad, Reservation, reservation_for
 from pistage.core.scheduler.fleet import Fleet
 from pistage.core.scheduler.hints import NO_HINT, RunHints, TaskHint, hint_for

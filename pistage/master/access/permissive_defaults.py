@@ -16,7 +16,8 @@ from pistage.core import codec
 from pistage.core.approvals import names_one_user
 from pistage.core.definition.document.findings import GITHUB_EXPRESSION, IGNORED_KEY_CODES
 from pistage.core.demand import is_met
-from pistage.core.model import AgentInfo, Feature
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo
 from pistage.core.plans.secrets import SecretRule, name_of_value
 from pistage.core.repositories.settings import Forge
 from pistage.master.state.database import Snapshot

@@ -13,7 +13,8 @@ from aiohttp import web
 from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import Finished, RecordEvents, RegisterAgent, versions
-from pistage.core.model import AgentInfo, Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.values.nodes import shortened
 from pistage.errors import Code, PistageError

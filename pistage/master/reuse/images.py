@@ -20,7 +20,8 @@ from typing import Final
 
 from pistage import wire
 from pistage.core import codec
-from pistage.core.model import AgentInfo, Feature
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo
 from pistage.core.plans.builds import built_digest
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import digest_in, policies_of

@@ -11,7 +11,8 @@ from sqlite3 import Row
 
 from pistage.core.commands import AuditEntry
 from pistage.core.demand import is_met
-from pistage.core.model import AgentInfo, Feature
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo
 from pistage.core.plans.plan import Task
 from pistage.core.plans.registries import registry_of
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_OF_REGISTRY

@@ -17,7 +17,7 @@ from pistage import wire
 from pistage.core import limits
 from pistage.core.commands import KeepGiven, versions
 from pistage.core.definition.source.registry_passwords import has_passwords, without_passwords
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.secrets import KEPT_PASSWORD, SECRET_GIVEN
 from pistage.errors import PistageError
 from pistage.master.consensus.replica import Replica

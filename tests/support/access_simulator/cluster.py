@@ -18,7 +18,8 @@ from pistage.background import running
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
-from pistage.core.model import Capacity, Feature, HoldOutcome, Result, State, StreamEnd
+from pistage.core.features import Feature
+from pistage.core.model import Capacity, HoldOutcome, Result, State, StreamEnd
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.secrets import PUSH_LOGIN

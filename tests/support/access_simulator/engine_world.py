@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.access_simulator.cluster import Cluster
 from tests.support.access_simulator.executor import Stage
 from tests.support.access_simulator.forge import ExploredForge

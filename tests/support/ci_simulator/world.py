@@ -18,7 +18,8 @@ from pistage.api_types.requests.runs import RetryBody
 from pistage.core import commands as c
 from pistage.core.access import Role
 from pistage.core.commands import versions
-from pistage.core.model import AgentInfo, Capacity, Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo, Capacity, Result, State
 from pistage.core.partial_retry import kept_when_retrying_failed
 from pistage.core.plans.git import BRANCHES
 from pistage.core.plans.plan import FailureClass

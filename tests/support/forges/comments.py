@@ -10,7 +10,8 @@ from typing import Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.attempt_events import WrittenSummary
-from pistage.core.model import Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass
 from tests.support.chaos.cluster import until
 from tests.support.forges.github import FakeGitHub

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from pistage import wire
+from pistage.core.features import Feature
 from pistage.core.machine.deployments.conditions import PAUSES
-from pistage.core.model import Feature
 from tests.support.chaos.cluster import until
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import FakeAgent, an_agent

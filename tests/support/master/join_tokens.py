@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.wire.invitations import JOIN_PATH, digest_of, parse_join_token
 from tests.support.master.fakes import Api, FakeAgent, an_info
 

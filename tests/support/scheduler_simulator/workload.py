@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.changes import QueueSettings
+from pistage.core.features import Feature
 from pistage.core.limits import GIB
 from pistage.core.machine.runs.matrix import MATRIX_NAME
-from pistage.core.model import AgentInfo, Capacity, Feature, State
+from pistage.core.model import AgentInfo, Capacity, State
 from pistage.core.partial_retry import RetryCandidate, kept_when_retrying_failed
 from pistage.core.plans.plan import (
     Backoff,

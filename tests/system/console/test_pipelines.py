@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, Page, expect
 
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.console.accessibility import barriers_of
 from tests.support.console.pages import Served, a_page_of_master
 from tests.support.master.fakes import a_master, an_agent

@@ -15,9 +15,10 @@ from pistage.core import codec
 from pistage.core.commands import FileRun, versions
 from pistage.core.definition import PlanningResult
 from pistage.core.definition.planner.remote_runs import for_remote_run
+from pistage.core.features import Feature
 from pistage.core.machine.repositories.rows import StoredRepository
 from pistage.core.machine.runs.uploaded_trees import name_taken
-from pistage.core.model import AgentInfo, Feature
+from pistage.core.model import AgentInfo
 from pistage.core.plans.fingerprints import Fingerprint
 from pistage.core.plans.git import BRANCHES, REMOTE_PREFIX, GitEvent
 from pistage.core.plans.plan import Plan

@@ -18,8 +18,8 @@ from pistage.background import running
 from pistage.client.shells.connection import CLOSE_S, ShellConnection
 from pistage.core import codec, limits
 from pistage.core.commands import MarkDebugged
+from pistage.core.features import Feature
 from pistage.core.holds import hint_without_hold
-from pistage.core.model import Feature
 from pistage.core.plans.plan import Step, Task
 from pistage.errors import Code, PistageError
 from pistage.master.agents.sessions import Sessions

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from sqlite3 import Row
 
+from pistage.core.features import Feature
 from pistage.core.machine.cluster.agents import DUE_DRAINS
 from pistage.core.machine.placement.colocation import IS_IDLE
 from pistage.core.machine.placement.one_task_agents import ONCE
-from pistage.core.model import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.state.database import Snapshot
 from pistage.value import Frozen

@@ -18,11 +18,12 @@ from pistage.core.approvals import variables_of
 from pistage.core.bounded_cache import memoized
 from pistage.core.commands import Finished
 from pistage.core.commands.versions import DIGESTS_SINCE, SERVICE_LOGS_SINCE, STORED_IMAGES_SINCE, VOLUME_CHECKS_SINCE
+from pistage.core.features import Feature
 from pistage.core.machine.access.project_isolation import ARE_PROJECTS_ISOLATED
 from pistage.core.machine.placement.colocation import FATAL_VOLUME_LOSS
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, cache_owner
 from pistage.core.machine.runs.matrix import SPEC
-from pistage.core.model import AgentInfo, Feature, Result, State
+from pistage.core.model import AgentInfo, Result, State
 from pistage.core.plans.build_storage import layers_prefix, short_hash
 from pistage.core.plans.builds import built_digest
 from pistage.core.plans.external_names import ReservedNameError, with_external_names

@@ -17,12 +17,13 @@ from typing import Final
 
 from pistage.core import limits
 from pistage.core.commands import ArtifactKey, ArtifactStored, CacheKey
+from pistage.core.features import Feature
 from pistage.core.machine.history.details import ARTIFACT_TASK
 from pistage.core.machine.runs.artifacts_and_caches import CACHE_KEY, IS_CHECKOUT
 from pistage.core.machine.runs.cache_owners import OWNER_OF_ATTEMPT, CacheOwner, cache_owner
 from pistage.core.machine.runs.logs import ARE_LOGS_NEEDED
 from pistage.core.machine.runs.uploaded_trees import IS_TREE
-from pistage.core.model import Feature, State
+from pistage.core.model import State
 from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import BRANCHES, UPLOADED_TREE
 from pistage.core.plans.job_directories import JobAliases, directory_of_leg

@@ -12,11 +12,11 @@ from typing import Final
 
 from pistage.core import demand as demands
 from pistage.core.changes import AgentChanged
+from pistage.core.features import Feature
 from pistage.core.machine.cluster.agents import AGENTS, agent_in
 from pistage.core.machine.placement.colocation import IS_IDLE, PINS_TASKS
 from pistage.core.machine.placement.one_task_agents import ONCE
 from pistage.core.machine.runs.queued_tasks import WAITING, waiting_task
-from pistage.core.model import Feature
 from pistage.core.quotas import takes_tasks_of
 from pistage.core.scheduler.demand import Shortage
 from pistage.core.scheduler.recalls import UnplacedAttempt

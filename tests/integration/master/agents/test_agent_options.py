@@ -12,7 +12,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.commands import versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.master.consensus.replica import Replica
 from tests.support.e2e.processes import until
 from tests.support.master.fakes import HELLO_YAML, a_master, an_agent

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.master.consensus.members import Members
 from tests.support.master.fakes import HELLO_YAML, a_master, an_agent
 

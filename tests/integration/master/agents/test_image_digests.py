@@ -10,7 +10,8 @@ import pytest
 
 from pistage import wire
 from pistage.core.attempt_events import Finished, ImageResolved
-from pistage.core.model import Capacity, Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import Capacity, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
 from tests.support.chaos.cluster import until

@@ -10,7 +10,8 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core.model import Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.scheduler import decision, recalls
 from pistage.core.wording import LOW_DISK

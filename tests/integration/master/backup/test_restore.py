@@ -15,7 +15,7 @@ from aiohttp import ClientPayloadError
 
 from pistage import wire
 from pistage.cli.root import execute
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.errors import PistageError
 from pistage.master import recovery
 from pistage.wire.invitations import JOIN_PATH, parse_join_token

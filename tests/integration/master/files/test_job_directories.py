@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pistage.agent import description
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.job_directories import JobAliases, directory_of_leg
 from tests.support.core.definition.job_directories import DOTTED_JOBS
 from tests.support.master.reuse import a_cluster, run

@@ -7,7 +7,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.master.consensus.replica import Replica
 from pistage.master.files.bundle_reader import BundleReader
 from pistage.value import replace

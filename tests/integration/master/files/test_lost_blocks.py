@@ -12,7 +12,7 @@ import pytest
 
 from pistage import wire
 from pistage.client import Client
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.errors import Code, PistageError
 from tests.support.master.backup.clusters import a_build, an_archive, context_of, printed, read
 from tests.support.master.fakes import HELLO_YAML, TOKEN, a_master, an_agent

@@ -11,7 +11,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 
 SITE = """

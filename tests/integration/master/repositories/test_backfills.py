@@ -6,7 +6,7 @@ A user with the `runner` role, which can only start runs, can start backfills an
 from pathlib import Path
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import FakeAgent, an_agent
 from tests.support.master.users import a_user

@@ -25,7 +25,7 @@ from pistage.cli import run_follower
 from pistage.client import Client
 from pistage.core import limits
 from pistage.core.commands import DeleteRepository
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.reason_sentences import sentence_of
 from pistage.core.repositories.pushes import ForgeAccount, Push
 from pistage.errors import Code, PistageError

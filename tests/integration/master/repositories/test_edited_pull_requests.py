@@ -10,7 +10,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.git import GitEvent, PullRequest
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.settings import Repository

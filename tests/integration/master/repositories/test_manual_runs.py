@@ -16,7 +16,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.access import UserKind
 from pistage.core.commands import versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Plan
 from pistage.core.repositories.pushes import ForgeAccount, Push

@@ -17,7 +17,8 @@ from pistage.background import running
 from pistage.config.services import AgentConfig
 from pistage.core.attempt_events import Finished
 from pistage.core.commands import versions
-from pistage.core.model import Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica

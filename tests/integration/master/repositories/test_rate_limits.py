@@ -12,7 +12,7 @@ import pytest
 from aiohttp import web
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.chaos.cluster import until
 from tests.support.forges.comments import CI, FILE
 from tests.support.forges.github import FakeGitHub, FakeGitHubForApp

@@ -6,7 +6,8 @@ from collections import Counter
 from pathlib import Path
 
 from pistage.core import commands as c
-from pistage.core.model import Feature, State
+from pistage.core.features import Feature
+from pistage.core.model import State
 from pistage.core.repositories.settings import Forge, ForgeKind
 from pistage.core.repositories.statuses import CommitStatus, RunStatusInputs, state_and_description
 from pistage.errors import Code, PistageError

@@ -12,7 +12,7 @@ import pytest
 from pistage import wire
 from pistage.background import running
 from pistage.core.commands import ArtifactStored, versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.wire.stored_files import UploadRequest, pack_fields
 from tests.support.git.watched import Watched, a_watched
 from tests.support.master.fakes import Api, FakeAgent, an_agent

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.git.watched import a_watched
 from tests.support.master.fakes import an_agent
 

@@ -8,7 +8,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import commands as c
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.plans.tools import TOOLS_KEY, TOOLS_LAYOUT
 from pistage.wire.stored_files import CacheRequest, FoundCache, pack_fields, unpack_fields

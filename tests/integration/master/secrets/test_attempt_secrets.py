@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.secrets import (
     SECRETS_OF_MANY_PATH,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.master.approvals import decide, waiting
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 from tests.support.master.files.caches import swap_cache

@@ -21,7 +21,7 @@ from pistage import wire
 from pistage.background import running
 from pistage.core import ids
 from pistage.core.commands import ForgetLog
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.consensus.replica import Replica
 from pistage.master.secrets import stored_passwords

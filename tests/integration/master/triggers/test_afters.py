@@ -12,7 +12,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import limits
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.triggers.afters import AfterRunsTrigger
 from tests.support.chaos.cluster import until

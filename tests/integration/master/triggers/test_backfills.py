@@ -19,7 +19,7 @@ from pistage.core import limits
 from pistage.core.cron import Schedule
 from pistage.core.cron.timeline import END, Timeline
 from pistage.core.definition import parse_schedule
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.quotas import Quota
 from pistage.core.repositories.commits import Commit
 from pistage.master.api.triggers.backfills import _page_of_days

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.core import limits
 from pistage.core.commands import versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support import nightly
 from tests.support.master.api.chains import retry, work
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent

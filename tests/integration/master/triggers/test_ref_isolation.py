@@ -15,7 +15,7 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.definition import build_plan
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.build_storage import LAYERS_KEY
 from pistage.core.plans.git import GitFacts
 from pistage.core.repositories.pushes import ForgeAccount, Push

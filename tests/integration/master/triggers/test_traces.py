@@ -19,7 +19,8 @@ from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.commands import versions
-from pistage.core.model import INSTANT_MAX, Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import INSTANT_MAX, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.errors import PistageError
 from pistage.master.agents.history_compactor import HistoryCompactor

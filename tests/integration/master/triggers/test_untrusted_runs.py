@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.chaos.cluster import until
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent
 from tests.support.master.files.caches import swap_cache

@@ -15,7 +15,8 @@ from typing import Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import Role
-from pistage.core.model import AgentInfo, Capacity, Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo, Capacity, Result, State
 from pistage.core.repositories.environments import EnvironmentRule
 from pistage.core.repositories.settings import Forge, ForgeKind, Repository
 from pistage.errors import PistageError

@@ -5,7 +5,8 @@ from typing import cast
 
 from pistage.core import commands as c
 from pistage.core import machine
-from pistage.core.model import AgentInfo, Capacity, Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import AgentInfo, Capacity, Result, State
 from pistage.core.plans.plan import FailureClass, Plan
 from pistage.errors import Code, PistageError
 from tests.support.core.plans import a_plan

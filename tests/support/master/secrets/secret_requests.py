@@ -3,7 +3,7 @@
 from typing import Any
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.wire.secrets import (
     SECRETS_PATH,
     GivenSecrets,

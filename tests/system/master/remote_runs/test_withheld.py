@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from pistage.core.commands import versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.chaos.cluster import until
 from tests.support.git.watched import FILE, a_watched
 from tests.support.master.fakes import an_agent

@@ -12,7 +12,8 @@ import pytest
 
 from pistage import wire
 from pistage.core.commands import ArtifactKey, ArtifactStored, Finished, RemoveArtifacts, RevokeAgent, versions
-from pistage.core.model import Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import Result, State
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.master.state.layout import MasterPath
 from tests.support.chaos.cluster import until

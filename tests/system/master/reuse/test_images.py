@@ -12,7 +12,8 @@ import pytest
 
 from pistage import wire
 from pistage.core.commands import Finished
-from pistage.core.model import Feature, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import Result, State
 from pistage.core.plans.reuse import ObservedInputs
 from tests.support.agent.runtimes.oci import oci_settings
 from tests.support.chaos.cluster import until

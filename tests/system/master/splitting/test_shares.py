@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from pistage.core.commands import versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.errors import Code, PistageError
 from pistage.master.repositories.history import CommitHistory
 from pistage.master.splitting import resolver

@@ -16,7 +16,8 @@ from pistage.core.commands.versions import version_of
 from pistage.core.definition import PlanningResult, build_plan, lint_pipeline
 from pistage.core.definition.planner.runtime_expressions import NeededTask, ResolutionError, ResolvedTask, resolve_task
 from pistage.core.demand import demand_with
-from pistage.core.model import Feature, State
+from pistage.core.features import Feature
+from pistage.core.model import State
 from pistage.core.nested_secrets import with_inner_secrets
 from pistage.core.plans.env_vars import environment_of
 from pistage.core.plans.plan import Constraint, Plan

@@ -9,7 +9,7 @@ import pytest
 
 from pistage.core import demand
 from pistage.core.definition import lint_pipeline
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.env_files import variables_in
 from tests.support.cases import each
 from tests.support.core.definition.documents import plan_of

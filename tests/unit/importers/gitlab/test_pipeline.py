@@ -11,7 +11,7 @@ import pytest
 
 from pistage.core import demand
 from pistage.core.definition import lint_pipeline
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.git import GitEvent
 from pistage.core.plans.plan import Task
 from pistage.core.repositories.commits import PushedChanges

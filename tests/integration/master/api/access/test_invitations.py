@@ -11,7 +11,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.invitations import JOIN_PATH, PROOF, digest_of, parse_join_token, proof_of
 from pistage.wire.secrets import RegistryLoginRequest, SecretsRequest

@@ -15,7 +15,7 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core.access import Role, UserKind
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.repositories.settings import Repository
 from pistage.master.secrets.cluster_key import make_key_file
 from tests.support.master.approvals import decide, waiting

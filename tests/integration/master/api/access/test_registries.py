@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from pistage import wire
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.wire.secrets import REGISTRY_LOGIN_PATH, RegistryLogin, RegistryLoginRequest
 from pistage.wire.stored_files import pack_fields, unpack_fields

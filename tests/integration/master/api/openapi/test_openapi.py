@@ -15,7 +15,7 @@ from openapi_spec_validator import validate as validate_openapi
 
 from pistage import wire
 from pistage.core.commands import NoteMoves
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.repositories.pushes import RefSpan
 from pistage.master.secrets.cluster_key import make_key_file
 from pistage.master.secrets.id_tokens import DISCOVERY_PATH, KEYS_PATH

@@ -12,7 +12,7 @@ import pytest
 
 from pistage import wire
 from pistage.core import codec
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from pistage.core.plans.git import GitFacts
 from pistage.core.plans.secrets import SECRET_OF_REPOSITORY
 from pistage.core.repositories.settings import ForkRule

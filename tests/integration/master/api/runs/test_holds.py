@@ -14,7 +14,8 @@ import pytest
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import limits
-from pistage.core.model import Feature, HoldOutcome
+from pistage.core.features import Feature
+from pistage.core.model import HoldOutcome
 from tests.support.core.machine.cluster import FAILED
 from tests.support.master.api.chains import retry, work
 from tests.support.master.fakes import HELLO_YAML, Api, a_master, an_agent

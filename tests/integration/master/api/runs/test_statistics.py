@@ -12,7 +12,8 @@ from typing import Any
 from pistage import wire
 from pistage.core import commands as c
 from pistage.core import machine
-from pistage.core.model import Feature, HoldOutcome, Result, State
+from pistage.core.features import Feature
+from pistage.core.model import HoldOutcome, Result, State
 from pistage.core.plans.plan import FailureClass
 from pistage.core.plans.reuse import ObservedInputs
 from pistage.core.usage import StepUsage

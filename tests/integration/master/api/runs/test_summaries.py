@@ -11,7 +11,7 @@ from pistage.core import commands as c
 from pistage.core import limits
 from pistage.core.attempt_events import WrittenSummary
 from pistage.core.commands import versions
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.master.fakes import Api, FakeAgent, a_master, an_agent
 
 CHAIN = """

@@ -6,7 +6,7 @@ import pytest
 
 from pistage.cli.commands.cluster.serve import _file_of_permissions
 from pistage.core.demand import PERMISSIONS
-from pistage.core.model import Feature
+from pistage.core.features import Feature
 from tests.support.master.fakes import a_master, an_agent
 
 NEEDS_DOCKER = "name: Test\nimage: busybox\ndocker: true\nrun: docker info\n"

@@ -6,8 +6,8 @@ They cover its inheritance, the master and agent versions that it requires, and 
 import pytest
 
 from pistage.core import demand
+from pistage.core.features import Feature
 from pistage.core.field_versions import versions_in
-from pistage.core.model import Feature
 from pistage.core.plans.untrusted import confined
 from tests.support.core.definition.commits import a_commit, plan_at
 from tests.support.core.definition.documents import only_task, plan_of, refused

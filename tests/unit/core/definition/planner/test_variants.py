@@ -13,8 +13,9 @@ from pistage.core.definition import build_plan, lint_pipeline
 from pistage.core.definition.keys.table import KEYS, STEPS, TASKS
 from pistage.core.definition.planner.local_runs import skip_steps_without_secrets, with_only
 from pistage.core.definition.planner.runtime_expressions import NeededTask, resolve_task
+from pistage.core.features import Feature
 from pistage.core.machine.runs.matrix import SPEC
-from pistage.core.model import Feature, State
+from pistage.core.model import State
 from pistage.core.plans import transforms
 from pistage.core.plans.plan import Mount, Plan, Task
 from pistage.core.plans.resolved_tasks import with_runtime_values

@@ -7,8 +7,9 @@ import pytest
 from pistage.core import demand
 from pistage.core.definition import build_plan
 from pistage.core.definition.planner.runtime_expressions import resolve_task
+from pistage.core.features import Feature
 from pistage.core.field_versions import versions_in
-from pistage.core.model import AgentInfo, Capacity, Feature
+from pistage.core.model import AgentInfo, Capacity
 from pistage.core.plans.builds import ENGINE_IMAGE, Build, BuildLogin, BuildValue
 from pistage.core.plans.resolved_tasks import with_runtime_values
 from pistage.value import replace

@@ -10,8 +10,9 @@ import pytest
 from pistage.core import codec, demand, limits
 from pistage.core.definition.planner.local_runs import skip_steps_without_secrets
 from pistage.core.definition.planner.runtime_expressions import resolve_task
+from pistage.core.features import Feature
 from pistage.core.field_versions import versions_in
-from pistage.core.model import Feature, Trait
+from pistage.core.model import Trait
 from pistage.core.plans import transforms
 from pistage.core.plans.external_names import with_external_names
 from pistage.core.plans.plan import Mount, Resources, Service, ServicePort, Task, WorkspaceLink

@@ -4,8 +4,9 @@ import pytest
 
 from pistage.agent.attempt.hints import of_missing_command
 from pistage.core import demand
+from pistage.core.features import Feature
 from pistage.core.field_versions import versions_in
-from pistage.core.model import AgentInfo, Capacity, Feature
+from pistage.core.model import AgentInfo, Capacity
 from pistage.core.plans.tools import match_specs, own_variables
 from pistage.core.reuse.keys import TaskInputs, changed_inputs, key_of
 from tests.support.core.definition.documents import only_step, only_task, plan_of, refused

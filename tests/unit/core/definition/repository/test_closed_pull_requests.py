@@ -5,8 +5,8 @@ import pytest
 from pistage.core import codec
 from pistage.core.definition.source.event_matching import reason_for_no_run
 from pistage.core.demand import Demand, demands_of
+from pistage.core.features import Feature
 from pistage.core.field_versions import versions_in
-from pistage.core.model import Feature
 from pistage.core.plans.compat import compat_variables
 from pistage.core.plans.git import GitEvent, PullRequest
 from pistage.core.plans.plan import Compat

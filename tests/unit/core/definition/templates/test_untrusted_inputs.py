@@ -11,8 +11,8 @@ import pytest
 
 from pistage.core.definition import lint_pipeline
 from pistage.core.demand import demands_of
+from pistage.core.features import Feature
 from pistage.core.field_versions import versions_in
-from pistage.core.model import Feature
 from pistage.core.plans.git import GitEvent
 from pistage.predefined import predefined_actions
 from tests.support.core.definition.commits import a_commit, errors_at, plan_at

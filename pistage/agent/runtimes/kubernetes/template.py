@@ -153,7 +153,7 @@ def _refuse_wrong_types(part: Manifest, where: str) -> None:
 
 def _refuse_agent_settings(spec: Manifest, where: str) -> None:
     """Refuse what only the agent may define: containers other than `BASE`, and the fields that it depends on."""
-    ours = [key for key in _OURS_IN_POD if key in spec]
+    ours: list[str] = [key for key in _OURS_IN_POD if key in spec]
     for container in spec.get("containers", ()):
         if not isinstance(container, dict) or container.get("name") != BASE:
             raise ValueError(f"{where}.spec.containers may have only `{BASE}`; put sidecars in initContainers")

@@ -101,7 +101,7 @@ def is_untrusted(webhook: Webhook, payload: Mapping[str, Any], event: str | None
 
     The webhook's `untrusted` setting is a boolean or a set of conditions on the payload, such as
     `pull_request.head.repo.fork=true`. The run is untrusted if any condition is true, or if the payload does not show
-    whether the condition is true.
+    whether the condition is true. The exception is a push, for which conditions on a pull request count as false.
     """
     if isinstance(webhook.untrusted, bool):
         return webhook.untrusted

@@ -179,7 +179,7 @@ async def remove_webhook(client: Client, *, name: str, fmt: str = "table") -> No
 async def _keeps_secret(client: Client, name: str) -> bool:
     """Return whether the webhook `name` already has a secret that stays in use when the webhook is replaced.
 
-    This is false if no such webhook exists, or if it has stopped because its creator was removed.
+    This is false if no such webhook exists, or if it has stopped, for example because its owner lost access.
     """
     try:
         return not (await client.fetch_webhook(name)).get("stopped")

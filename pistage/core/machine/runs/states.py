@@ -11,8 +11,8 @@ reuse key (`reuse_state`). Either column is NULL if the task has no such work. O
 setting it to 'due' asks the leader. Once the expressions are evaluated, `late_state` is 'known'.
 
 A skipped task normally blocks its dependents, and has `is_skip_planned` 0. Two other values mark a skip that does not
-block them: 1 if the plan has skipped the task, and 2 if the task's condition was false during the run. A retry
-evaluates that condition again.
+block them: 1 if the plan has skipped the task, and 2 if it was skipped during the run, for example because its
+condition was false. A retry decides such a skip again.
 
 In SQL, a unary `+` before a column keeps SQLite from using an index on that column.
 """

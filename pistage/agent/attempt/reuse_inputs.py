@@ -57,7 +57,7 @@ class InputObserver:
         if self._entry.read(_FAILED_TRY) or not self._entry.read(_IS_PINNED):
             return None
         # The journal has the "pin" (exact version) of each image name under the key prefix `PIN`. For example, the pin
-        # of `alpine:3` is `alpine@sha256:…`. An empty pin means that the agent left the choice to a Kubernetes node.
+        # of `alpine:3` is `alpine:3@sha256:…`. An empty pin means that the agent left the choice to a Kubernetes node.
         pins = {key.removeprefix(PIN): pin for key, pin in self._entry.notes(PIN) if pin}
         # A pin without a registry digest is the id of a local image. Check that each name still has that id.
         local_ids = {name: pin for name, pin in pins.items() if not digest_in(pin)}

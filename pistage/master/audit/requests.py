@@ -203,7 +203,7 @@ class _AuditedRequest(Mutable, kw_only=False):
         `actor` is a user and a credential to record instead of the request's sender.
 
         An unknown sender could put any text into a request. Its entry therefore has a user name or a project only if
-        they exist, and has a target only if that is the name of a webhook.
+        they exist. It has a target only on a webhook route: the name in the path, even if no such webhook exists.
         """
         request = self.request
         permission = self.route.permission

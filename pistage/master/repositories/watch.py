@@ -401,8 +401,8 @@ class Watch:
     async def _note_problem(self, problem: PistageError | None) -> None:
         repository = self._repository
         text = str(problem or "")[: limits.REASON_CHARS_MAX]
-        # `is_lost` means that the Git server denies access to the repository. Older masters cannot record that, so they
-        # get None, which keeps the stored value.
+        # `is_lost` means that the Git server denies access to the repository, or that another repository has taken its
+        # address. Older masters cannot record that, so they get None, which keeps the stored value.
         is_lost = self._looker.is_lost if self._replica.command_version >= versions.RESULTS_SINCE else None
         has_is_lost_changed = is_lost is not None and is_lost != repository.is_lost
         if text != repository.problem or has_is_lost_changed:

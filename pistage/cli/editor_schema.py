@@ -54,6 +54,7 @@ def _served_url() -> str | None:
     masters older than 0.5.0, which require a token.
     """
     import http.client
+    import urllib.error
     import urllib.request
 
     with suppress(PistageError, OSError, ValueError, http.client.HTTPException):
@@ -64,8 +65,12 @@ def _served_url() -> str | None:
         may_have_password = "@" in url  # it must not be written into the pipeline file
         if may_have_password or not url.startswith(("http://", "https://")):
             return None
-        with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
-            schema = json.loads(response.read(_BYTES_MAX))
+        try:
+            with urllib.request.urlopen(url, timeout=_TIMEOUT_S) as response:
+                schema = json.loads(response.read(_BYTES_MAX))
+        except urllib.error.HTTPError as refusal:
+            refusal.close()  # the error holds the open response
+            return None
         if isinstance(schema, dict) and schema.get("title") == "Pistage":
             return url
     return None

@@ -40,9 +40,10 @@ def with_login(config: Config[ClientConfig], file: Path, *, weaker_origin: str) 
     configuration file. `weaker_origin` is the label of that file in `config.origins`.
     """
     origins = dict(config.origins)
-    # Without a server, an explicit `--server ''` or data directory selects the local cluster.
-    is_explicit = origins["server"] != "default" or origins["data_dir"] != "default"
-    if not config.settings.server and is_explicit:
+    # A user selects the local cluster with `--server ''`, or by setting a data directory and no server.
+    has_chosen_cluster = origins["server"] != "default" or origins["data_dir"] != "default"
+    wants_local_cluster = not config.settings.server and has_chosen_cluster
+    if wants_local_cluster:
         return config
     login = login_for(config.settings.server, read_logins(file))
     if login is None:

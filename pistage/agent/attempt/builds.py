@@ -45,7 +45,11 @@ class PreparedBuild(Frozen):
     agent_env: Hidden[Mapping[str, str]]
 
     def command(self, key: str, *, has_secrets: bool, image_owner: str = "") -> StepCommand:
-        """Return the command of one try. `has_secrets` tells whether the step or the agent's variables have any."""
+        """Return the command of one try, which `key` identifies.
+
+        `has_secrets` tells whether the step or the agent's variables have any secrets. `image_owner` is a digest of the
+        project and the run's trust. It limits who may use an image that is not pushed.
+        """
         files = secret_files(self.options)
         env = {**self.agent_env, **CLIENT_VARIABLES, "IMAGE_OWNER": image_owner}
         return StepCommand(
@@ -87,7 +91,9 @@ async def prepare_build(
     masks: Masks,
     is_open: bool = False,
 ) -> PreparedBuild:
-    """Prepare the build of `step`, whose variables and secrets are `step_env`. See `build_script` for `is_open`.
+    """Prepare the build of `step`, whose variables and secrets are `step_env`.
+
+    `is_open` means that the checkout is world-writable, which the files in the image must not be.
 
     Raises ExecutionError if an option is invalid, or if the run may not use a stored login that the push needs.
     """
@@ -127,7 +133,8 @@ def _options_and_note(assign: Assign, step: Step, step_env: Mapping[str, str]) -
     assert build is not None
     try:
         if _is_of_working_tree(assign):
-            # Drop each login whose password variable is unset, because the step that sets it may have been skipped.
+            # Here, `password` is the name of a variable. Drop each login whose variable is unset, because the step that
+            # sets it may have been skipped.
             build = replace(build, logins=tuple(one for one in build.logins if one.password in step_env))
             build, removed = without_incomplete_names(build, step_env)
             why = "a working tree has no repository name or Git tag, so nothing is pushed"
@@ -147,7 +154,8 @@ async def _with_stored_logins(options: BuildOptions, assign: Assign, fetch_login
         except PistageError as refusal:
             if refusal.code is Code.FORBIDDEN and _is_of_working_tree(assign):
                 continue  # for example, the login is only for a repository's branch
-            failure = FailureClass.LOST if refusal.code is Code.STALE_FENCE else FailureClass.REFUSED
+            is_attempt_outdated = refusal.code is Code.STALE_FENCE  # it is no longer the task's current attempt
+            failure = FailureClass.LOST if is_attempt_outdated else FailureClass.REFUSED
             raise ExecutionError(failure, f"cannot push to {registry}: {refusal}") from None
     return replace(options, logins=logins)
 

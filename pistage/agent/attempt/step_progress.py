@@ -40,8 +40,8 @@ class StepProgress:
     def note_stop(self) -> Stop:
         """Save and return the request that is ending the attempt early, such as a cancellation.
 
-        Call this when the request has affected a step's result. The first call writes the request to the write-ahead
-        log, so that a restarted agent can restore it.
+        Call this when the request has affected a step's result. The first call writes the request to the journal, so
+        that a restarted agent can restore it.
         """
         stop = self._stops.stop
         assert stop is not None, "a stop must have been requested"
@@ -55,7 +55,7 @@ class StepProgress:
     def resume_stop(self) -> None:
         """After an agent restart, restore a cancellation or other request to end the attempt early.
 
-        The previous agent process saved the request in the write-ahead log. Do nothing if no request was saved. The
+        The previous agent process saved the request in the journal. Do nothing if no request was saved. The
         masters also resend their own requests, with the remaining time for cleanup steps.
         """
         if (note := self._entry.read(_STOP)) is not None:
@@ -63,7 +63,10 @@ class StepProgress:
             self._stops.request(codec.from_plain(Stop, encoded_stop), cleanup_s=cleanup_until_s - now_ms() / 1000)
 
     def interrupted(self, step: Step, interruption: StoppedError, cases: Cases = NO_CASES) -> Result:
-        """Return the result of a step that a request to stop or its timeout has interrupted."""
+        """Return the result of a step that a request to stop or its timeout has interrupted.
+
+        `cases` holds the `when` conditions of the step and of its enclosing blocks, such as `always`.
+        """
         if interruption.stop is not None:
             return self.note_stop().result(cases)
         assert step.timeout_s is not None, "only a step with a timeout has a deadline"

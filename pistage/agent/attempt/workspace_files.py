@@ -89,11 +89,12 @@ class WorkspaceFiles:
     async def put_at_start(self, *, is_on_host: bool = True, mounted: MountedTrees | None = None) -> None:
         """Restore the artifacts of other tasks and the task's own checkpoints into the workspace.
 
-        Call this before the first step. Raises ExecutionError on failure.
+        Call this before the first step. `is_on_host` means that the agent uses the runtime `host`. Raises
+        ExecutionError on failure.
         """
         received = ReceivedFiles(self._entry, self._executor, self._transfers, self._warnings)
         await received.restore(is_on_host=is_on_host, mounted=mounted)
-        if not self._assign.files:
+        if not self._assign.files:  # there was nothing to restore
             return
         # Record the file sizes of restored checkpoints. `in_checkpoint` needs them to decide about the next upload.
         for artifact in self._assign.task.artifacts:
@@ -136,7 +137,7 @@ class WorkspaceFiles:
                         for artifact in due:
                             await self._store(artifact, is_last=True)
                 return result
-            except ExecutionError as error:
+            except ExecutionError as error:  # `artifact` is the one whose upload failed
                 return results.failed(error.failure, f"artifact {artifact.name}: {error.reason}")
             except StoppedError as stopped:
                 assert stopped.stop is not None, "there is no deadline"
@@ -218,7 +219,8 @@ class WorkspaceFiles:
     async def _try_to_store(self, artifact: Artifact, within_s: float | None, *, is_wanted: bool) -> str | None:
         """Try to upload an artifact within `within_s` seconds. Return why the upload failed, or None.
 
-        If `is_wanted` is set, the upload also fails when no file matches the artifact's paths.
+        `is_wanted` means that the artifact is configured to be stored on failure. The upload is then its final version,
+        which must be complete. Otherwise the upload is only one more checkpoint.
         """
         try:
             async with asyncio.timeout(within_s) as self._upload_timeout:
@@ -253,12 +255,12 @@ class WorkspaceFiles:
                 patterns = abbreviate_names([display_path(path) for path in artifact.paths])
                 raise ExecutionError(FailureClass.FAILURE, f"no file was found at {patterns} in the workspace")
 
-        # For a file that keeps changing, the final version uses `never_omit`, and a checkpoint uses `in_checkpoint`.
+        # `store_when_stable` asks one of the next two functions what to do with a file that keeps changing.
         def never_omit(file: BundleEntry, _sizes: Sequence[int]) -> BundleEntry | None:
             return file
 
-        settle = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
-        changing = await store_when_stable(find, store, never_omit if is_last else settle)
+        omit_if_rewritten = partial(in_checkpoint, self._sizes.get(artifact.name, {}))
+        changing = await store_when_stable(find, store, never_omit if is_last else omit_if_rewritten)
         if changing:
             self._warnings.add(
                 f"a checkpoint of {artifact.name} omits files that keep changing: {abbreviate_names(changing)}"
@@ -308,18 +310,19 @@ class WorkspaceFiles:
         lost = []  # links that leave the workspace, and cannot be stored
         # `closed` removes an entry's write permissions for the group and others.
         entries = map(closed, found.entries) if self._may_have_added_write_permissions() else found.entries
+        workspace_paths = tree.names  # the absolute paths by which a link may refer to the workspace
         for entry in entries:
             if entry.path == top:
                 continue
             if entry.kind is not FileKind.LINK:
                 kept.append(_with_target(entry, ""))  # only links have a target
-            elif (target := inner_target(entry, top, tree.names)) is not None:
+            elif (target := inner_target(entry, top, workspace_paths)) is not None:
                 kept.append(_with_target(entry, target))
-            elif (target := outer_target(entry, tree.names)) is not None:
+            elif (target := outer_target(entry, workspace_paths)) is not None:
                 outer.append(replace(entry, target=target, is_outer=True))
             else:
                 lost.append(display_path(entry.path))
-        if fit_in_root(outer):
+        if fit_in_root(outer):  # these links are stored in the artifact's index block, whose size is limited
             kept += outer
         else:
             self._warnings.add(f"artifact {artifact.name} omits {len(outer):,} links that point outside it: too many")
@@ -341,7 +344,11 @@ class WorkspaceFiles:
     async def _without_mounts(
         self, artifact: Artifact, tree: LinkedTree, entries: Sequence[BundleEntry]
     ) -> Sequence[BundleEntry]:
-        """Remove the entries in mounts that the artifact's paths do not name, with a warning."""
+        """Remove the entries in mounts that the artifact's paths do not name, with a warning.
+
+        Such files may be credentials. For example, a mount at `home/.ssh` is left out of the path `home`, but not out
+        of the path `home/.ssh`.
+        """
         mounts = StepMounts(self._assign, self._assign.task.first_step(), WORKSPACE)
         await mounts.resolve(tree)
         starts = [tree.real_path(start) for start in Selection(artifact.paths).starts]

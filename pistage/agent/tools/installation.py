@@ -62,7 +62,11 @@ class InstalledFiles:
         self.entries = [one if one.mtime_ns < began_ns else replace(one, mtime_ns=_FIXED_TIME_NS) for one in found]
 
     def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
-        """Read all files. The tree needs their real times to detect changes, so it gets the original entries."""
+        """Read all files of the environment.
+
+        `files` comes from `entries`, and so has the fixed times. The tree needs the real times to detect changes, so it
+        gets the original entries instead.
+        """
         assert len(files) == len(self._files), "an upload reads all files at once"
         return self._tree.read(self._files, lengths)
 
@@ -71,6 +75,8 @@ class ToolInstallation:
     """Installs tools in the container of `step`, as the step's user. All methods raise ExecutionError on failure.
 
     `tree` gives access to the container's files. The installer is micromamba, which runs inside the container.
+
+    In the error messages, "they" are the step's tools.
     """
 
     def __init__(self, executor: Executor, context: Context, step: Step, tree: FileTree) -> None:
@@ -117,7 +123,7 @@ class ToolInstallation:
 
     async def add_installer(self, micromamba: bytes, ca_bundle: bytes) -> None:
         """Prepare for `install`. All installations of the container share the installer's downloads."""
-        self.has_installer = True
+        self.has_installer = True  # set first, so that `remove_installer` also cleans up after a failed write
         await self.write({f"{self._installer}/micromamba": micromamba, f"{self._installer}/ca.pem": ca_bundle})
 
     async def remove_installer(self) -> None:

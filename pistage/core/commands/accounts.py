@@ -1,4 +1,10 @@
-"""Raft commands for user accounts, project roles and API tokens. `owner` is the user who makes the change."""
+"""Raft commands for user accounts, project roles and API tokens.
+
+- `since` and `Since` give the version of the command format that introduced a command or a field.
+- `at` is the time in Unix milliseconds. The leader sets it when it proposes the command.
+- `owner` is the user who makes the change.
+- A `create_key` marks a request that must not replace an existing object, and identifies retries of that request.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +104,8 @@ class RefreshTokens(Tagged, tag="refresh_tokens", since=4):
 class RevokeClusterToken(Tagged, tag="revoke_cluster_token", since=4):
     """Stop accepting the current cluster token from API clients.
 
-    Agents and masters continue to use it, and clients can use a new cluster token.
+    Agents and masters continue to use it. Only the token with this `digest` is revoked, so clients can use a cluster
+    token that replaces it later.
     """
 
     at: int = 0

@@ -78,21 +78,22 @@ def bounds_of(schedule: Schedule, first: date, last: date) -> tuple[int, int]:
 def slots_between(schedule: Schedule, after: int, until: int) -> Iterator[Slot]:
     """Yield each time in (`after`, `until`] at which the schedule fires, in order.
 
-    Each result is a `Slot`: the time, its local date, and the part of that day that the time's run covers.
+    Each result is a `Slot`: the time, its local date, and the part of that day that the time's run covers. For
+    example, a schedule that fires at 06:00 and 18:00 has slots that cover 00:00 to 18:00, and 18:00 to midnight.
     """
     cron = parse_cron(schedule.cron)
     zone = zone_named(schedule.timezone)
     at = next_after(cron, zone, after)
     while at is not None and at <= until:  # one round for each day on which the schedule fires
         day = day_of(schedule, at)
-        before, end = bounds_of(schedule, day, day)
-        is_first_of_day = next_after(cron, zone, before) == at
-        midnight = before + 1
+        before_day, day_end = bounds_of(schedule, day, day)
+        is_first_of_day = next_after(cron, zone, before_day) == at
+        midnight = before_day + 1
         since = midnight if is_first_of_day else at  # a day's first slot starts at midnight
         # If clocks are set back across midnight, the date repeats, and `at` can lie after the day's regular end.
-        end = max(end, at)
-        next_day = end + 1
-        while at is not None and at <= min(until, end):
+        day_end = max(day_end, at)
+        next_day = day_end + 1
+        while at is not None and at <= min(until, day_end):  # one round for each slot of this day
             following = next_after(cron, zone, at)
             slot_end = min(following, next_day) if following else next_day
             yield Slot(nominal=at, day=day, since=since, until=slot_end)
@@ -149,7 +150,7 @@ def time_of(schedule: Schedule, schedule_id: str, nominal: int, *, is_backfill: 
 
 def is_latest(time: ScheduledTime, now: int) -> bool:
     """Return whether the schedule's next time after `time` is still in the future at `now`, in milliseconds UTC."""
-    if not time.cron:
+    if not time.cron:  # the cron expression was not stored with this time, so the next time is unknown
         return not time.is_backfill
     at = round(datetime.fromisoformat(time.at).timestamp() * 1000)
     following = next_after(parse_cron(time.cron), zone_named(time.timezone), at)

@@ -8,6 +8,9 @@ The scheduler groups queued tasks in three ways:
 - A `Shape` holds the tasks with the same project and requirements. Its `pin` is the agent that has their volumes or
   networks, or None if they may run anywhere.
 - A `WaitingLine` holds the tasks that have the same band, shape and concurrency group. Its `gate` describes that group.
+
+The `View` is the scheduler's model of the cluster. Its `fleet` has the agents, and its `gates` count the runs and tasks
+that limits apply to. In this module, a "hold" is a reason to wait that does not depend on an agent.
 """
 
 from __future__ import annotations
@@ -40,7 +43,8 @@ class Obstacles(Frozen):
     agent: str
     reasons: tuple[str, ...]
     is_own: bool = False  # the agent is dedicated to the task's project
-    settings_to_enable: tuple[str, ...] = ()  # the agent's permissions, if nothing else is missing
+    # The settings, such as `allow_docker`, that would let the agent run the task. Empty if they would not be enough.
+    settings_to_enable: tuple[str, ...] = ()
 
 
 class QueuePosition(Frozen):
@@ -126,7 +130,8 @@ class Explainer:
         if entry is None:
             return None
         shape = self._view.shape_of(entry.task)
-        reserving_task = task if task in self._view.fleet.kept else None  # None unless an agent is reserved for it
+        has_reserved_agent = task in self._view.fleet.kept  # the scheduler reserves an agent for a starving task
+        reserving_task = task if has_reserved_agent else None
         key = (shape, reserving_task)
         if key not in self._obstacles:
             self._obstacles[key] = self._obstacles_on_agents(shape, reserving_task)
@@ -252,8 +257,8 @@ class Explainer:
         ahead = Counter[str]()  # the tasks of other bands that are ahead, by their owner
         total = 0
         own_standing = self._standing_of(own)
-        place = entry.place
-        before = sum(other.count_before(place) for other in own.all_lines())  # ahead in its own band
+        sort_key = entry.place
+        before = sum(other.count_before(sort_key) for other in own.all_lines())  # ahead in its own band
         for band in self._view.bands.values():
             standing = self._standing_of(band)
             total += standing.length

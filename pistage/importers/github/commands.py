@@ -1,4 +1,9 @@
-"""GitHub actions that only run or install a program, with the commands that replace each."""
+"""GitHub actions that only run or install a program, with the commands that replace each.
+
+An `ActionStep` is the workflow step that uses the action. Its `text` returns an input with the `${{ }}` expressions
+evaluated, and its `lines` splits an input into entries that still have them. `say` tells the user about a difference in
+behavior, and `need` adds tools to the task.
+"""
 
 from __future__ import annotations
 
@@ -140,7 +145,8 @@ def filled(step: ActionStep, script: str) -> str:
 
 def _pinned_version(step: ActionStep, source: str) -> str:
     """Return the number in a version input: `1.2` for `v1.2`, and nothing for `latest`, `stable` or `3.x`."""
-    given = re.sub(r"^(?:latest|stable|\d+\.x)$|^v", "", step.scope.text(source))
+    evaluated = step.scope.text(source)  # replaces the `${{ }}` expressions with their values
+    given = re.sub(r"^(?:latest|stable|\d+\.x)$|^v", "", evaluated)
     if not re.fullmatch(r"[\d.]*", given):
         raise NotConvertedError(f"write the command that installs version {shortened(given)}")
     return given

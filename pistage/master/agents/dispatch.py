@@ -123,6 +123,8 @@ class Dispatcher:
         The loaded state may already include some commands whose outcomes wait in `_outcomes`. These outcomes are
         removed, so that the model does not get their changes twice. Their side effects, such as messages to agents,
         have not happened yet. They are returned with the model, and the caller must carry them out.
+
+        `schedulable` keeps tasks with unparsable agent requirements out of the model.
         """
         view = View()
         effects = list[Effect]()
@@ -133,6 +135,7 @@ class Dispatcher:
                     view.take(scheduler_queries.schedulable(change), self._replica.now_ms())
         while self._outcomes and self._outcomes[0].index <= index:
             effects.extend(self._outcomes.popleft().effects)
+        # Waiting raises a task's priority. A new leader does not know how long tasks have waited, so it starts anew.
         view.begin_ageing(self._replica.now_ms())
         self._have_sessions_changed = True
         return view, effects
@@ -146,6 +149,7 @@ class Dispatcher:
             if view.wants_history:
                 await self._load_history(view)
             wake_in_s = self._decide(view, group)
+            # `wake_in_s` is 0 if another round is due at once. `next_at` is when a task next gets ready or times out.
             has_no_deadline = wake_in_s > 0 and view.next_at is None
             is_idle = has_no_deadline and not _has_waiting_tasks(view)
             # An idle scheduler sleeps without a timeout, until a change wakes it.
@@ -221,14 +225,14 @@ class Dispatcher:
         if not agent_of:
             return
         async with self._replica.reader.single() as snapshot:
-            messages, ends = await assignment_queries.assignments(
+            messages, finished_events = await assignment_queries.assignments(
                 snapshot, list(agent_of), self._sessions.url_of_run, is_traced=self._sessions.is_traced
             )
         for message in messages:
             self._sessions.send(agent_of[message.attempt_id], message)
-        if ends:
+        if finished_events:  # one for each attempt that cannot start
             with contextlib.suppress(PistageError):  # retried in the agent's next session
-                await self._replica.propose(RecordEvents(events=tuple(ends)))
+                await self._replica.propose(RecordEvents(events=tuple(finished_events)))
 
     # --- decisions ----------------------------------------------------------------------------------------------
 
@@ -258,7 +262,7 @@ class Dispatcher:
             group.create_task(self._assign(view, decision.placements))
         for task in decision.expired:
             group.create_task(self._expire(view, task))
-        if decision.is_more:
+        if decision.is_more:  # more tasks can be placed right away
             return 0.0
         return _CHECK_EVERY_S if decision.wake_at is None else max(0.0, (decision.wake_at - now) / 1000)
 

@@ -1,4 +1,9 @@
-"""The middleware that records HTTP requests in the audit log. It wraps authentication and every handler."""
+"""The middleware that records HTTP requests in the audit log. It wraps authentication and every handler.
+
+An `AuditEntry` is a finished entry. A `RequestAuditEntry`, called `row`, builds a request's entry while its handler
+runs. Inside `trail.witnessed_by(row)`, each Raft command that the handler proposes carries the latest version of that
+entry, so that a change and its entry are stored together. `row.written` is the stored entry, or None.
+"""
 
 from __future__ import annotations
 
@@ -145,7 +150,7 @@ class _AuditedRequest(Mutable, kw_only=False):
         elif is_refused:
             await self._record_rejection(status)
         elif self._is_successful_change(status):  # no Raft command has carried an entry for it
-            await self.trail.write_or_keep(self._entry({}))
+            await self.trail.write_or_keep(self._entry(details={}))  # buffered in memory if it cannot be written now
 
     def _is_rejection(self, status: int) -> bool:
         # Authorization answers 404 for a project that the caller may not see. Such a request has been authenticated,
@@ -158,7 +163,7 @@ class _AuditedRequest(Mutable, kw_only=False):
         has_new_denials = await self.trail.write_refused(self.request.get(REFUSED_SECRETS, ()))
         if has_new_denials:
             return
-        entry = self.request.get(REFUSED_AS) or self._entry({})
+        entry = self.request.get(REFUSED_AS) or self._entry(details={})
         details = {**entry.details, "status": status}
         self.trail.count_refusal(replace(entry, details=details, outcome=AuditOutcome.REFUSED))
 

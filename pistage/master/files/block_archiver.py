@@ -5,6 +5,10 @@ The masters retain their own copies. Caches are not archived, because they can b
 A *bundle* is the files of one artifact or cache, and is named by the hex digest of its *root* block, which lists its
 other blocks. A block is *released* when no bundle references it any more. A *round* handles the queues of new bundles
 and released blocks. The weekly *full check* finds what the rounds have missed, in small steps.
+
+The queues are in `_index`, a local SQLite file. Its methods block, so `_blocks.run(method, *arguments)` calls them in a
+thread. `due` returns a batch from a queue, and `settle` removes that batch, except for the postponed blocks. Rounds use
+batches of `SAMPLE` items, and the full check uses larger batches of `PAGE` items.
 """
 
 from __future__ import annotations
@@ -160,7 +164,11 @@ class BlockArchiver:
         return _LISTING
 
     async def _delete_released(self) -> None:
-        """Delete the queued blocks that nothing references, once they have been in the archive for long enough."""
+        """Delete the queued blocks that nothing references, once they have been in the archive for long enough.
+
+        Nothing is deleted while references may be missing. That is so after a restore from a backup, until an
+        administrator confirms it, and while the index lacks the blocks of some bundle.
+        """
         if await unconfirmed_restore(self._replica.reader):
             return
         deleted = 0

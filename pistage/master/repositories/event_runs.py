@@ -109,24 +109,24 @@ async def _plan(
     A pull request of a pushed branch gets no run of its own, unless that run would have more steps than the run for the
     push.
     """
-    push: FileRun | None = None
-    outcomes: list[FileRun | FileSkip] = []
+    push: FileRun | None = None  # the run that was planned for the push, before the `paths` filters
+    outcomes: list[FileRun | FileSkip] = []  # what the `paths` filters have made of each planned run of this file
     reasons = []
     for commit in commits:
         planned = await plan_file(planner, commit, project)
-        of_ref = outcomes_by_ref[commit.git.ref]
+        outcomes_of_ref = outcomes_by_ref[commit.git.ref]  # appending to this list reports a result to the caller
         if isinstance(planned, str):  # the reason why the file gets no run
             reasons.append(planned)
             # A file that only `[skip ci]` keeps from running is not recorded as skipped.
             if not await asyncio.to_thread(matches_ignoring_skip_ci, commit):
-                of_ref.append(FileSkip(file=commit.git.file))
+                outcomes_of_ref.append(FileSkip(file=commit.git.file))
             continue
 
         if push is not None and _covers(push.plan, planned.plan):
             # The pull request shares the outcome of the push, so it is skipped if the push was.
             push_outcome = outcomes[0]  # the push comes first in `commits`
             if isinstance(push_outcome, FileSkip):
-                of_ref.append(push_outcome)
+                outcomes_of_ref.append(push_outcome)
             continue
 
         served_refs: list[str] = []
@@ -136,7 +136,7 @@ async def _plan(
         # The `paths` filters may turn the run into a skip, and then give the reason.
         outcome, reason = (planned, "") if skipper is None else await skipper.apply(planned, commit, served_refs)
         outcomes.append(outcome)
-        of_ref.append(outcome)
+        outcomes_of_ref.append(outcome)
         reasons.append(reason)
     if any(isinstance(one, FileRun) for one in outcomes):
         return ""
@@ -182,6 +182,7 @@ def with_unreadable_run(moves: Sequence[HeadMove], git: GitFacts, refusal: str) 
     The run fails with the message `refusal`. `moves` are the ref updates that led to the commit. They are returned with
     the run attached to the first.
     """
+    # "pistages" is the name of the YAML dialect of pipeline files.
     plan = Plan(name=git.repository, dialect="pistages", tasks=(), refusal=refusal[: limits.REASON_CHARS_MAX], git=git)
     moves = [replace(move, files=(git.file,)) for move in moves]
     return [replace(moves[0], runs=(FileRun(run_id=wire.new_id(), plan=plan, source=""),)), *moves[1:]]

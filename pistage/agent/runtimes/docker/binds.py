@@ -43,7 +43,11 @@ class BindPolicy:
     """Decides which host paths tasks may bind-mount, and protects the allowed mounts against symlink races.
 
     A checked directory is first mounted at a path that the agent owns, so that no task can swap it before the container
-    engine uses it.
+    engine uses it. That mount, the "pin", is at `<pins>/<attempt id>/<number>`. The "staging directory" is the parent
+    of `pins`, and the engine must see the same directory there as the agent.
+
+    `allowed` lists the directories that tasks may mount. `opened` returns further ones, which can change, and by
+    default returns none.
     """
 
     def __init__(
@@ -54,7 +58,7 @@ class BindPolicy:
         opened: Callable[[], Sequence[str]] = tuple,
     ) -> None:
         self._allowed = [posixpath.normpath(path) for path in allowed]
-        self._opened = opened  # returns additional allowed directories, which can change
+        self._opened = opened
         self._pins = pins
         self._engine_socket = engine_socket
         self.engine_closes_below = False  # whether the engine applies read-only to submounts too
@@ -107,6 +111,7 @@ class BindPolicy:
             refuse_engine_socket(descriptor, request.source, self._engine_socket or "")
             if not platforms.IS_LINUX:
                 return _for_virtual_machine(request)
+            # Some engines make only the top mount read-only, and leave the mounts below it writable. A pin fixes that.
             has_writable_submounts = (
                 request.is_read_only and not self.engine_closes_below and any(mounts.below(Path(request.path)))
             )

@@ -2,7 +2,11 @@
 
 Each container runs Pistage's supervisor, which starts the commands. A link is one connection to a supervisor. It has
 either its own exec (as in `kubectl exec`), or a slot in a channel, which is an exec that carries several links. The
-supervisor stops its commands when the pod's lease expires, so the agent must keep renewing the lease.
+supervisor stops its commands when the pod's lease expires, so the agent must keep renewing the lease. A link runs the
+supervisor's subcommand `attend`. `link.carry_out` sends any orders and then a ping, and waits for the reply.
+
+The lease has three times. `renewed_at` is when its last renewal began, and `heard_at` is when the pod last answered.
+At `over_at`, the pod's commands have certainly stopped, unless the lease is renewed before.
 
 An attempt is reported as lost only once none of its processes can be running. There are three proofs of that: a report
 from the supervisor, a report from the kubelet that the container has terminated, and the expiry of the lease. A pod's
@@ -53,6 +57,11 @@ _LATE: Final = 1.5  # renewal intervals to wait before opening a connection just
 
 class RunningPod:
     """Controls an attempt's pod once its containers have started: connects to them, monitors them and stops them.
+
+    `site` is the agent's Kubernetes namespace. Its method `begin` runs a coroutine in the background.
+
+    Each renewal of the pod's lease grants `lease_s` seconds, but normally no more than is left of the agent's own lease
+    from the masters. `outlasts_agents_lease` removes that limit, for a task with `on_partition: continue`.
 
     After an agent restart, `used` lists the containers in which commands may already have been started.
     """
@@ -120,12 +129,13 @@ class RunningPod:
 
         An urgent connection has an exec of its own, so that a channel that hangs cannot delay it.
         """
-        async with self._lease.patience(SILENCE_S):
+        async with self._lease.patience(SILENCE_S):  # a timeout, which also expires if the agent gives up on the pod
             is_direct = is_urgent or not self._has_channel
             streams = await self._execute(container, "attend") if is_direct else await self._open_slot(container)
         link = self.make_link(streams, self._lease, partial(self._note_over, container), self.drop)
         self._links[link] = container
-        await link.kept_after(link.carry_out())
+        first_ping = link.carry_out()
+        await link.kept_after(first_ping)  # closes the link if the ping fails
         return link
 
     async def _open_slot(self, container: str) -> ChannelProcess:
@@ -134,8 +144,9 @@ class RunningPod:
 
     async def _execute(self, container: str, *words: str) -> PodExec:
         state = self._watched.state
+        node = state.node if state else ""
         try:
-            async with self._namespace.execs_on(state.node if state else ""):
+            async with self._namespace.execs_on(node):  # limits how many execs are being opened at once on the node
                 return PodExec(
                     self._namespace, await self._namespace.api.execute(self.name, container, (PROGRAM, *words))
                 )
@@ -203,14 +214,16 @@ class RunningPod:
         if state is None or state.uid != self.uid:
             self._end("its pod was removed by something other than Pistage")
             return
-        if state.end:
-            self._end(state.end)
+        termination_reason = state.end  # "" unless Kubernetes is terminating the pod
+        if termination_reason:
+            self._end(termination_reason)
         for name in self._containers:  # ignore any other containers, such as those that an admission webhook added
             container = self.container(name)
             if not container.ended:
                 continue
             self._busy.discard(name)
-            if not container.is_oom and not state.end:
+            # An OOM kill does not end the pod. Callers learn of it through `was_oom`.
+            if not container.is_oom and not termination_reason:
                 self._is_to_kill = True
                 self._end(f"its container {name} has ended ({container.ending})", expects_reason=True)
         self._check_stopped()
@@ -239,7 +252,7 @@ class RunningPod:
         if self._stop_reason:
             return
         self._stop_reason = reason
-        self._lease.is_withheld = True
+        self._lease.is_withheld = True  # no link renews the lease any more
         self._expects_reason = expects_reason
         if self._heartbeats is not None:
             self._heartbeats.cancel()
@@ -247,7 +260,10 @@ class RunningPod:
         self._check_stopped()
 
     async def _confirm_stopped(self) -> None:
-        """Obtain the proof that every busy container has stopped. The expiry of the lease is the last resort."""
+        """Obtain the proof that every busy container has stopped. The expiry of the lease is the last resort.
+
+        Once the lease has expired, `give_up` marks the pod as unreachable, so that all waits for its replies fail.
+        """
         try:
             async with asyncio.timeout_at(self._lease.over_at), asyncio.TaskGroup() as group:
                 asking = [group.create_task(self._ask_for_end(name)) for name in self._busy]
@@ -257,7 +273,7 @@ class RunningPod:
         except TimeoutError:
             self._lease.give_up()
             self._stopped.set()
-        if self._loop.time() >= self._lease.over_at:
+        if self._loop.time() >= self._lease.over_at:  # there is no timeout above if no container was busy
             self._lease.give_up()
 
     async def _ask_for_end(self, container: str) -> None:
@@ -282,6 +298,8 @@ class RunningPod:
 
         The call waits until none of the pod's processes run. The error's message is `reason`. If the pod was already
         stopping for an earlier reason, the earlier reason is used instead.
+
+        `is_cut_off` is copied to the error. It means that the end of a command's output may be missing for good.
         """
         if not self._stop_reason:
             self._is_to_kill = True

@@ -51,7 +51,8 @@ def run_pipeline(
     is_fresh: bool = False,
     **ref: str | None,
 ) -> int:
-    body = pipeline_files.inputs_of(pipeline_files.parameters(pairs, with_files), None)
+    body = pipeline_files.inputs_of(pipeline_files.parameters(pairs, with_files), start_node=None)
+    # `ref` holds the options --branch, --tag and --commit.
     body |= {key: value for key, value in ref.items() if value is not None}
     if hold_s is not None:
         body["hold_s"] = hold_s

@@ -45,7 +45,7 @@ class PreviousContainer(Frozen):
 
     `context` is the container's id. It is None if the previous step called an action that has several tasks, none of
     them named `main`. The next step must then name one of those tasks with `from`, and `choices` holds their
-    containers.
+    containers. Two values are not real ids: "" in `NO_CONTAINER`, and `UNKNOWN` after an error.
     """
 
     context: str | None
@@ -174,7 +174,12 @@ def check_images_in_use(task: Task, report: DocumentReport, at: SourcePosition) 
 
 
 def check_image(text: str, report: DocumentReport, at: SourcePosition) -> None:
-    """Report `text` if it is not a valid image name."""
+    """Report `text` if it is not a valid image name.
+
+    A name that cannot be passed to a container engine is always an error. Any other invalid name is a "slip": an error
+    in a newly submitted file, but only a warning in a stored file or a called action. `_STRANGE` is checked first,
+    because it can name the wrong character. `effect=""` omits the usual end of the warning, "it is ignored".
+    """
     if not can_be_image(text):
         report.error(at, "bad-image", f"'{shortened(text)}' is not a valid image name", "write it as registry/name:tag")
     elif (strange := _STRANGE.search(text)) is not None:

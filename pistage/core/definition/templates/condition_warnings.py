@@ -29,7 +29,8 @@ _LIKE_A_CONDITION: Final = re.compile(r"^\s*(?:not )?\.\w|[=!]=")
 class ConditionProblem(NamedTuple):
     """A problem found in a `when` condition, with a hint on how to fix it.
 
-    `is_slip` is true if the condition is certainly wrong, and false if it is only suspicious.
+    `is_slip` marks the more serious problems, such as a condition that is always true and so guards nothing. It is
+    false for most conditions that are never true, and for those that are only suspicious.
     """
 
     what: str
@@ -53,7 +54,8 @@ def condition_problems(text: str, tree: nodes.Node, scope: Scope) -> Iterator[Co
                 yield from _of_alternatives(node)
         elif isinstance(node, nodes.Compare) and node.ops[0].op in {"eq", "ne", "in", "notin"}:
             yield from _of_comparison(node.expr, node.ops[0], scope)
-        # `versions` maps each matrix dimension that has a value such as 3.10 to that value.
+        # `scope.late` describes the values that runtime expressions can read. Its `versions` maps each matrix dimension
+        # that has a value such as 3.10 to that value.
         if isinstance(node, nodes.Compare) and scope.late is not None and scope.late.versions:
             yield from _of_version(node, scope.late.versions)
 

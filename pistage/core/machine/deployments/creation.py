@@ -1,4 +1,16 @@
-"""Creates the deployment records of new runs, retries and rollbacks."""
+"""Creates the deployment records of new runs, retries and rollbacks.
+
+These columns of `deployment` matter here:
+
+- `age` orders the deployments of an environment. A greater value is newer.
+- `contents` is a digest of what the task receives, or "" if that is unknown. `watched_contents` covers only the files
+  in the task's `paths`. Deployments with the same contents have the same `release`.
+- `is_protected` means that it started from the default branch, or that the environment's rule allowed it.
+- `tests` lists the later tasks of the run that test the deployment.
+
+The state `kept` means that a run relies on an earlier deployment instead of repeating it. The column `is_kept` is
+unrelated: it protects a run from deletion.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +83,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
     """
     if plan.remote is not None:  # the run of an uploaded working tree skips every deployment
         return
+    # If `paths` skips a task, `relies_on` is the id of the earlier run in which the task passed.
     kept = {one.task for one in plan.fingerprints if one.relies_on}
     if kept and not environment_scopes.is_scoped(tx.db):  # older masters create no record for any skipped task
         kept = set()
@@ -82,9 +95,17 @@ def note_run(tx: Transaction, run_id: str, plan: Plan) -> None:
         about = {"run_id": run_id, "position": position, "task": task.name, "environment": task.deploys}
         state = DeploymentState.KEPT if task.name in kept else DeploymentState.PLANNED
         tx.db.execute(_ADD, _FIRST | about | {"state": state, "is_retirement": task.is_retirement})
-        environment_scopes.assign(tx, (run_id, position))
-        note_created(tx, (run_id, position))
+        _attach_to_environment(tx, (run_id, position))
         note_pusher(tx, run_id, plan.git.sender if plan.git else "")
+
+
+def _attach_to_environment(tx: Transaction, task_id: tuple[str, int]) -> None:
+    """Point a new deployment at the environment that its repository uses under the name in `deploys`.
+
+    If a rollback has paused that environment, a retirement or a deployment that a person started may pass the pause.
+    """
+    environment_scopes.assign(tx, task_id)
+    note_created(tx, task_id)
 
 
 def note_pusher(tx: Transaction, run_id: str, login: str) -> None:
@@ -117,21 +138,20 @@ def note_retry(tx: Transaction, command: c.RetryRun) -> tuple[TaskKey | None, li
     for row in rows:
         key = TaskKey(command.run_id, row["position"], row["task"])
         is_target = row["environment"] == target
-        is_kept = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
-        state = DeploymentState.KEPT if is_kept else DeploymentState.PLANNED
+        is_carried_over = key.name in command.kept or tx.db.execute(_IS_SKIPPED, key.id).fetchone() is not None
+        state = DeploymentState.KEPT if is_carried_over else DeploymentState.PLANNED
         age = None if command.rolls_back and is_target else row["age"]  # None makes it the newest
         new = {"run_id": key.run_id, "state": state, "age": age, "is_rollback": is_target}
         parameters = row | new
         if not command.rolls_back:
             parameters.update(_UNKNOWN_CONTENTS)  # a retry may rebuild what it deploys
         tx.db.execute(_ADD, parameters)
-        if not is_kept:
-            environment_scopes.assign(tx, key.id)
-            note_created(tx, key.id)
+        if not is_carried_over:
+            _attach_to_environment(tx, key.id)
         tx.db.execute(_MAY_FAIL_AGAIN, key.id)
         if is_target:
             rollback = key
-        elif not is_kept:
+        elif not is_carried_over:
             others.append(key)
     return rollback, others
 

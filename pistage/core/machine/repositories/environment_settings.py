@@ -59,21 +59,29 @@ def put(tx: Transaction, command: c.PutEnvironment) -> dict[str, object]:
             raise PistageError(Code.NOT_FOUND, f"no repository {name!r}", hint="pistage repo ls lists them")
         ids.append(row[0])
     owners = sorted({*rule.repositories, command.repository} - {""})
+    # This finds the environment to configure. It may change its scope: a rule for several repositories makes it shared.
     key = environment_scopes.prepare_for_rule(tx, command.project, command.name, owners, is_shared=command.is_shared)
     if refusal := create(tx, key):
         raise PistageError(Code.CONFLICT, refusal)
     stored, created_index = tx.db.execute(f"SELECT rule, created_index FROM environment WHERE {NAMED}", key).fetchone()
     old = codec.from_json(EnvironmentRule, stored)  # masters of different releases have stored different defaults
-    if begin_creation(tx, command.create_key) and old.repositories:
+    must_not_replace = begin_creation(tx, command.create_key)  # true for a create-only request, unless it is a retry
+    if must_not_replace and old.repositories:
         raise already_exists("rule of the environment", command.name)
     owns_subject = bool(ids) and not _keeps_legacy_subject(created_index, old, rule)
     rule_json = codec.to_json(EnvironmentRule, replace(rule, repository_ids=tuple(ids), owns_subject=owns_subject))
     tx.db.execute(f"UPDATE environment SET rule = ?4, fence = ?5 WHERE {NAMED}", (*key, rule_json, tx.index))
+    # Deployments that have not started may now belong to an environment with the same name in another scope.
     environment_scopes.reassign_all(tx, key.project, key.name)
     _decide_again(tx, key)
-    if not environment_scopes.has_pauses(tx.db):  # a master of an older release is still in the cluster
+    if _has_master_without_pauses(tx):
         return {}
     return {"replaced": codec.to_json(EnvironmentRule, old)}
+
+
+def _has_master_without_pauses(tx: Transaction) -> bool:
+    """Return whether some master runs a release that cannot pause environments. All masters must then act like it."""
+    return not environment_scopes.has_pauses(tx.db)
 
 
 def _keeps_legacy_subject(created_index: int, old: EnvironmentRule, new: EnvironmentRule) -> bool:
@@ -92,7 +100,7 @@ def freeze(tx: Transaction, command: c.FreezeEnvironment) -> None:
     frozen_by = command.owner if command.reason else ""  # an empty reason ends the freeze
     values = (*key, command.reason, frozen_by)
     tx.db.execute(f"UPDATE environment SET freeze_reason = ?4, frozen_by = ?5 WHERE {NAMED}", values)
-    pauses.revoke(tx, key, PauseKind.FREEZE)
+    pauses.revoke(tx, key, PauseKind.FREEZE)  # a permission to pass an earlier freeze must not apply to a new one
     _decide_again(tx, key)
 
 
@@ -111,7 +119,7 @@ def misspelling(tx: Transaction, key: EnvironmentKey) -> Reason | None:
     is_new = tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED}", key).fetchone() is None
     if not is_new:
         return None
-    if not environment_scopes.has_pauses(tx.db):  # a master of an older release is still in the cluster
+    if _has_master_without_pauses(tx):
         return None
     for (name,) in tx.db.execute(_PROTECTED, key).fetchall():
         if _letters(name) == _letters(key.name):

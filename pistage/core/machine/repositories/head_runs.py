@@ -54,7 +54,7 @@ def make_runs_of(
     """Create the runs that a new commit on a ref triggers, and return their ids.
 
     Superseded runs of the ref are cancelled, and a deleted ref loses its caches. A run that is not allowed is still
-    created, but in the failed state.
+    created, but in the failed state. `causes` records who pushed the commit, or opened the pull requests it merges.
 
     `move.before` is "" for a new ref or a reopened pull request. `move.after` is "" for a deleted ref or a closed one.
     """
@@ -78,13 +78,16 @@ def make_runs_of(
 
 
 def _cancel_older(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> None:
-    """Cancel the unfinished runs of a pull request that has a newer commit or was closed.
+    """Cancel the unfinished runs of `move.ref` that belong to a pull request, because that ref has moved or is gone.
 
-    Runs of the default branch are never cancelled.
+    - If the ref is a pull request, a newer commit or its closing cancels its runs.
+    - If the ref is the branch of a pull request, its deletion cancels the runs of its pushes. A newer commit cancels
+      such a run only if that commit runs the same pipeline file. Runs of the default branch are never cancelled.
 
-    Runs that were triggered by a push to the pull request's branch follow stricter rules. A newer commit cancels such a
-    run only if that commit runs the same pipeline file. Closing the pull request does not cancel such a run, because
-    any user who can read the repository can open and close a pull request.
+    Closing a pull request does not affect the runs of its branch, because any user who can read the repository can open
+    and close a pull request.
+
+    `cancel_outdated` lets rollbacks, running deployments and their tests finish, and `cancel_now` does not.
     """
     files = {run.plan.git.file for run in move.runs if run.plan.git is not None}
     about = (repository.project, repository.id, BRANCHES + repository.default_branch)
@@ -104,12 +107,15 @@ def _changed(ref: str, change: str) -> Reason:
 
 
 def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes: Causes | None) -> None:
+    """Create one run, with the permissions of the repository's owner. It fails at once if it is not allowed."""
     origin = _origin_of(repository, run)
     plan = run.plan
     if origin.needs_approval and plan.git is not None:
         plan = awaiting_approval(plan, _question(plan.git))
-    trigger = (DependentKind.REPOSITORY, repository.name)
-    origin = replace(origin, known_by=known_by_of(tx, repository.project, *trigger))
+    trigger = (DependentKind.REPOSITORY, repository.name)  # the kind and name of what starts the run
+    co_owners = known_by_of(tx, repository.project, *trigger)  # they created the API token that added the repository
+    origin = replace(origin, known_by=co_owners)
+    # A draft holds the run's database rows, which `make_runs` inserts.
     draft = owners.fail_unless_authorized(tx, repository.project, repository.owner, draft_of(tx, plan), trigger)
     try:
         make_runs(tx, origin, [(run.run_id, draft)])
@@ -117,7 +123,7 @@ def _make(tx: Transaction, repository: StoredRepository, run: c.FileRun, causes:
         draft = owners.refused(tx, draft, refusal.message)
         make_runs(tx, origin, [(run.run_id, draft)])
     initiators.note_causes(tx, run.run_id, causes)
-    if repository.is_restored:
+    if repository.is_restored:  # its refs come from a backup, so this commit may have run already
         cancellation.cancel(tx, c.CancelRun(run_id=run.run_id, owner="restore", reason=_RESTORED, is_final=True))
     elif origin.needs_approval and draft.has_due_tasks:
         # Request approval immediately, so that one decision covers all runs of the commit.

@@ -20,6 +20,7 @@ _ACTIVE = f"SELECT id, name, number, git_ref FROM run WHERE {_COUNTS} ORDER BY c
 _RUNNING_BACKFILL = "SELECT 1 FROM run WHERE concurrency = ? AND state = 'running' AND is_backfill"
 # Selects two counts. The first is the number of active runs that a backfill has delayed. The second is how many of
 # these were created after another active run had started. Those would have had to wait even without the backfill.
+# Neither count includes runs that only wait for approvals, for which `idle_since` is set.
 _DELAYED = f"""
 SELECT COUNT(*), TOTAL(created_at > (SELECT MIN(started_at) FROM run WHERE {_COUNTS}))
 FROM run WHERE {_COUNTS} AND is_delayed AND idle_since IS NULL
@@ -88,7 +89,8 @@ def cancel_excess(
     """
     asking = [one for one in made if one is not None and one.overflow is not Overflow.QUEUE]
     for concurrency in dict.fromkeys(asking):
-        if _queue_behind_backfill(tx, project, concurrency) or concurrency.overflow is Overflow.REFUSE:
+        is_behind_backfill = _queue_behind_backfill(tx, project, concurrency)  # also marks the runs that must wait
+        if is_behind_backfill or concurrency.overflow is Overflow.REFUSE:
             continue
         rows = tx.db.execute(_ACTIVE, (stored_group(project, concurrency),)).fetchall()
         active = [run_id for run_id, _, _, its_ref in rows if ref is None or its_ref == ref]
@@ -107,7 +109,7 @@ def newer_deploying_runs(tx: Transaction, retry_id: str, retried_id: str) -> set
 
 
 def _queue_behind_backfill(tx: Transaction, project: str, concurrency: Concurrency) -> bool:
-    """Return whether new runs of a concurrency group must queue, because a backfill has caused a backlog.
+    """Return whether new runs of a concurrency group must queue behind a backfill, and update `is_delayed` to match.
 
     A backfill runs a schedule for past dates. While one of its runs is in progress, new runs queue whatever the group's
     `overflow` policy is, and are marked with `is_delayed`. The policy applies again once the marked runs have finished.

@@ -33,7 +33,8 @@ COALESCE({home_repository_sql()}, ''), run.project, IIF({home_repository_sql()} 
 TIMES: Final = "SELECT times_ms FROM split_timing WHERE (repository_id, project, pipeline, title) = (?, ?, ?, ?)"
 # Selects the job of an attempt: its run id, position, definition and runtime values, whether its durations count, and
 # the three values of `PIPELINE`. Durations count only if the run is trusted, was not debugged, and either has no
-# repository or is of the default branch.
+# repository or is of the default branch. The columns `is_untrusted` and `debugged` store false as NULL.
+# `SPEC` is the definition, and `late` holds the runtime values, which are the results of its runtime expressions.
 _JOB: Final = f"""
 SELECT task.run_id, task.position, {SPEC}, task_values.late,
   run.is_untrusted IS NULL AND run.debugged IS NULL AND (run.repository_id IS NULL
@@ -72,7 +73,7 @@ def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
     if not is_measuring:
         return
     measured = zip(split.share.files, report.times_ms, strict=False)
-    new = {timing_key(unit): time_ms for unit, time_ms in measured if time_ms != UNMEASURED}
+    new = {timing_key(file): time_ms for file, time_ms in measured if time_ms != UNMEASURED}
     if new:
         _store_times(tx, (*pipeline, split.share.title), new)
 
@@ -80,7 +81,7 @@ def note_report(tx: Transaction, attempt_id: str, report: ShareReport) -> None:
 def _store_times(tx: Transaction, key: tuple[object, ...], new: dict[str, int]) -> None:
     """Merge `new` into the stored durations of one split task. Past the limit, the oldest measurements are dropped."""
     (text,) = tx.db.execute(TIMES, key).fetchone() or ("{}",)
-    older = [(unit, time_ms) for unit, time_ms in json.loads(text).items() if unit not in new]
+    older = [(file_key, time_ms) for file_key, time_ms in json.loads(text).items() if file_key not in new]
     latest = [*older, *new.items()][-limits.SPLIT_FILES_MAX :]
     tx.db.execute(_PUT_TIMES, (*key, json.dumps(dict(latest)), tx.at))
     tx.db.execute("DELETE FROM split_timing WHERE at < ?", (tx.at - _UNUSED_MS,))

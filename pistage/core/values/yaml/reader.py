@@ -16,8 +16,11 @@ from pistage.core.values.yaml.repairs import RepairRemark, deeper_keys, repaired
 from pistage.core.values.yaml.rows import BLANK, INDENT, skip_blanks
 from pistage.value import Frozen
 
-#: A single-line key, including its colon. The key is in double quotes, in single quotes, or plain. A plain key does not
-#: start with an indicator, and ends at a colon before a blank. It may contain other colons, and `#` after a non-blank.
+#: A single-line key, including its colon, which a blank or the end of the line must follow.
+#: - The pattern's first line matches a quoted key: `"a \" b":` or `'it''s':`.
+#: - Its second line matches a plain key, which cannot start with a character of `_NOT_PLAIN`. The key may contain a
+#:   colon before a non-blank, and `#` after a non-blank: `a:b:` and `c#:` are keys.
+#: `(?>...)`, `++` and `*+` match like `(?:...)`, `+` and `*`, but never backtrack.
 _KEY: Final = re.compile(
     r"""(?:"(?>(?:[^"\\]|\\.)*)"|'(?>(?:[^']|'')*)'"""
     r"""|(?![-?:](?:[ \t]|$))[^ \t,\[\]{}#&*!|>'"%@`](?>(?:[^:#]++|:(?=[^ \t])|(?<![ \t])#)*))[ \t]*+:(?=[ \t]|$)"""
@@ -97,6 +100,13 @@ class _Reader(FlowReader):
 
     `n` and `at` count from 0, but the `line` and `column` of a node count from 1. `bounds.node` counts a node against
     the document's size limit, and `bounds.depth` checks the nesting limit.
+
+    These inherited methods parse a value: `plain` (unquoted text), `quoted`, `block` (a string after `|` or `>`),
+    `flow` (`[...]` or `{...}`) and `template`. `end_row` then checks that at most a comment follows the value. Its
+    argument `closed` names the end of that value in the error message.
+
+    These inherited methods return an error for the caller to raise: `fault` (any syntax error), `tabbed` (a tab in the
+    indentation), `colon` (a `: ` inside a value) and `refused` (a value that starts with a reserved character).
     """
 
     def read(self) -> YamlText:
@@ -105,7 +115,7 @@ class _Reader(FlowReader):
         return YamlText(root, tuple(self.remarks), repaired(self.rows, self.remarks))
 
     def read_all(self) -> tuple[list[Node], list[UnreadableError]]:
-        faults = self.bounds.faults = []
+        faults = self.bounds.faults = []  # given a list, `bounds` collects recoverable errors instead of raising them
         roots: list[Node | None] = []
         while self.n < len(self.rows):
             roots.append(self._root())
@@ -208,7 +218,7 @@ class _Reader(FlowReader):
             self._deeper_entries(node, column, depth + 1)
         if self.indent > column:
             raise self._wrong_indentation(path, place.line)
-        merge(node, self.bounds)
+        merge(node, self.bounds)  # applies a `<<` key, whose entries do not override those of the mapping
         return node
 
     def _entries(self, node: MapNode, column: int, depth: int) -> None:
@@ -220,6 +230,7 @@ class _Reader(FlowReader):
             else:
                 key = self._key(node)
                 entries[key.text] = self._value(column, key.path, depth)
+                # Only with `merges_in_order`, this applies a `<<` key at once, so that it overrides the keys above it.
                 merge_in_order(entries, node.keys, self.bounds)
             if self.indent != column:
                 return
@@ -269,7 +280,7 @@ class _Reader(FlowReader):
         """Create the node of a key, check it against the limits, and add it to the `keys` of the mapping `node`."""
         key = ScalarNode(text=text, line=place.line, column=place.column, path=node.path / text)
         self.bounds.node(key.line, key.column)
-        self.bounds.key(key, node.keys)
+        self.bounds.key(key, node.keys)  # adds the key, after checking that it is neither repeated nor empty
         return key
 
     def _explicit_entry(self, node: MapNode, column: int, depth: int) -> None:
@@ -362,14 +373,14 @@ class _Reader(FlowReader):
         if char == "*" and (alias := ANCHOR.match(row, at)):
             node = self.anchors.node(alias["name"], self.place(path), depth)
             self.at = alias.end()
-            self.end_row(path, "alias")
+            self.end_row(path, closed="alias")
             return node
         self.bounds.node(line, at + 1)
         if char not in _NOT_PLAIN or (char in "-?:" and row[at + 1 : at + 2] not in BLANK):
             return self.plain(parent, path)
         if char in "\"'":
             text = self.quoted(path)
-            self.end_row(path, "quotes")
+            self.end_row(path, closed="quotes")
         elif char in "|>":
             text = self.block(parent, path)
         else:
@@ -387,7 +398,7 @@ class _Reader(FlowReader):
         next_at = skip_blanks(self.row, self.at)
         if self.row.startswith(":", next_at):  # the collection is used as a key
             raise self.bounds.no_key(node)
-        self.end_row(path, f"'{closer}'")
+        self.end_row(path, closed=f"'{closer}'")
         return node
 
     def _null(self, at: int, path: Path) -> ScalarNode:

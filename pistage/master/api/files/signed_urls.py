@@ -68,6 +68,8 @@ class FileTickets:
     2. the digest of the artifact's files;
     3. the text "KIND DIGEST PROJECT" of its holder, if it has one;
     4. a truncated HMAC of the parts above.
+
+    The HMAC's key is derived from `token`, the cluster token. A cluster without one uses its Raft `group_id` instead.
     """
 
     def __init__(self, token: str | None, group_id: str, now_ms: Callable[[], int]) -> None:

@@ -66,24 +66,30 @@ class ForgeConnection(Mutable):
     def of(store: ForgeStore, remotes: Remotes, project: str, name: str, sent: ForgeBody) -> ForgeConnection:
         """Validate a request, and raise PistageError unless the cluster can store it."""
         forge, credentials = _forge_in(sent)
-        has_groups = sent.login is not None and bool(sent.login.groups)
-        since = versions.PROVIDER_SETUP_SINCE if has_groups else versions.REPOSITORIES_SINCE
-        store.refuse_unless_ready(versions.RECONNECTS_SINCE if sent.move else since)
+        store.refuse_unless_ready(_required_version(sent))
         return ForgeConnection(
             store=store, remotes=remotes, project=project, name=name, sent=sent, forge=forge, credentials=credentials
         )
 
     async def prepare(self, known: Forge | None, stack: AsyncExitStack) -> None:
-        """Test the credentials, and update the provider's applications. `stack` undoes creations after an error."""
+        """Test the credentials, and update the provider's applications. `stack` undoes creations after an error.
+
+        The login to set up is the first of these that exists:
+
+        1. The login in the request.
+        2. After a move, the stored login. It is treated like a requested one, and so is validated before any change.
+        3. The stored login, if `_keep_stored_settings` could keep it and it is turned on.
+
+        Pistage can create the login's OAuth application itself at Gitea, given the user's password, and at GitLab.
+        """
         same = await self._find_same_server(known)
-        login = self.sent.login
-        if login is None:
-            login = self._moved_login(same)
-        await self.store.refuse_bad_login(self.project, self.name, self.forge.url, login.groups if login else None)
-        create_application = None  # creates the OAuth application, if the credentials allow that
+        new_login = self._moved_login(same) if self.sent.login is None else self.sent.login
+        new_groups = new_login.groups if new_login else None
+        await self.store.refuse_bad_login(self.project, self.name, self.forge.url, new_groups)
+        creator_at_gitea = None
         async with provider_errors_as_conflict():
             if self.sent.password:
-                create_application = await self._create_tokens(stack)
+                creator_at_gitea = await self._create_tokens(stack)
             api = self.remotes.api_of(self.forge, self.credentials)
             await api.check()
             if self.is_move and same is not None:
@@ -92,10 +98,10 @@ class ForgeConnection(Mutable):
         if same is not None:
             await self._keep_stored_settings(same)
         self.forge = self.store.with_public_url(self.forge)
-        if login is None:
-            login = self._kept_login()
+        login = self._kept_login() if new_login is None else new_login
         if login is not None:
-            await self._prepare_login(api, login, same, create_application or _creator_at_gitlab(self.forge, api))
+            create_application = creator_at_gitea or _creator_at_gitlab(self.forge, api)
+            await self._prepare_login(api, login, same, create_application)
         await self._configure_app_hook(api)
         if known is not None:
             self._warn_of_losses(known)
@@ -196,7 +202,10 @@ class ForgeConnection(Mutable):
     async def _prepare_login(
         self, api: ForgeApi, login: ForgeLoginBody, same: Forge | None, create: CreateApplication | None
     ) -> None:
-        """Check `login` against the provider, and add it to `forge` and `credentials`."""
+        """Check `login` against the provider, and add it to `forge` and `credentials`.
+
+        Until `with_login` replaces it, `self.forge.login` is the stored login that `_keep_stored_settings` has copied.
+        """
         if self.sent.login is None and self.forge.login and not self.is_move:  # the stored login is unchanged
             ids = self.forge.login.organization_ids
         else:  # the login is new or has moved, or it was not kept because its client secret is unreadable
@@ -222,6 +231,8 @@ class ForgeConnection(Mutable):
             return
         self.forge, self.credentials = with_login(self.forge, self.credentials, login, ids)
         self.warnings += setup.warnings
+        # The OAuth application's redirect URI must lead to the masters. It is in doubt if their address has changed,
+        # and the provider does not report redirect URIs.
         if setup.has_wrong_address or setup.is_address_in_doubt:
             self.forge = self.store.with_redirect_problem(self.forge)
 
@@ -246,6 +257,7 @@ class ForgeConnection(Mutable):
         """Warn of what the stored provider had and the new settings lack, and of old tokens that stay valid."""
         if known.has_clone_token and not self.forge.has_clone_token:
             self.warnings.append("the clone token was removed, because none was given")
+        # From this command version on, the cluster renews each repository's webhook itself.
         renews_hooks = self.store.replica.command_version >= versions.RECONNECTS_SINCE
         has_lost_app_hook = known.hook_url and not self.forge.hook_url
         if has_lost_app_hook and not renews_hooks:
@@ -314,6 +326,15 @@ async def _scope_warnings(api: ForgeApi, credentials: ForgeCredentials) -> list[
                 if refusal.status == 401:
                     warnings.append(f"the clone token was rejected: {refusal.message}")
     return warnings
+
+
+def _required_version(sent: ForgeBody) -> int:
+    """Return the version of the Raft command format that all masters must support to store this request."""
+    if sent.move:
+        return versions.RECONNECTS_SINCE
+    if sent.login is not None and sent.login.groups:
+        return versions.PROVIDER_SETUP_SINCE
+    return versions.REPOSITORIES_SINCE
 
 
 def _forge_in(sent: ForgeBody) -> tuple[Forge, ForgeCredentials]:

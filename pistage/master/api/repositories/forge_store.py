@@ -65,7 +65,7 @@ class ForgeStore(Frozen, kw_only=False):
     def refuse_unless_ready(self, since: int = versions.PROVIDER_SETUP_SINCE) -> None:
         """Raise PistageError unless credentials can be stored. Call this before a provider creates any."""
         self.secrets.refuse_unless_ready(since=since)
-        if not self.secrets.is_shared:
+        if not self.secrets.is_shared:  # some master may lack the cluster key
             raise key_not_shared_error()
 
     async def refuse_bad_login(self, project: str, name: str, url: str, groups: Mapping[str, Role] | None) -> None:
@@ -115,6 +115,8 @@ class ForgeStore(Frozen, kw_only=False):
             keeps_logins=keeps_logins,
             create_key=create_key,
         )
+        # `seal` encrypts a value, or is None if some master may lack the cluster key. It may also return a new
+        # encryption key to store. The command must be proposed inside the block.
         async with self.secrets.sealing(project, SECRET_OF_FORGE + name) as seal:
             if credentials is not None:
                 if seal is None:

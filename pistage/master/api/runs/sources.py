@@ -35,7 +35,7 @@ class SourceHandlers(ClientHandlers, kw_only=False):
         "/api/v1/examples",
         Permission.USER,
         By.THIS_MASTER,
-        ignored="project stale min_index",
+        ignored="project stale min_index",  # query parameters that have no effect, but are in released API documents
         answers={200: PageOf(ShownExample, has_index=False), 304: None},
     )
     @summary("List the example pipelines, with their text.")
@@ -61,7 +61,8 @@ class SourceHandlers(ClientHandlers, kw_only=False):
                 action = name
         else:  # a file from a repository is stored as committed, including passwords
             text = await asyncio.to_thread(with_masked_passwords, text)
-        given = supplied_parameters(plan_for_display(plan).tasks)
+        redacted_plan = plan_for_display(plan)
+        given = supplied_parameters(redacted_plan.tasks)
         source = _source_view(text, action, plan.start_node, given) | {"untrusted": is_untrusted}
         return http.answer(source if plan.git is None else source | {"git": git_context_view(plan.git)})
 

@@ -47,10 +47,9 @@ class FairShare:
         self._credit_s = _CREDIT_MOST_S
         self._credit_at = clock()
         self._busy = 0.0  # fraction of one core used by other work
-        # The current window of load measurement: its start, the CPU time at its start, and the readers' time in it.
-        self._window_at = clock()
-        self._window_cpu = cpu()
-        self._window_s = 0.0
+        self._window_at = clock()  # when the current window of load measurement began
+        self._window_cpu = cpu()  # the CPU time of the process at that moment
+        self._reading_s = 0.0  # the time that readers have used since then
         self.readers = 0  # number of active readers, set by the caller
 
     @property
@@ -82,7 +81,7 @@ class FairShare:
         return place
 
     def admit(self, waiting: TurnQueue) -> None:
-        """Add log readers that have just been woken to the end of the queue for turns on the event loop."""
+        """Queue several log readers at once. `waiting` holds the future that each has passed to `wait_for`."""
         self._queue.extend(waiting)
         self._schedule()
 
@@ -106,7 +105,7 @@ class FairShare:
         spent = self._clock() - self._began + _TURN_S + before_s
         self._began = self._clock()
         self._credit_s -= spent
-        self._window_s += spent
+        self._reading_s += spent
         self._schedule()
 
     async def __aenter__(self) -> None:
@@ -147,11 +146,11 @@ class FairShare:
         window = now - self._window_at
         if window >= _WINDOW_S:
             cpu = self._cpu()
-            other_work_s = cpu - self._window_cpu - self._window_s  # CPU time in this window, without that of readers
+            other_work_s = cpu - self._window_cpu - self._reading_s
             busy = max(0.0, other_work_s) / window
             decayed = self._busy * 0.5 ** (window / _HALF_LIFE_S)
             # Agents send in bursts, so back off immediately when the load rises, and recover slowly.
             self._busy = max(busy, decayed)
             self._window_at = now
             self._window_cpu = cpu
-            self._window_s = 0.0
+            self._reading_s = 0.0

@@ -5,7 +5,8 @@ summaries to find the right block, then adds up that block's records, and finall
 
 A reader may combine the logs of several runs. `source` is always the index of one run among them. Each record of the
 index describes one chunk of a stream, such as a step's stdout, and `record.kept` is the chunk's size in bytes. The
-exception is a "barrier" record, which marks a new leader and has no data.
+exception is a "barrier" record, which marks a new leader and has no data. `record.place` is the chunk's offset in the
+stream's file, and `record.at` is its time.
 """
 
 from __future__ import annotations
@@ -118,7 +119,8 @@ class SelectionLayout:
     def find_from_end(self, unit: OutputUnit, count: int) -> tuple[OutputPosition, int]:
         """Return the read position and line number at which the last `count` units of the logs start, like `tail`.
 
-        `unit` is bytes, chunks or lines. Only logs in the query's time range are counted.
+        `unit` is bytes, chunks or lines. Only logs in the query's time range are counted. The line number differs from
+        the position's own `line` only if the result starts among the lines that have no newline yet.
         """
         if unit is OutputUnit.PIECE:
             position = self._find_piece_from_end(count)
@@ -140,7 +142,7 @@ class SelectionLayout:
         unfinished = [
             line_start
             for line_start in self.open_lines().values()
-            if self._selection.query.includes_time(line_start.last.at)
+            if self._selection.query.includes_time(line_start.last.at)  # the time of the line's latest chunk
         ]
         if count <= len(unfinished):  # only unfinished lines are wanted
             return self.end, self.lines + len(unfinished) - count

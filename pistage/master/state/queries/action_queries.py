@@ -12,6 +12,47 @@ from pistage.core.definition import ActionText
 from pistage.core.machine.unaccepted_actions import UNACCEPTED
 from pistage.master.state.database import Snapshot
 
+# With MAX(), SQLite takes the other columns from the row that has the maximum.
+_NEWEST: Final = """
+SELECT name, MAX(version) AS version, sha256, owner, at, allows_untrusted, is_accepted FROM action WHERE project = ?
+GROUP BY name ORDER BY name
+"""
+# Parameters: project, name and version. A NULL version matches every row, so the latest is used.
+_IS_ACCEPTED: Final = """
+SELECT COALESCE((SELECT is_accepted FROM action WHERE project = ? AND name = ? AND version = COALESCE(?, version)
+                 ORDER BY version DESC LIMIT 1), 0)
+"""
+_VERSIONS: Final = """
+SELECT version, sha256, owner, at, is_accepted FROM action WHERE project = ? AND name = ?
+ORDER BY version DESC LIMIT 500
+"""
+# All four parameters are the project. `definition` is the name of a trigger's pipeline.
+_PIPELINES: Final = """
+SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE project = ?
+UNION SELECT definition FROM schedule WHERE project = ? AND file IS NULL
+UNION SELECT definition FROM after_rule WHERE project = ?
+"""
+# ?1 is the project, ?2 the action's name and ?3 the word. `source` is the text of a pipeline file, and `instr` tests
+# whether it contains the word. Only the latest version of each action is searched.
+_MENTIONS: Final = """
+SELECT 'schedule' AS kind, name, action, source FROM schedule
+WHERE project = ?1 AND (action = ?2 OR instr(source, ?3))
+UNION ALL SELECT 'webhook', name, action, source FROM webhook
+WHERE project = ?1 AND (action = ?2 OR instr(source, ?3))
+UNION ALL SELECT 'after', definition, NULL, source FROM after_rule WHERE project = ?1 AND instr(source, ?3)
+UNION ALL SELECT 'action', name, NULL, text FROM action WHERE project = ?1 AND instr(text, ?3)
+AND version = (
+  SELECT MAX(version) FROM action AS other WHERE other.project = action.project AND other.name = action.name)
+ORDER BY kind, name
+"""
+# `is_present` is true if the matching version is the action's latest.
+_WITH_TEXTS: Final = """
+SELECT name, version = (
+  SELECT MAX(version) FROM action AS other WHERE other.project = action.project AND other.name = action.name
+) AS is_present
+FROM action WHERE project = ? AND sha256 IN (SELECT value FROM json_each(?)) ORDER BY name, version
+"""
+
 
 async def newest_versions(snapshot: Snapshot, project: str) -> list[Row]:
     """Return the latest version of each registered action, without its text, ordered by name."""
@@ -70,41 +111,6 @@ async def mentions(snapshot: Snapshot, project: str, action: str | None, word: s
     return await snapshot.rows(_MENTIONS, (project, action, word))
 
 
-# With MAX(), SQLite takes the other columns from the row that has the maximum.
-_NEWEST: Final = """
-SELECT name, MAX(version) AS version, sha256, owner, at, allows_untrusted, is_accepted FROM action WHERE project = ?
-GROUP BY name ORDER BY name
-"""
-# Parameters: project, name and version. A NULL version matches every row, so the latest is used.
-_IS_ACCEPTED: Final = """
-SELECT COALESCE((SELECT is_accepted FROM action WHERE project = ? AND name = ? AND version = COALESCE(?, version)
-                 ORDER BY version DESC LIMIT 1), 0)
-"""
-_VERSIONS: Final = """
-SELECT version, sha256, owner, at, is_accepted FROM action WHERE project = ? AND name = ?
-ORDER BY version DESC LIMIT 500
-"""
-# All four parameters are the project. `definition` is the name of a trigger's pipeline.
-_PIPELINES: Final = """
-SELECT name FROM pipeline WHERE project = ? UNION SELECT name FROM action WHERE project = ?
-UNION SELECT definition FROM schedule WHERE project = ? AND file IS NULL
-UNION SELECT definition FROM after_rule WHERE project = ?
-"""
-# ?1 is the project, ?2 the action's name and ?3 the word. `source` is the text of a pipeline file, and `instr` tests
-# whether it contains the word. Only the latest version of each action is searched.
-_MENTIONS: Final = """
-SELECT 'schedule' AS kind, name, action, source FROM schedule
-WHERE project = ?1 AND (action = ?2 OR instr(source, ?3))
-UNION ALL SELECT 'webhook', name, action, source FROM webhook
-WHERE project = ?1 AND (action = ?2 OR instr(source, ?3))
-UNION ALL SELECT 'after', definition, NULL, source FROM after_rule WHERE project = ?1 AND instr(source, ?3)
-UNION ALL SELECT 'action', name, NULL, text FROM action WHERE project = ?1 AND instr(text, ?3)
-AND version = (
-  SELECT MAX(version) FROM action AS other WHERE other.project = action.project AND other.name = action.name)
-ORDER BY kind, name
-"""
-
-
 async def with_texts(snapshot: Snapshot, project: str, sha256s: Sequence[str]) -> dict[str, bool]:
     """Find a project's registered actions by the SHA-256 hashes of their source text.
 
@@ -139,12 +145,3 @@ def newest(db: sqlite3.Connection, project: str, name: str) -> ActionText | None
         return None
     stored_name, text, version, sha256, accepted = row
     return ActionText(name=stored_name, text=text, version=version, sha256=sha256, is_accepted=bool(accepted))
-
-
-# `is_present` is true if the matching version is the action's latest.
-_WITH_TEXTS: Final = """
-SELECT name, version = (
-  SELECT MAX(version) FROM action AS other WHERE other.project = action.project AND other.name = action.name
-) AS is_present
-FROM action WHERE project = ? AND sha256 IN (SELECT value FROM json_each(?)) ORDER BY name, version
-"""

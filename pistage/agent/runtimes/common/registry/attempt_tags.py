@@ -34,7 +34,11 @@ class AttemptTags:
     The choices ("pins") are stored in the journal, so that a restarted agent uses the same images. A pin is a
     reference with a digest, such as `alpine@sha256:…`, or the id of a local image that has no such reference.
 
-    `policies` has each image's pull policy, or None if neither the task nor the agent sets one.
+    `notebook` reads and writes the attempt's journal. `policies` has each image's pull policy, or None if neither the
+    task nor the agent sets one.
+
+    `pulls` reports to users: its `remark` adds a warning to the run, and its `add_note` shows a message with the next
+    step that starts.
     """
 
     def __init__(self, resolver: TagResolver, assign: Assign, notebook: AttemptNotes, fetch_login: FetchLogin) -> None:
@@ -79,7 +83,8 @@ class AttemptTags:
         """Record which digest a Kubernetes node pulled for the image `name`, when the agent had not resolved the tag in
         advance.
         """
-        if self.policies[name] not in {PullPolicy.MISSING, PullPolicy.NEVER}:
+        accepts_any_local_copy = self.policies[name] in {PullPolicy.MISSING, PullPolicy.NEVER}
+        if not accepts_any_local_copy:
             self._store(name, with_digest(name, digest))
         is_shared_by_matrix = False
         await self.pulls.record(name, digest, is_shared_by_matrix)
@@ -96,6 +101,7 @@ class AttemptTags:
             raise ExecutionError(FailureClass.PULL, f"{reason}: set `push: true`")
         logins = AttemptLogins(self._assign, self._fetch_login)
         find_auth = partial(logins.login_for, name, auth)
+        # This agent can pin a missing image after pulling it. If a Kubernetes node pulls it, ask the registry instead.
         is_remote = self._resolver.source.is_remote
         try:
             found = await self._resolver.resolve(name, self.policies[name], find_auth, looks_up_missing=is_remote)

@@ -70,7 +70,10 @@ class RegistryClient:
         self.public_mirrors: Mapping[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
         self._tls: ssl.SSLContext | None = None
-        self._checks = TagCheckMemory(KeptConnections(partial(self._open_session, LIFETIME_S)))
+        # A tag check (`fetch_digest`) asks whether a tag has moved. These checks reuse anonymous tokens, and have their
+        # own HTTP sessions, whose connections may stay idle for `LIFETIME_S` instead of `_TRANSFER_IDLE_S`.
+        check_connections = KeptConnections(partial(self._open_session, LIFETIME_S))
+        self._checks = TagCheckMemory(check_connections)
         # The cache of `configuration`, by image, platform and a hash of the credentials.
         self._known: dict[tuple[ImageReference, ImagePlatform, bytes], _Known] = {}
 

@@ -65,13 +65,17 @@ async def with_login(snapshot: Snapshot) -> Row | None:
 
 
 async def accounts_at(snapshot: Snapshot, url: str, count: int) -> dict[str, list[str]]:
-    """Return the known logins of users' accounts at a URL, by ID. Those with both an ID and a login come first."""
-    rows = await snapshot.rows(_ACCOUNTS_AT, (url, place_of(url), count))
+    """Map the IDs of up to `count` of the users' accounts at the provider `url` to their known logins.
+
+    Accounts with logins come first. The ID "" has no logins, and stands for all users who log in through the provider.
+    """
+    url_without_scheme = place_of(url)
+    rows = await snapshot.rows(_ACCOUNTS_AT, (url, url_without_scheme, count))
     return {account_id: json.loads(logins) for account_id, logins in rows}
 
 
 async def with_patterns(snapshot: Snapshot) -> list[Row]:
-    """Return the project and name of each Git provider that has followed patterns."""
+    """Return the project and name of each Git provider that follows repositories by patterns of their names."""
     sql = "SELECT project, name FROM forge WHERE json_array_length(spec, '$.followed') ORDER BY project, name"
     return await snapshot.rows(sql)
 

@@ -84,12 +84,13 @@ class LinePosition:
     A line without a newline yet is called open. The number of an open line may still change, so its new text is found
     by counting the characters received since the stream's last complete line.
 
-    If some output was lost, the loss ends the open line, and the text after the loss is a separate line. Search
-    responses do not report such losses. A search therefore assumes a loss whenever a complete line follows an open
-    line.
-
     For example, the client receives the open line "Down", and is disconnected. The new connection sends "Downloading"
     for that line. Four of its characters were received before, so `fresh` returns only "loading".
+
+    A gap is a marker for lost output. It ends the open line of its stream, and later text is a separate line. Search
+    responses have no such markers, but the loss can be inferred. The master sends an open line only before a loss, or
+    at the end of a response. If a complete line of any stream follows an open line, the response has not ended, so
+    there was a loss.
     """
 
     def __init__(self, offset: int = 0, limit: int | None = None, *, come_again: bool = False) -> None:
@@ -97,13 +98,16 @@ class LinePosition:
         self._left = limit  # the limit minus the complete lines received, or None without a limit
         self._lines_ended_by_gaps = 0  # number of open lines that a gap ended; they also count toward the limit
         self._comes_again = come_again
+
+        # What all connections together have delivered.
         self._ended: dict[object, int] = {}  # per stream: the number of the last complete line
         self._received: dict[object, _Received] = {}  # per stream: characters received since that line
-        # Per stream: how many of those characters this connection has sent.
-        self._sent_on_connection: dict[object, int] = {}
         self._gaps: set[object] = set()  # the stream and number of each gap received
-        self._opened: set[object] = set()  # streams whose latest data on this connection is an open line
         self._broken_off: set[object] = set()  # streams with a gap since their last complete line
+
+        # What the current connection has delivered. `begin` resets these two.
+        self._sent_on_connection: dict[object, int] = {}  # per stream: characters since the last complete line
+        self._opened: set[object] = set()  # streams whose latest data is an open line
 
     @property
     def is_done(self) -> bool:
@@ -131,6 +135,9 @@ class LinePosition:
         origin = _origin(line)
         if line.get("kind") == "gap":
             return self._fresh_gap(origin, line)
+        return self._fresh_text(origin, line)
+
+    def _fresh_text(self, origin: object, line: Mapping[str, Any]) -> dict[str, Any] | None:
         number = int(line["line"])
         text = str(line["text"])
         if number <= self._ended.get(origin, _BEFORE_FIRST_LINE):  # the line was already received in full
@@ -143,6 +150,7 @@ class LinePosition:
         if not is_open:
             self._break_off_open_lines()
         new_chars = self._count_new_chars(origin, text)
+        # An open line that repeats only a part of the received text is not the stream's latest data.
         if is_open and self._has_caught_up(origin):
             self._opened.add(origin)
         is_complete = not is_open and not line.get("is_cut")  # a cut line continues in the next object
@@ -191,7 +199,8 @@ class LinePosition:
         """
         self._broken_off.add(origin)
         received = self._received.setdefault(origin, _Received())
-        if received.behind_gap > 0 and not self._comes_again:
+        has_open_line = received.behind_gap > 0
+        if has_open_line and not self._comes_again:  # if all lines come again, only the master applies the limit
             self._lines_ended_by_gaps += 1
         received.behind_gap = 0
 
@@ -223,7 +232,7 @@ class _Received:
     """Counts the characters of an unfinished log line that a client has received, to skip them if they repeat.
 
     The master sends such characters again after a reconnect. `all` is the count since the end of the last complete
-    line, and `behind_gap` is the count since the last marker for lost output.
+    line, and `behind_gap` counts only those after the latest gap. After "abc", a gap and "de", they are 5 and 2.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,10 @@
 """Reads a user's repository for a checkout of its working tree: the staged changes, the history and the submodules.
 
 Local and remote runs share this code. Nothing is written to the working tree or its repository.
+
+The argument `listed` is Git's view of the working tree. `listed.modes` maps each tracked path to its file mode, and
+`listed.nested` has the nested repositories. Git ignores changes to the paths in `listed.sparse` and `listed.assumed`,
+which have the flags skip-worktree and assume-unchanged.
 """
 
 from __future__ import annotations
@@ -75,8 +79,8 @@ class LocalRepository:
         """
         if not commit:
             return History(commit="")
-        cut = read_shallow_commits(await self._path_of("shallow"))
-        history = await history_of(self.git, commit, depth, cut, places)
+        shallow_commits = read_shallow_commits(await self._path_of("shallow"))  # where a shallow clone's history ends
+        history = await history_of(self.git, commit, depth, shallow_commits, places)
         if not depth:
             return history
         return replace(history, refs=(await self.tags()).within(history.commits))

@@ -66,18 +66,19 @@ class MountedTrees:
 
     async def prepare(self) -> None:
         """Mount the workspace if a tree is likely to use it. Call this before any container has the workspace."""
-        check_workspace_mount(self._entry)
+        check_workspace_mount(self._entry)  # raises if a restart has unmounted what this attempt had mounted
         task = self._entry.assign.task
         trees = self._trees
         if trees is None or not trees.is_enabled:
             return
         if self._entry.is_inherited:  # the attempt began before the agent restarted
             return
-        if not task.shares_workspace:
+        if not task.shares_workspace:  # its containers have no common /workspace to mount
             return
         has_cache = any(step.cache and trees.was_used(step.cache.key) for step in task.steps())
         if not (has_cache or self._entry.assign.files):
             return
+        # A task with a private Docker engine, or with its own mounts inside the workspace, always gets copies.
         if task.needs_engine or mounted_directories(task):
             return
         if isinstance(self._executor, WorkspaceHost):
@@ -157,7 +158,7 @@ class MountedTrees:
                 root = await self._transfers.read_root(bundle, is_kept=True)
                 owner = await self._probe(files, top)
                 key = (bundle, place, self._entry.assign.is_trusted)
-                size = root.size + root.files * BYTES_PER_FILE
+                size = root.size + root.files * BYTES_PER_FILE  # the disk space, with the overhead of each file
                 tree = await self._trees.hold(self._entry.attempt_id, key, unpack, top=top, owner=owner, size=size)
                 if tree in self._moved:
                     raise UnmountableError("the task has received them before")
@@ -239,7 +240,10 @@ def artifact_bundles(received: Iterable[StoredFiles]) -> set[str]:
 
 
 def _is_artifact(files: StoredFiles) -> bool:
-    """Return whether received files are an artifact, as opposed to a checkpoint from the task's previous attempt."""
+    """Return whether received files are an artifact, as opposed to a checkpoint from the task's previous attempt.
+
+    An artifact has either a `directory` to extract it to, or else a `source` of the form TASK.ARTIFACT.
+    """
     return bool(files.directory or files.source)
 
 

@@ -22,7 +22,8 @@ PYTHON: Final = "python"
 LANGUAGES: Final = frozenset({PYTHON, "nodejs", "openjdk", "ruby", "go", "rust", "perl", "php", "r-base"})
 #: Packages whose installers, pip and npm, add programs to the environment's `bin`.
 _WITH_INSTALLERS: Final = frozenset({PYTHON, "nodejs"})
-#: A tool that depends on Node.js or Java uses the step's `node` or `java`, if that version is new enough.
+#: A tool that depends on Node.js or Java uses the step's `node` or `java`, if that version is new enough. This maps
+#: the package of each of these languages to its program.
 _BORROWED: Final = {"nodejs": "node", "openjdk": "java"}
 _JAVA: Final = "openjdk"
 _PROGRAM: Final = re.compile(r"bin/([^./][^/]*)")
@@ -128,8 +129,9 @@ class InstalledPackages:
         For example: "package", "jq", "version", "jq-1.7-h0", "language", "", "program", "jq". The verbs after `package`
         describe that package.
 
-        The programs of `python` and `nodejs` are not listed, because pip and npm add more to the environment's `bin`.
-        Instead, `installers` and `dependency` move the programs of dependencies out of `bin`.
+        The programs of `python` and `nodejs` cannot be listed, because pip and npm add more to the environment's `bin`.
+        If either is named, the sequence ends with the verb `installers`, and a verb `dependency` for each program that
+        only a dependency provides. The script moves those programs out of `bin`.
 
         `engines` has the versions of Node.js that the package.json of a named package accepts.
         """

@@ -81,7 +81,7 @@ def scan_file(path: str, size: int, blob: bytes, algorithm: str, *, is_lfs: bool
     Three contents are tried in turn: the file's LFS pointer, the file itself, and the file with CRLF converted to LF.
     If only the last matches, the file is sent with LF, unless `keeps_cr` is set.
     """
-    read: Callable[[], Iterable[bytes]] = partial(_read, path)
+    read: Callable[[], Iterable[bytes]] = partial(_read, path)  # each call starts at the beginning of the file
     if size <= _PIECE_BYTES:
         read = partial(iter, list(read()))  # a small file is read from disk only once
     if is_lfs:
@@ -93,15 +93,16 @@ def scan_file(path: str, size: int, blob: bytes, algorithm: str, *, is_lfs: bool
         return plain.scanned(path, BlobMatch.EQUAL)
     if plain.size != size:
         raise TreeChangedError.of(path)
-    # `dropped` reads through `kept`, so one pass measures the content both with and without its CR bytes.
-    kept = _Measure(read())
-    dropped = _Measure(_without_cr(kept))
+    # Hashing `without_cr` reads through `with_cr`, so both describe the very bytes that are compared with the blob.
+    # `plain` comes from an earlier read, and the file may have changed since.
+    with_cr = _Measure(read())
+    without_cr = _Measure(_without_cr(with_cr))
     size_without_cr = sum(map(len, _without_cr(read())))
-    if object_id(algorithm, b"blob", size_without_cr, dropped) != blob:
+    if object_id(algorithm, b"blob", size_without_cr, without_cr) != blob:
         return plain.scanned(path, BlobMatch.UNKNOWN)
     if keeps_cr:
-        return kept.scanned(path, BlobMatch.CONVERTED)
-    return dropped.scanned(path, BlobMatch.EQUAL, drops_cr=True)
+        return with_cr.scanned(path, BlobMatch.CONVERTED)
+    return without_cr.scanned(path, BlobMatch.EQUAL, drops_cr=True)
 
 
 class _Measure:

@@ -1,4 +1,9 @@
-"""Raft commands that configure, freeze and delete environments, and decide whether deployments may proceed."""
+"""Raft commands that configure, freeze and delete environments, and decide whether deployments may proceed.
+
+`at` is the time of a command. `since` and `Since` give the command version that all masters must support before a
+command or a field is used. With a `create_key`, a command may only create its object, and not replace one. The key
+identifies the request, so that a retry of it is not rejected.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +91,8 @@ class DeploymentVerdict(Frozen):
     is_protected: bool = False  # the deployment is from the default branch, or the environment's rule allows it
     question: Annotated[str, Since(6)] = ""  # what the deployment would undo
     contents: Annotated[str, Since(6)] = ""  # digest of what the task receives
-    watched_contents: Annotated[str, Since(6)] = ""  # only leaders of 0.5.0 read this
+    # Like `contents`, but with only the files in the task's `paths`. Only leaders of 0.5.0 read this.
+    watched_contents: Annotated[str, Since(6)] = ""
     superseded_by: Annotated[str, Since(7)] = ""  # the id of the run whose deployment has replaced it
     refusal_problem: Annotated[str, Since(8)] = ""  # the refusal with its remedy, from `reasons.problem_text`
 

@@ -1,4 +1,7 @@
-"""Raft commands for webhooks, their deliveries, and `after` triggers, which run a pipeline after other pipelines."""
+"""Raft commands for webhooks, their deliveries, and `after` triggers, which run a pipeline after other pipelines.
+
+`at` is the time of a command. `Since` gives the command version that all masters must support before a field is used.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +35,10 @@ class PutWebhook(Tagged, tag="put_webhook"):
     source: str = ""
     action: str | None = None
     sealed: Annotated[SealedSecret | None, Since(2)] = None
-    new_key: DataKey | None = None
+    new_key: DataKey | None = None  # the key that encrypts `sealed`, if that key is not stored yet
     # Users other than the owner who have seen the new secret, or created the API token that the owner used.
     known_by: Annotated[tuple[str, ...], Since(5)] = ()
+    # If set, an existing webhook is not replaced. The key identifies the request, so that its retry is not rejected.
     create_key: CreateKey = ""
 
 
@@ -79,7 +83,7 @@ class PutAfter(Tagged, tag="put_after"):
     definition: str  # the name of the pipeline to run
     rule: AfterRule
     source: str
-    known_by: KnownBy = ()
+    known_by: KnownBy = ()  # the creators of the API token that the owner used; they count as owners too
 
 
 class DeleteAfter(Tagged, tag="delete_after"):

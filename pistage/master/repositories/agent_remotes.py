@@ -20,7 +20,7 @@ from pistage.wire.git import GitRemote
 
 _ANSWER_KEPT_S: Final = 30.0  # probe results are cached, so that the tasks of a run share one
 _FLAG_S: Final = 5.0  # time limit for reading the flag
-# Time limit for obtaining credentials. It is longer than the renewal of a valid App token takes, and leaves time to
+# Time limit for obtaining credentials. It is long enough to renew the token of a GitHub App. It also leaves time to
 # probe the server and read the flag while an agent waits.
 _LOGIN_S: Final = 6.0
 
@@ -38,8 +38,9 @@ class AgentRemotes:
     ) -> GitRemote:
         """Return the Git remote for an agent.
 
-        A trusted run always gets a read-only credential, because providers throttle anonymous downloads. Other
-        credentials, and those for untrusted runs, are given only if the repository is private.
+        As a rule, the remote has a credential only if the repository is private. The exception is a read-only
+        credential for a trusted run. It is given for a public repository too, because providers throttle anonymous
+        downloads.
 
         Raises PistageError `forbidden` if a strict project has only the Git provider's main token for the repository.
         """
@@ -62,7 +63,8 @@ class AgentRemotes:
             return remote
         if not remote.password or not await self._is_private(repository, anonymous):
             return anonymous
-        if is_strict and name and not is_read_only:
+        is_main_token = bool(name) and not is_read_only
+        if is_strict and is_main_token:
             raise PistageError(  # agents do not display hints, so the remedy is in the message
                 Code.FORBIDDEN,
                 f"{repository.name} is private, and agents of the strict project {repository.project} never "

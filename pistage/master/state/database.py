@@ -1,6 +1,10 @@
 """The SQLite database of the replicated state, `state.db`.
 
 `StateDatabase` is the only writer, and applies committed Raft entries. Any asyncio task can read through `Reader`.
+
+Two logs are involved: the Raft log, and SQLite's write-ahead log (WAL). `PageChecksums` keeps a checksum of every page
+of the database file. A checkpoint changes that file, so the writer opens, checkpoints and closes the database through
+`PageChecksums`. Its `log_bytes` is the size of the WAL.
 """
 
 from __future__ import annotations
@@ -44,7 +48,7 @@ _SPACE_RETRY_S = 1.0
 _FREE_PAGES_MIN = 1_000  # fewer are not worth a vacuum
 _VACUUM_STEP_PAGES = 1_000
 _VACUUM_STEP_S = 0.02
-_STEPS_PER_REPORT = 100_000
+_STEPS_PER_REPORT = 100_000  # instructions of SQLite's virtual machine between two progress reports
 _SMALL_ENTRY_BYTES = 16 * limits.KIB
 _UNWRITTEN_PAGES = 4_000  # dirty pages in a transaction before SQLite spills some ahead of the commit
 #: The fields of a command's result that contain messages.
@@ -119,7 +123,7 @@ class StateDatabase:
             self.position = machine.position(self._db)
         except sqlite3.DatabaseError as error:
             raise open_error(path, error) from None
-        self._budget = StepBudget(self._db)
+        self._budget = StepBudget(self._db)  # interrupts SQL in `prepare` that would block the event loop for too long
         self._prepared: _OpenBatch | None = None  # the transaction that `prepare` has left open for `apply`
         self.durable_index = 0  # Raft log entries up to this index are not needed for recovery
         if not self.position.membership:
@@ -168,7 +172,7 @@ class StateDatabase:
         until_s = time.monotonic() + slice_s
         try:
             if self._prepared is None:
-                self._prepared = self._begin(undo_in="MEMORY")
+                self._prepared = self._begin(undo_in="MEMORY")  # writing to a file could block the event loop
             batch = self._prepared
             for entry in entries[len(batch.outcomes) :]:  # continue after the entries of earlier calls
                 with self._budget.enforced():
@@ -523,7 +527,7 @@ class Reader:
         # The most recently used connection has a warm cache.
         self._free: asyncio.LifoQueue[ReadConnection] = asyncio.LifoQueue()
         self._open = 0  # the number of open connections, whether free or in use
-        self._turn = LoopTurn()
+        self._turn = LoopTurn()  # limits the total time that queries take in one iteration of the event loop
         self._moving = asyncio.Lock()
 
     async def open(self) -> None:
@@ -544,7 +548,7 @@ class Reader:
             yield Snapshot(db)
         finally:
             self._free.put_nowait(db)
-            db.end()
+            db.end()  # nothing is awaited in between, so the transaction ends before another task gets `db`
 
     @asynccontextmanager
     async def single(self) -> AsyncIterator[Snapshot]:

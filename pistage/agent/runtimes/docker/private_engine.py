@@ -2,6 +2,9 @@
 
 A private engine is a Docker daemon that one attempt gets for itself (Docker-in-Docker). It runs in a privileged
 container of the agent's own engine. Containers that may use it mount the volume with its socket and share its network.
+
+The module `policy` checks every container request against an allowlist, which forbids both privileged mode and joining
+another container's network. `with_rights` adds these after that check.
 """
 
 from __future__ import annotations
@@ -46,7 +49,11 @@ def socket_mounts(assign: Assign, context: Context, attempt_id: str | None) -> l
 
 
 class DockerEngineContainer:
-    """The `EngineContainer` of the docker runtime. `prefix` starts the names of the attempt's containers."""
+    """The `EngineContainer` of the docker runtime. `prefix` starts the names of the attempt's containers.
+
+    `shared` creates the engine's container on first use, and runs commands in it. It is unrelated to `SHARED`, which is
+    the path at which containers mount the volume with the engine's socket.
+    """
 
     def __init__(
         self,
@@ -68,7 +75,7 @@ class DockerEngineContainer:
         self.name = f"{prefix}-{ENGINE}"
         self._data = f"{prefix}-data"
         self._service: ExecService | None = None
-        resources.layers.resume(assign, notebook)
+        resources.layers.resume(assign, notebook)  # after an agent restart, reserves the attempt's layer cache again
 
     async def create_volumes(self, labels: Mapping[str, str]) -> None:
         """Create the engine's two volumes: one for its socket, and one for its data.
@@ -119,11 +126,15 @@ class DockerEngineContainer:
             await self._service.start(command, follow)
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
-        """Run the command `words` in the engine's container, write its output to `said`, and return its exit code."""
+        """Run the command `words` in the engine's container, write its output to `said`, and return its exit code.
+
+        `key` identifies the command, and must be unique.
+        """
         if self._service is None:  # the container could not be created
             return 1
         with translated_errors():
             return await self._service.check(key, words, said)
 
     async def complaint(self) -> str | None:
+        """Return a message with the end of the engine's log if the engine has exited, or None."""
         return None if self._service is None else await self._service.complaint()

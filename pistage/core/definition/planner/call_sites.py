@@ -1,4 +1,8 @@
-"""The context that a pipeline file or action receives from its call site: parameters, settings and images."""
+"""The context that a pipeline file or action receives from its call site: parameters, settings and images.
+
+The "root file" is the file that is run. It can use another pipeline in two ways. A task's `call` adds that pipeline's
+tasks to the run, and a step's `dep` inserts its steps into the calling task.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +56,9 @@ class CallSite(Frozen):
 
     The file is either the one being run, or a pipeline that `call` or `dep` names. Each call has its own context, so
     two calls of the same action do not affect each other.
+
+    Settings such as `env` come from three places. `own` is written in this file, `beside` is written beside the `dep`
+    in the calling step, and `far` is written farther out, in the caller's task or file.
     """
 
     definition: Definition
@@ -72,7 +79,10 @@ class CallSite(Frozen):
 
     @property
     def is_root(self) -> bool:
-        """Return whether the file's tasks become tasks of the run, rather than steps of a `dep`."""
+        """Return whether the file's tasks become tasks of the run, rather than steps of a `dep`.
+
+        Despite the name, this is true not only for the root file, but also for a file that it reaches by `call` alone.
+        """
         return len(self.chain) == self.call.depth  # every link of the chain is a `call`
 
     def skipped(self, reason: str | None) -> CallSite:
@@ -90,10 +100,9 @@ class CallSite(Frozen):
 
     @property
     def is_alone(self) -> bool:
-        """Return whether this is an action call whose arguments cannot expose the action's secrets to the caller.
+        """Return whether this is a `dep` whose caller leaves the action alone, and so cannot read the action's secrets.
 
-        Passing parameters, resources and time limits is harmless. Passing an image, for example, is not. The result is
-        false for the root file.
+        The caller may pass parameters, resources and time limits, but not an image, for example.
         """
         return not self.is_root and not self.given_by_caller
 
@@ -107,10 +116,11 @@ class CallSite(Frozen):
             return "an image"
         if self.reactions != _NO_REACTIONS:
             return "'on'"
+        # A setting "reaches in" if it could change what the action's commands do, as `env` and `volumes` can.
         return self.beside.key_that_reaches_in or self.far.key_that_reaches_in
 
     def asking(self, settings: SharedSettings) -> SharedSettings:
-        """Label each secret in `settings` with the called action, and return the new settings.
+        """Return `settings` with each secret labelled with the action that is asking for it.
 
         A secret can be restricted to one action, and a step gets such a secret only with this label. The `isolation`
         module removes the label later if the action's caller could read the secret, for example through a shared

@@ -77,6 +77,7 @@ def with_only(plan: Plan, names: Sequence[str]) -> Plan:
         task, label = _chosen(plan, with_plain_spaces(name))
         labels.setdefault(task.name, []).append(label)
     needed = all_upstream_of(labels, {task.name: task.needs for task in plan.tasks})
+    # A task of a called pipeline, such as `ci/test`, also needs the task `ci` that calls this pipeline.
     needed |= {call for name in labels for call in calls_around(name, plan.callers)}
     title = short_line(f"only {', '.join(names)}", limits.TITLE_CHARS_MAX)
 
@@ -108,7 +109,7 @@ def _chosen(plan: Plan, name: str) -> tuple[Task, str | None]:
 
 def _task_named_by(plan: Plan, name: str) -> Task:
     """Return the task for `name`, which is TASK or TASK:LABEL. Raise PistageError `invalid` if there is none."""
-    # A task with a `todo` accepts any label, because the `todo` has replaced all of its matrix jobs.
+    # A task with the key `todo` is unfinished, and fails without running. It has no matrix jobs, so any label will do.
     takes_labels = {one.name for one in plan.tasks if one.matrix or one.has_todo}
     candidates = {name, *(one for one in takes_labels if name.startswith(f"{one}:"))}
     # Both `test` and `test:3.12` may be names of tasks. The longest name wins.
@@ -161,6 +162,8 @@ def with_known_logins(task: Task, known: Container[str]) -> Task:
 def lacking_secret(step: Step, task: Task, known: Container[str]) -> str | None:
     """Return the name of a secret that a step or its services need and that is not `known`, or None."""
     uses = (*step.secrets, *(use for service in task.services for use in service.secrets))
+    # A `SECRET_GIVEN` value comes with the run or its pipeline file, so it is never missing. `stored_name_of` maps a
+    # request for a Git provider's token to the one stored secret that can serve it, and leaves other names unchanged.
     names = (stored_name_of(use.name) for use in uses if not use.name.startswith(SECRET_GIVEN))
     return next((name for name in names if name not in known), None)
 

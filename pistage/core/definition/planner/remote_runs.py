@@ -45,9 +45,11 @@ def for_remote_run(planned: PlanningResult, secrets: Container[str], agents: Seq
     plan = skipper.without_dependents(plan, DataFlow.of(planned.plan))
     skipper.note_pushes(plan)
     withheld = skipper.withheld_in(plan)
-    # Keep only the fingerprints of tasks that are skipped because they passed in an earlier run, to show that reason.
+    # A fingerprint records a task's definition and `paths`, so that a later run can skip the task. Keep only those of
+    # tasks that are skipped because they passed in an earlier run (`relies_on`), to show that reason.
     kept = tuple(one for one in plan.fingerprints if one.relies_on)
-    plan = replace(plan, tasks=with_needs_past_skipped(plan.tasks), withheld=withheld, fingerprints=kept, notify=())
+    plan = replace(plan, tasks=with_needs_past_skipped(plan.tasks), withheld=withheld, fingerprints=kept)
+    plan = replace(plan, notify=())  # a remote run sends no notifications
     refuse_skipped_choices(plan)
     return replace(
         planned,
@@ -99,6 +101,7 @@ class _Skipper:
         return self._skipped(task, first.need, first.name)
 
     def _cause_for(self, step: Step, task: Task) -> Withheld | None:
+        # `as_build` describes a `publish` step as a build that pushes the same tags with the same logins.
         if step.publish is not None and step.as_build is not None and step.as_build.may_push:
             return Withheld(task=task.name, need=WithheldNeed.PUBLISH)
         if (secret := lacking_secret(step, task, self._secrets)) is None:
@@ -118,7 +121,10 @@ class _Skipper:
         for task, demand_json in zip(plan.tasks, demands_of(plan), strict=True):
             demand = from_json(demand_json)
             if task.variants and task.skip_reason is None:
-                jobs = [self._unless_accepted(job, demand_of_variant(job, (), demand)) for job in task.variants]
+                jobs = [
+                    self._unless_accepted(job, demand_of_variant(job, constraints=(), of_matrix=demand))
+                    for job in task.variants
+                ]
                 tasks.append(replace(task, variants=tuple(jobs)))
             else:
                 tasks.append(self._unless_accepted(task, demand))
@@ -142,7 +148,8 @@ class _Skipper:
         tasks = {task.name: task for task in plan.tasks}
         needs = {task.name: task.needs for task in plan.tasks}
         outside = [one.task for one in self._causes if one.need in _OUTSIDE]
-        # Maps each task that comes after a skipped deployment or wait to that deployment or wait.
+        # Maps each task that comes after a skipped deployment or wait to that deployment or wait. `tests_of` finds
+        # the direct and indirect dependents of `name`, and stops at the other tasks in `outside`.
         after = {test: name for name in outside for test in tests_of(name, needs, outside, plan.callers)}
         skipped = {one.task for one in self._causes if _is_skipped(tasks[one.task])}
         # Each newly skipped task can have dependents of its own, so repeat until none is found.
@@ -171,6 +178,8 @@ def _dependents(flow: DataFlow, after: dict[str, str], skipped: set[str]) -> Ite
 
     `skipped` has the tasks that are skipped so far. A task depends on a skipped task if `after` maps it to that task,
     or if it uses that task's data. `flow.sources` maps each task to the tasks whose data it uses.
+
+    Tasks with `when: failure` or `when: always` are left out, because they do not need their dependencies to succeed.
     """
     for name, sources in flow.sources.items():
         source = after.get(name) or min(skipped.intersection(sources), default="")
@@ -202,6 +211,7 @@ def _must_run_steps(planned: PlanningResult, withheld: Sequence[Withheld]) -> bo
     has_unchanged = planned.has_unchanged_tasks or any(one.relies_on for one in planned.plan.fingerprints)
     if has_unchanged:
         return False
+    # A skip is "external" if the Git context or a missing secret causes it.
     return planned.has_external_skips or bool(withheld)
 
 

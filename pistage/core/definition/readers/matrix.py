@@ -119,7 +119,9 @@ class MatrixReader(Frozen, kw_only=False):
             return None, ()
         lists: dict[str, str] = {}  # each list as JSON, or its template if it is evaluated during the run
         late: list[LateValue] = []
-        may_have_one_value: list[str] = []  # names of lists; stored as `Matrix.computed`
+        # Becomes `Matrix.computed`. When artifacts are matched to jobs, these lists count as varying even if they
+        # happen to have one value.
+        may_have_one_value: list[str] = []
         for name, item in mapping.entries.items():
             if name in (_INCLUDE, _EXCLUDE) or not self._is_name(mapping.keys[name], name):
                 continue
@@ -154,7 +156,11 @@ class MatrixReader(Frozen, kw_only=False):
         return replace(matrix, computed=tuple(may_have_one_value)), tuple(late)
 
     def _value(self, node: Node) -> tuple[Value, bool]:
-        """Render a node, and return its value and whether that is known. In a skipped scope, no template is known."""
+        """Render a node, and return its value and whether that is known.
+
+        `SpecialValues.LATE` allows runtime expressions, whose value is a `RuntimeString`. In a part of the pipeline
+        that is skipped, the value of a template counts as unknown.
+        """
         value, is_known = self.renderer.value(node, self.scope, self.report, SpecialValues.LATE)
         return ("", False) if self.scope.is_skipped and has_template(node) else (value, is_known)
 
@@ -382,15 +388,32 @@ def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tup
     row_names = (name for row in include_rows for name in row)
     names = dict.fromkeys((*lists, *(name for name in row_names if name != _MAY_FAIL)))
     kept = {_key(one): one for one in _combined(lists) if not _is_among(one, excluded)}
+    jobs = _with_included(kept, include_rows, list_names=tuple(lists), all_names=tuple(names))
+    legs = [LegValues(values={name: one.get(name, "") for name in names}, may_fail=_MAY_FAIL in one) for one in jobs]
+    return legs, len(legs)
+
+
+def _with_included(
+    kept: Mapping[tuple[tuple[str, str], ...], dict[str, Value]],
+    include_rows: Sequence[dict[str, Value]],
+    *,
+    list_names: Sequence[str],
+    all_names: Sequence[str],
+) -> list[dict[str, Value]]:
+    """Apply the rows of `include` to the combinations in `kept`, which are keyed by `_key`, and return all jobs.
+
+    A row's "extras" are its values for names that have no list. With the list `os: [linux]`, the row
+    `{os: linux, cc: gcc}` adds the extra `cc` to the job for linux. A second row `{os: linux, cc: clang}` contradicts
+    that extra, and so becomes a new job of the same combination.
+    """
     jobs = list(kept.values())
-    # With the list `os: [linux]`, the row `{os: linux, cc: gcc}` adds the "extra" `cc` to the job for linux. A second
-    # row `{os: linux, cc: clang}` contradicts that extra, and so becomes a new job of the same combination.
-    # This maps each combination to its (job, extras) pairs. The jobs are the same dicts as in `jobs`.
+    identifying_names = list_names or all_names
+    # Each job is paired with the extras that it has got so far. Updating such a job also updates it in `jobs`.
     jobs_by_combination = {key: [(job, dict[str, str]())] for key, job in kept.items()}
     for row in include_rows:
-        combination = {name: row.get(name, "") for name in lists or names}  # without lists, all names identify a job
+        combination = {name: row.get(name, "") for name in identifying_names}
         candidates = jobs_by_combination.setdefault(_key(combination), [])
-        row_extras = {name: _text(value) for name, value in row.items() if name not in lists}
+        row_extras = {name: _text(value) for name, value in row.items() if name not in list_names}
         agreeing = [(job, extras) for job, extras in candidates if _agrees(extras, row_extras)]
         for job, extras in agreeing:
             job.update(row)
@@ -398,8 +421,7 @@ def _combinations_of(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> tup
         if not agreeing:
             candidates.append((row, row_extras))
             jobs.append(row)
-    legs = [LegValues(values={name: one.get(name, "") for name in names}, may_fail=_MAY_FAIL in one) for one in jobs]
-    return legs, len(legs)
+    return jobs
 
 
 def merged_items(matrix: Matrix, late: Mapping[str, Sequence[Value]]) -> Iterator[str]:
@@ -429,9 +451,9 @@ def problem_of_labels(labels: Sequence[str], legs: Sequence[LegValues]) -> str |
     return f"its matrix has no job {wrong[:100]!r}; it has: {examples or 'none'}"
 
 
-def _agrees(leg: Mapping[str, str], row: Mapping[str, str]) -> bool:
-    """Return whether each value of `row` is absent or empty in `leg`, or the same there."""
-    return all(leg.get(name, "") in {"", text} for name, text in row.items())
+def _agrees(job_extras: Mapping[str, str], row_extras: Mapping[str, str]) -> bool:
+    """Return whether each of `row_extras` is absent or empty in `job_extras`, or the same there."""
+    return all(job_extras.get(name, "") in {"", text} for name, text in row_extras.items())
 
 
 COMBINATIONS_MAX: Final = 100 * limits.LEGS_MAX  # limit before `exclude` is applied

@@ -1,4 +1,11 @@
-"""Glob filters for branches, tags and changed files. In a list of patterns, the last match decides."""
+"""Glob filters for branches, tags and changed files. In a list of patterns, the last match decides.
+
+Invalid patterns are reported with `report.slip`. That is an error in a newly submitted file, but only a warning in a
+stored file or a called action.
+
+`clean_pattern` normalizes a path. With `may_be_anywhere`, it accepts a leading `~/` or `/`. This module rejects the
+latter itself, with a hint that suits a repository.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +51,10 @@ class NameFilter(Frozen, kw_only=False):
     patterns: tuple[str, ...] = ("**",)
 
     def takes(self, name: str) -> bool:
-        """Return whether a branch or tag name passes the filter."""
+        """Return whether a branch or tag name passes the filter.
+
+        A pattern must match the whole name (`is_whole`), so `release` does not match `release/1.0`.
+        """
         return expression_of_list(self.patterns, is_whole=True).fullmatch(name) is not None
 
     def takes_a_file_of(self, paths: Sequence[str]) -> bool:

@@ -1,4 +1,8 @@
-"""Reader for `split`, which turns a task into a matrix whose jobs each run a share of its test files."""
+"""Reader for `split`, which turns a task into a matrix whose jobs each run a share of its test files.
+
+A step finds its job's share listed in the file `$PISTAGE_SPLIT` (`SPLIT_VARIABLE`), as paths from the workspace. The
+file `$PISTAGE_SPLIT_RELATIVE` (`RELATIVE_SPLIT_VARIABLE`) has the same paths relative to the step's working directory.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ SPLIT: Final = level_of(
         example="failed",
     ),
 )
-_NAMES_SPLIT: Final = re.compile(rf"\b{SPLIT_VARIABLE}\b")
+_SPLIT_VARIABLE_USE: Final = re.compile(rf"\b{SPLIT_VARIABLE}\b")
 _EXAMPLE: Final = "for example, write split: {files: 'tests/**/test_*.py', jobs: 4}"
 
 
@@ -90,10 +94,10 @@ def with_split(task: Task, node: Node | None, matrix: Matrix, report: DocumentRe
     if files is None or jobs is None:
         return task
     late = _late_values_of(files.patterns)
-    names_relative = any(RELATIVE_SPLIT_VARIABLE in text for step in task.steps() for text in texts_in(step))
+    uses_relative = any(RELATIVE_SPLIT_VARIABLE in text for step in task.steps() for text in texts_in(step))
     return replace(
         task,
-        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY, names_relative=names_relative),
+        split=Split(patterns=files.patterns, is_by_directory=unit is _Unit.DIRECTORY, names_relative=uses_relative),
         matrix=replace(matrix, split_jobs=jobs),
         late=() if task.skip_reason else (*task.late, *late),
     )
@@ -107,7 +111,7 @@ def _check_conflicts(task: Task, matrix: Matrix, node: Node, report: DocumentRep
     if any(SPLIT_NUMBER in mapping for mapping in matrix_mappings):
         report.error(node, "bad-split", f"'split' adds the matrix value '{SPLIT_NUMBER}'", "rename that of the matrix")
     for step in task.steps():
-        if posixpath.normpath(step.workdir) != "/workspace" and any(map(_NAMES_SPLIT.search, texts_in(step))):
+        if posixpath.normpath(step.workdir) != "/workspace" and any(map(_SPLIT_VARIABLE_USE.search, texts_in(step))):
             message = f"step {step.id} has a 'workdir', but the paths in ${SPLIT_VARIABLE} start at the workspace"
             report.warn(node, "split-workdir", message, f"read ${RELATIVE_SPLIT_VARIABLE} instead")
 
@@ -115,7 +119,8 @@ def _check_conflicts(task: Task, matrix: Matrix, node: Node, report: DocumentRep
 def _late_values_of(patterns: tuple[str, ...]) -> list[LateValue]:
     """Return the values that are filled in for each job during the run.
 
-    They are the patterns that contain a matrix value, and the job's share of the files.
+    They are the patterns that contain a matrix value, and the job's share of the files. The share is computed rather
+    than rendered, so its template is empty.
     """
     per_job = [one for one in dict.fromkeys(patterns) if has_matrix_values([one])]
     late = [LateValue(kind=LateKind.CHECKOUT_PATTERN, name=one, text=LateText(template=one)) for one in per_job]

@@ -7,8 +7,15 @@ acquires its environment's lock, so that only one deployment runs there at a tim
 recently. A deployment is "stale" while it awaits a verdict. Its `age` is its position in the order of creation, so a
 higher `age` means newer. Its `place` is the key of its environment.
 
-Two SQL conditions select by that key: `HERE` selects the environment's deployments, and `NAMED` the environment's own
-row. In a query that uses either, ?1 is the project, ?2 the environment's name, and ?3 its scope.
+A deployment is `DUE` until its first verdict. It may then wait for a person to confirm that it undoes nothing
+(`CONFIRMING`), for its task's approval (`ASKING`), and for a pause or the lock (`QUEUED`). With the lock, it is
+`RUNNING`.
+
+The "tests" of a deployment are the tasks after it that may use what it has deployed, such as a smoke test. A test that
+has begun keeps the lock for its deployment. A test that has not begun is cancelled when the next deployment starts.
+
+Two SQL conditions select by the key of an environment: `HERE` selects its deployments, and `NAMED` its own row.
+In a query that uses either, ?1 is the project, ?2 the environment's name, and ?3 its scope.
 
 `is_scoped`, `has_pauses` and the checks of `command_version` are true once all masters support a rule. Until then the
 older rule must apply, because all masters must compute the same state.
@@ -93,6 +100,8 @@ WHERE run_id = ?4 AND position = ?5 AND contents != ''
 #: - 0, no deployment has started since a restore: it becomes 2, but stays 0 if ?6 is true.
 #: - 2, exactly one has started since: it becomes 1.
 #: - 1, the normal state: it stays 1.
+#:
+#: The value 2 lets the pause return if that first deployment ends without having run.
 _TAKE: Final = f"""
 UPDATE environment SET fence = ?4, is_known = IIF(is_known, 1, IIF(?6, 0, 2)), home_id = COALESCE(?5, home_id)
 WHERE {NAMED}
@@ -177,23 +186,31 @@ def _apply(tx: Transaction, verdict: c.DeploymentVerdict) -> None:
     if verdict.contents:
         tx.db.execute(_SET_CONTENTS, (verdict.contents, verdict.watched_contents, *own.key.id))
     last = _load(tx, _LAST, own.place)
+    # A new environment such as "Prod_EU" is refused as a misspelling if it would avoid the rule of "prod-eu".
     if not verdict.refusal and (misspelt := environment_settings.misspelling(tx, own.place)):
         _refuse(tx, own.key, misspelt)
     # `create` adds a missing environment, and returns a refusal if it cannot.
     elif refusal := verdict.refusal or environment_settings.create(tx, own.place):
         advice = {"problem": verdict.refusal_problem} if verdict.refusal_problem else {}
         _refuse(tx, own.key, ReasonCode.REFUSED.of(message=refusal[: limits.REASON_CHARS_MAX], **advice))
-    elif verdict.superseded and last is not None and _may_yet_withdraw(tx, last, own):
-        _record_decided(tx, own, _await_first_step(tx, last, own))
-    elif verdict.superseded:
-        _supersede(tx, own, verdict)
+    else:
+        _apply_unrefused(tx, own, last, verdict)
+    states.settle(tx, own.run_id)  # also queues the jobs of a matrix
+
+
+def _apply_unrefused(tx: Transaction, own: _Deployment, last: _Deployment | None, verdict: c.DeploymentVerdict) -> None:
+    """Cancel, delay or start a deployment that is allowed in its environment."""
+    if verdict.superseded:
+        if last is not None and _may_yet_withdraw(tx, last, own):
+            _record_decided(tx, own, _await_first_step(tx, last, own))
+        else:
+            _supersede(tx, own, verdict)
     elif last is not None and _blocks_rollback(tx, last, own):
         _give_way_to_rollback(tx, last, own)
     elif verdict.problem:
         _postpone(tx, own, verdict.problem)
     else:
         _record_decided(tx, own, _advance(tx, own, last, verdict))
-    states.settle(tx, own.run_id)  # also queues the jobs of a matrix
 
 
 def _record_decided(tx: Transaction, own: _Deployment, state: str) -> None:
@@ -223,6 +240,8 @@ def _supersede(tx: Transaction, own: _Deployment, verdict: c.DeploymentVerdict) 
 
 def _give_way_to_rollback(tx: Transaction, rollback: _Deployment, own: _Deployment) -> None:
     """Cancel a deployment whose run keeps a rollback from starting. The reason offers a retry, if one is possible."""
+    # A retry is as old as its original, so it can follow the rollback if it is newer. Since `HELD_DEPLOYMENTS_SINCE`,
+    # a deployment that the rollback's pause has held back can be retried too.
     may_retry = own.age > rollback.age or command_version(tx.db) >= versions.HELD_DEPLOYMENTS_SINCE
     reason = rollback.reason(ReasonCode.ROLLBACK_FIRST, retry=own.run_id if may_retry else None)
     _stop(tx, own.key, DeploymentState.SUPERSEDED, reason)
@@ -249,7 +268,8 @@ def _await_first_step(tx: Transaction, last: _Deployment, own: _Deployment) -> s
     if own.state in {DeploymentState.CONFIRMING, DeploymentState.ASKING}:
         return own.state
     kinds = [kind for kind in pauses.holding(tx, own.key) if kind != PauseKind.RESTORE]
-    # A deployment that is older than `last` is not held, because it is compared again at the first step of `last`.
+    # If `own` is older than `last`, it waits for `last` rather than for the pause. It gets a new verdict as soon as
+    # `last` starts a step.
     is_held = kinds and own.age >= last.age and has_pauses(tx.db)
     return _hold(tx, own, kinds) if is_held else _wait(tx, own, _busy(last))
 
@@ -291,8 +311,9 @@ def _advance(
     if own.state == DeploymentState.CONFIRMING:  # another deployment has resolved the uncertain order
         tx.db.execute("DELETE FROM approval WHERE run_id = ? AND position = ?", key.id)
     is_matrix = matrix.is_matrix(tx, key)
+    # The message for approvers may be a template. For a matrix, it is read from the job that would be queued first.
     first_to_run = matrix.next_of(tx, *key.id)[0] if is_matrix else key
-    if approval_requests.hold_back(tx, key, first_to_run):
+    if approval_requests.hold_back(tx, key, first_to_run):  # requests the approval, if one is needed and missing
         return DeploymentState.ASKING
     if kinds := [kind for kind in held_by if kind != PauseKind.RESTORE]:
         return _hold(tx, own, kinds)
@@ -300,7 +321,7 @@ def _advance(
         return _wait_for_lock(tx, own, holder=last)
     if own.is_rollback:
         _cancel_tests(tx, own)
-    if (tested := _load(tx, _TESTED, own.place)) is not None:
+    if (tested := _load(tx, _TESTED, own.place)) is not None:  # the tests of an earlier deployment keep the lock
         return _wait(tx, own, _busy(tested))
     _take_lock(tx, own, is_protected=verdict.is_protected)
     if not is_matrix:
@@ -372,11 +393,12 @@ def _take_lock(tx: Transaction, own: _Deployment, *, is_protected: bool) -> None
     tx.db.execute(_IDENTIFY_RELEASE, (*own.place, *own.key.id))
     tx.db.execute(_TAKE, (*own.place, tx.index, protected_repository, may_pass_restore_pause))
     tx.db.execute(_TRIM, (*own.place, begun))
-    deployments.compare_again(tx, own.place, own.age)
+    deployments.compare_again(tx, own.place, own.age)  # asks the leader which waiting deployments `own` supersedes
+    # The tests of earlier deployments would now test `own` instead.
     for run_id, tests in deployment_tests.take_unfinished(tx, own.place).items():
         cancellation.cancel_unstarted(tx, tests, own.reason(ReasonCode.TEST_SUPERSEDED))
         states.settle(tx, run_id)
-    tests_text = deployment_tests.record(tx, own.key)
+    tests_text = deployment_tests.record(tx, own.key)  # stores and returns the column `tests` of `own`
     # In a paused environment, the queued deployments keep the pause as their reason. They need a new verdict, because
     # this may be a rollback that one of them blocks; see `_blocks_rollback`.
     if tx.db.execute(f"SELECT 1 FROM environment WHERE {NAMED} AND {IS_PAUSED}", own.place).fetchone():

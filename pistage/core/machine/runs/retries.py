@@ -2,7 +2,8 @@
 
 In the SQL, `:source` is the original run and `:run_id` is the retry. A task that is "kept" does not run again: it gets
 its result from the original run. A "leg" is a matrix job. A rollback is a retry of an older run that deploys to only
-one environment. The columns are described in schema.sql.
+one environment. The "tests" of a deployment are the tasks after it that may use what it has deployed, such as a smoke
+test. The columns are described in schema.sql.
 
 `environment_scopes.has_pauses` and `is_scoped` are false while the cluster has masters of older versions. The rules
 that they guard are newer, and must not apply until every master follows them.
@@ -73,8 +74,10 @@ FROM run WHERE id = :source
 """
 # Every task starts as pending, unless the plan skips it (`is_skip_planned = 1`). `:split` is a JSON list of matrices
 # whose jobs are copied too, so their runtime expressions are already 'known'. All others are evaluated again.
-# Two columns are 0 or 1 in the plan, but the original run may have changed them to 2 while it ran. The comparisons undo
-# that: `is_skip_planned = 1` turns 2 back into 0, and `fails_fast > 0` turns 2 back into 1.
+# Two columns are 0 or 1 in the plan, but the original run may have changed them to 2. The SELECT undoes that:
+#
+# - `is_skip_planned` is 2 if the task was skipped at run time. `is_skip_planned = 1` turns that back into 0.
+# - `fails_fast` is 2 once a failure has cancelled the other items of a call. `fails_fast > 0` turns that back into 1.
 _COPY_TASKS = """
 INSERT INTO task (run_id, position, name, state,
                   reason,
@@ -121,7 +124,7 @@ _NEEDS = "SELECT name, needs FROM task WHERE run_id = ? ORDER BY position"
 _PLANNED_SKIPS = "SELECT name FROM task WHERE run_id = ? AND is_skip_planned = 1"
 _IS_ROLLBACK = "SELECT 1 FROM deployment WHERE run_id = ? AND is_rollback"
 # Lets a rollback go first: it leaves its concurrency group, and its priority exceeds that of any other run, even with
-# the priorities of their queues added.
+# the priorities of their queues added. The factor 4 leaves room for the priorities of both queues and the other run.
 _GO_FIRST = (
     f"UPDATE run SET priority = {4 * limits.PRIORITY_MAX}, concurrency = NULL, concurrency_limit = 0 WHERE id = ?"
 )
@@ -176,26 +179,19 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
         message = f"{name}#{old_number} was planned before its pull request was edited"
         raise PistageError(Code.CONFLICT, message, hint="retry the newest run of its commit, or push a new commit")
     plan = replace(plan, concurrency=None) if is_exempt else plan
+    # `origin` has the retry's project and trust. `draft.plan` is `plan` as the project's current rules restrict it.
     origin, draft = admit_retry(tx, command, plan)
     number = take_numbers(tx, origin.project, name, 1)
     depth = codec.from_json(Trigger, started_by).depth  # a retry must not reset the length of an `after` chain
     trigger = codec.to_json(Trigger, Trigger(kind=Starter.RETRY, run_id=command.retry_of, depth=depth))
-    about = {"run_id": command.run_id, "at": tx.at, "source": command.retry_of}
-    own = {"number": number, "owner": command.owner, "trigger": trigger}
-    tx.db.execute(_COPY_RUN, about | own | _admitted_columns(origin, draft, plan))
-    tx.db.execute(_COPY_TASKS, about | {"split": json.dumps(_split_again(tx, command))})
-    tx.db.execute(_COPY_LEGS, about)
-    calls.drop_stale_items(tx, command.run_id, command.kept)
-    if command.reruns_failed:
-        splits.copy_reruns(tx, command.run_id, command.retry_of)
-    _set_hold(tx, command)
-    _add_warnings(tx, command)
-    debug_marks.copy_to_retry(tx, command)
-    approval_requests.note_retry(tx, command)
+    both_runs = {"run_id": command.run_id, "at": tx.at, "source": command.retry_of}
+    new_columns = {"number": number, "owner": command.owner, "trigger": trigger}
+    tx.db.execute(_COPY_RUN, both_runs | new_columns | _admitted_columns(origin, draft, plan))
+    tx.db.execute(_COPY_TASKS, both_runs | {"split": json.dumps(_matrices_to_copy(tx, command))})
+    tx.db.execute(_COPY_LEGS, both_runs)
+    _adjust_copy(tx, command)
     tx.record(command.run_id, "run_submitted", name=name, number=number, owner=command.owner, retry_of=command.retry_of)
-    commit_statuses.claim(tx, origin.project, command.run_id, plan.git, is_retry=True, retry=command)
-    task_results.note_run(tx, command.run_id, draft.plan, retry_of=command.retry_of)
-    schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
+    _take_over_results(tx, command, origin.project, plan=plan, admitted_plan=draft.plan)
     _keep(tx, command, stored_reason(tx, ReasonCode.KEPT.of(run=f"{name}#{old_number}")))
     _copy_deployments(tx, command, plan)
     copy_checkouts(tx, command)
@@ -207,6 +203,29 @@ def retry(tx: Transaction, command: c.RetryRun) -> dict[str, object]:
     )
     store_idempotent_result(tx, command, [(command.run_id, number)])
     return {"run_id": command.run_id, "number": number, "is_new": True}
+
+
+def _adjust_copy(tx: Transaction, command: c.RetryRun) -> None:
+    """Apply the retry's options and history to the rows that were just copied from the original run."""
+    # A call may repeat its pipeline for each item of a task's output. If that task runs again, the items may change.
+    calls.drop_stale_items(tx, command.run_id, command.kept)
+    if command.reruns_failed:  # the jobs of a task with `split` continue with the test files that failed
+        splits.copy_reruns(tx, command.run_id, command.retry_of)
+    _set_hold(tx, command)
+    _add_warnings(tx, command)
+    debug_marks.copy_to_retry(tx, command)  # a debug shell in the original run may have affected the retry too
+    approval_requests.note_retry(tx, command)  # the starters of the original run count as starters of the retry
+
+
+def _take_over_results(tx: Transaction, command: c.RetryRun, project: str, *, plan: Plan, admitted_plan: Plan) -> None:
+    """Make the retry the run whose result counts in three places.
+
+    These are the commit status, the baseline with which later runs compare their `paths`, and the occurrence of a
+    schedule.
+    """
+    commit_statuses.claim(tx, project, command.run_id, plan.git, is_retry=True, retry=command)
+    task_results.note_run(tx, command.run_id, admitted_plan, retry_of=command.retry_of)
+    schedule_results.note_run(tx, command.run_id, plan, retry_of=command.retry_of)
 
 
 def _refuse_unless_repeatable(tx: Transaction, run_id: str, plan: Plan, title: str, repository_id: str | None) -> None:
@@ -223,7 +242,11 @@ def _is_rollback(tx: Transaction, command: c.RetryRun) -> bool:
 
 
 def _admitted_columns(origin: Origin, draft: Draft, original: Plan) -> dict[str, object]:
-    """Return the values of `_COPY_RUN` that depend on the retry's admission. None keeps the original queue or plan."""
+    """Return the values of `_COPY_RUN` that depend on the retry's admission. None keeps the original queue or plan.
+
+    `origin.group_space` keeps the concurrency groups of different projects, repositories and external contributors
+    apart. `draft.head` is the plan as the table `run` stores it: as JSON, without its tasks.
+    """
     return {
         "is_untrusted": origin.is_untrusted,
         "stranger": origin.stranger,
@@ -240,7 +263,9 @@ def _copy_deployments(tx: Transaction, command: c.RetryRun, plan: Plan) -> None:
     An ordinary retry cancels the tests whose deployment has been replaced (`stale`). A rollback skips the deployments
     to other environments, and the stale tests that it does not need.
     """
+    # `rollback` is the task that rolls back, if any. `others` are the other deploying tasks that are not kept.
     rollback, others = deployments.note_retry(tx, command)
+    # A kept deployment does not run again, so its tests are valid only as long as no other deployment replaces it.
     stale = deployments.tie_tests_to_kept(tx, command.run_id, plan)
     if environment_scopes.has_pauses(tx.db):
         # A kept matrix or call still looks unfinished, until the run is settled. It must not be cancelled or skipped.
@@ -319,6 +344,7 @@ def _set_hold(tx: Transaction, command: c.RetryRun) -> None:
 
 
 def _add_warnings(tx: Transaction, command: c.RetryRun) -> None:
+    """Add the command's warnings to the retry's plan. They replace inherited warnings with the same code."""
     if not command.warnings:
         return
     (head,) = tx.db.execute("SELECT plan FROM run WHERE id = ?", (command.run_id,)).fetchone()
@@ -329,7 +355,7 @@ def _add_warnings(tx: Transaction, command: c.RetryRun) -> None:
     tx.db.execute("UPDATE run SET plan = ? WHERE id = ?", (codec.to_json(Plan, plan), command.run_id))
 
 
-def _split_again(tx: Transaction, command: c.RetryRun) -> list[int]:
+def _matrices_to_copy(tx: Transaction, command: c.RetryRun) -> list[int]:
     """Return the positions of the matrix tasks whose jobs a retry can copy from the original run.
 
     The jobs can be copied only if no dependency of the matrix runs again. Each dependency must either retain its

@@ -30,6 +30,10 @@ class EventStream:
     So that thousands of clients can be served, they take turns on the event loop, and each turn sends only a small
     amount. A waiting stream holds no log data in memory.
 
+    `run_events` reads and encodes pages of log records, and all clients of the run share it. `live` tells which records
+    exist so far, and signals new ones. `selection` is what this client has asked for. Its `sources` are the requested
+    run and the earlier runs whose task results that run reuses.
+
     The stream's position has three parts: `_source` is the index of a run in `selection.sources`, `_record_number` is
     the next record of that run, and `_chunk_offset` is how many bytes of that record's chunk the client already has.
     """
@@ -59,14 +63,15 @@ class EventStream:
         event.
         """
         while self._source < len(self._selection.sources):
-            self._run_events.include(self._selection)
+            self._run_events.include(self._selection)  # the shared reader may not know all of these sources yet
             begins_at = self._record_number
             if begins_at == 0:
                 await self._write_gaps("dropped", first=0)
-            if self._live.is_read(self._selection, self._source):
+            is_requested = self._live.is_read(self._selection, self._source)  # earlier runs are sent only on request
+            if is_requested:
                 await self._write_source()
                 await self._write_gaps("lost", first=begins_at)
-            if self._selection.is_growing(self._source):
+            if self._selection.is_growing(self._source):  # while it ran, the run may have reused tasks of further runs
                 await self._live.update_sources(self._selection)
             self._source = self._source + 1
             self._record_number = 0
@@ -83,14 +88,15 @@ class EventStream:
         """
         run_id = self._selection.sources[self._source]
         is_growing = self._selection.is_growing(self._source)
-        count = None if is_growing else await self._live.readable(run_id)
+        count = None if is_growing else await self._live.readable(run_id)  # how many records this master may serve
         is_over = not is_growing
         await self._turns.take()
         while True:
             news = self._live.news(run_id)
             has_advanced = await self._send_next_slice(news, count)
             if has_advanced:
-                await self._sender.drain()  # thousands of followers may wait here, so no page may be referenced
+                # Wait for the client only here, where no variable keeps a page in memory. Thousands may be waiting.
+                await self._sender.drain()
                 await self._turns.take()
                 continue
             if is_over:
@@ -184,6 +190,7 @@ class EventStream:
             return unsent
         # The client's position is not at a boundary between cached events, so encode the rest of the chunk anew.
         data = page.data[self._record_number - page.start][self._chunk_offset :]
+        # The piece is `kept` bytes long, and starts `skip` bytes into the record.
         rest = OutputPiece(self._source, self._record_number, record, lines=0, skip=self._chunk_offset, kept=len(data))
         return self._run_events.encode(rest, data)
 

@@ -1,4 +1,8 @@
-"""Creates the run for a webhook delivery on the leader, exactly once, or records why no run was created."""
+"""Creates the run for a webhook delivery on the leader, exactly once, or records why no run was created.
+
+Any master can receive a delivery. It verifies the sender's signature, and passes an `AcceptedDelivery` to the leader.
+That master signs it with the webhook's secret, and the leader checks this proof with `is_proven`.
+"""
 
 from __future__ import annotations
 
@@ -128,7 +132,7 @@ class DeliveryRuns(Frozen, kw_only=False):
         return answer
 
     async def _propose_run(self, stored: _StoredWebhook, accepted: AcceptedDelivery) -> DeliveryResponse:
-        if accepted.refusal is not None:
+        if accepted.refusal is not None:  # the signature was valid, but the receiving master could not use the payload
             raise PistageError.from_problem(accepted.refusal)
         if accepted.event == PING:
             return DeliveryResponse(200, {"pong": True})
@@ -146,8 +150,8 @@ class DeliveryRuns(Frozen, kw_only=False):
             text=stored.source,
             action=stored.action,
             parameters=inputs,
-            is_stored=True,
-            from_payload=tuple(stored.webhook.inputs),
+            is_stored=True,  # mistakes that were tolerated when the file was stored remain warnings
+            from_payload=tuple(stored.webhook.inputs),  # the names of the parameters that the sender chooses
             has_untrusted_trigger=is_external,
         )
         planned = await self.planner.plan_unattended(submission, stored.project)
@@ -223,7 +227,8 @@ class DeliveryRuns(Frozen, kw_only=False):
             details=details_of(command),
             outcome=outcome,
         )
-        with self.audit.witnessed_by(RequestAuditEntry(lambda _: entry)):
+        # The command that is proposed inside the block is stored together with `entry`.
+        with self.audit.witnessed_by(RequestAuditEntry(describe=lambda _command: entry)):
             return (await self.replica.propose(command)).value
 
 

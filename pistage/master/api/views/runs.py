@@ -159,7 +159,8 @@ async def show_run(snapshot: Snapshot, run_id: str, why_waiting: WhyWaiting, *, 
     )
     await _insert_run_titles(snapshot, tasks, head["project"])
 
-    notices = await notices_of(snapshot, run_id) if approvals or State(head["state"]).is_terminal else []
+    may_have_notices = bool(approvals) or State(head["state"]).is_terminal  # they announce approvals and the run's end
+    notices = await notices_of(snapshot, run_id) if may_have_notices else []
     # Only a late task can have `approve`. With `task_name`, the other tasks were not loaded, so any of them might.
     may_need_approval = task_name is not None or _has_late_tasks(task_rows)
     warnings = await warnings_of(snapshot, head) if may_need_approval else warnings_view(head)
@@ -201,6 +202,7 @@ async def _add_task_details(
         task["phases"] = [_phase(one) for one in times.phases_of(task["name"])]
         task["reuse"] = reuses.get(row["position"])
         task["approval"] = approvals.get(row["position"])
+        # If nobody can approve the task (a "shortage" of approvers), the reason also gives the remedy.
         task["reason"] = approval_queries.with_shortage(task["reason"], task["approval"])
         task["background_steps"] = in_background.get(row["position"], [])
         task["tests"] = tests.get(task["name"])
@@ -267,7 +269,7 @@ def _former_caption(tasks: Sequence[Row]) -> Caption | None:
     Older versions stored the parameters only inside the steps of the run's `tasks`. Run lists do not load tasks, so
     they cannot use this function.
     """
-    # Only the first task is read, if there is one.
+    # Only the first task is read, if there is one. `has_origins` keeps the record of where each parameter came from.
     specs = [with_shared_parameters(codec.from_json(Task, row["spec"]), has_origins=True) for row in tasks[:1]]
     parameters = {name: value for name, value in supplied_parameters(specs).items() if isinstance(value, str)}
     return caption_of(title="", parameters=parameters)
@@ -466,8 +468,8 @@ def attempt_head(row: Row) -> AttemptHead:
         "number": row["number"],
         "agent_id": row["agent_id"],
         "agent_name": row["agent_name"],
-        "is_returned": bool(row["is_returned"]),
-        "is_not_yet": bool(row["is_not_yet"]),
+        "is_returned": bool(row["is_returned"]),  # the agent gave the task back before any step started
+        "is_not_yet": bool(row["is_not_yet"]),  # a task that polls with `wait.every` asked to be tried again later
         "state": row["state"],
         "failure": row["failure"],
         "exit_code": row["exit_code"],

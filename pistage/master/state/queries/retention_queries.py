@@ -3,6 +3,9 @@
 A policy has two sets of limits: one for logs, and one for the history, which is the finished runs themselves. A
 pipeline's trusted and untrusted runs are counted separately. The argument `is_untrusted` selects one of the two groups,
 or both if it is None, which `COALESCE(? = is_untrusted, 1)` expresses in SQL.
+
+The table `retained_total` has one row for each such group, with the totals of its finished, unpinned runs. SQL triggers
+keep it up to date. Most queries are defined directly below the function that runs them.
 """
 
 from __future__ import annotations
@@ -20,8 +23,8 @@ from pistage.value import Frozen, field
 _HAS_PENDING_NOTICE: Final = (
     "EXISTS (SELECT 1 FROM delivery WHERE delivery.run_id = run.id AND delivery.state = 'waiting')"
 )
-# SQL expression: whether an unfinished direct or indirect retry may resume from the checkpoints of `run`; see
-# `files_at_start`. `tried` collects the runs that unfinished runs retry, the runs that those retried, and so on.
+# SQL expression: whether an unfinished direct or indirect retry may resume from the checkpoints of `run`.
+# `tried` collects the runs that unfinished runs retry, the runs that those retried, and so on.
 _IS_RESUMED: Final = """
 (EXISTS (SELECT 1 FROM artifact WHERE artifact.run_id = run.id) AND run.id IN (
   WITH RECURSIVE tried (id) AS (
@@ -29,7 +32,8 @@ _IS_RESUMED: Final = """
     UNION SELECT retry.retry_of FROM tried JOIN run AS retry ON retry.id = tried.id WHERE retry.retry_of IS NOT NULL)
   SELECT id FROM tried))
 """
-# The expression by which the indexes `run_to_drop` and `run_to_remove` separate untrusted runs.
+# The expression by which the indexes `run_to_drop` and `run_to_remove` separate untrusted runs. In the table `run`,
+# the column is 1 or NULL.
 _IS_UNTRUSTED: Final = "(run.is_untrusted IS NOT NULL)"
 _IS_IN_HISTORY: Final = "run.finished_at IS NOT NULL AND run.is_pinned = 0"
 

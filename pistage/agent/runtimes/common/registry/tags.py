@@ -123,6 +123,7 @@ class TagResolver:
         """Resolve `name` for the policy `always`, which never falls back to the local copy."""
         if self.source.is_remote:  # the machine that pulls may reach the registry even if the agent does not
             return await self._look_up(name, find_auth, local, fallback="")
+        # `look_up` may return an untraced copy if it was built locally. `always` needs the registry's image instead.
         traced_local = "" if name in self.source.untraced else local
         auth = await find_auth()
         try:
@@ -145,7 +146,11 @@ class TagResolver:
         lookup = start_in_group(self.background, self._ask(name, auth, local, answered))
         with suppress(TimeoutError):
             await asyncio.wait_for(answered.wait(), _ANSWER_S)
-        outcome = await lookup if answered.is_set() else TimeoutError()
+        outcome: str | Exception
+        if answered.is_set():
+            outcome = await lookup  # this may include a download
+        else:
+            outcome = TimeoutError()  # the lookup continues in the background, for the benefit of later tasks
         if isinstance(outcome, str):
             self._slow_answers.pop(name, None)
             return ResolvedTag(pin=outcome)

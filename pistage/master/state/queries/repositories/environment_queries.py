@@ -87,7 +87,10 @@ async def named(snapshot: Snapshot, project: str, name: str, repository: str = "
 
 
 async def current(snapshot: Snapshot, project: str, name: str, scope: str | None = None) -> Row | None:
-    """Return an environment's most recently started deployment, or None."""
+    """Return an environment's most recently started deployment, or None.
+
+    Without a `scope`, the first environment with this name is used.
+    """
     return await snapshot.row(_LAST.format(""), await key_in(snapshot, project, name, scope))
 
 
@@ -214,6 +217,7 @@ def _view(row: Row) -> Deployment:
         "commit": row["commit_id"],
         "started_by": row["started_by"],
         "approved_by": row["approved_by"],
+        # `is_untested` means that tasks after the deployment test it, and have not passed.
         "is_good": row["state"] == "succeeded" and not (row["is_untested"] or row["is_retirement"]),
         "is_rollback": bool(row["is_rollback"]),
         "is_retirement": bool(row["is_retirement"]),

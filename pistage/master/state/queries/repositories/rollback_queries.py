@@ -4,7 +4,10 @@ A part is what one task of one repository deploys. For example, if the tasks `ap
 `production`, that environment has two parts. A task that was renamed or removed does not count as a separate part.
 
 A run of a pipeline file that a user submitted directly has no repository, which is None below. The conditions `NAMED`
-and `HERE` take an `EnvironmentKey` as their parameters.
+and `HERE` take an `EnvironmentKey` as their parameters: the environment's project, name and scope. The scope is the
+repository that owns the environment, or `SHARED` if the whole project shares it.
+
+A deployment is "protected" if it is from the default branch, or if the environment's rule allows it.
 """
 
 from __future__ import annotations
@@ -130,13 +133,14 @@ async def _current_tasks(
     # The newest deploying run of each pipeline file. Whether a task still exists is checked on the ref of that run.
     # The task's own ref would not do: the tag v1.0 keeps a task forever, even if v2.0 has renamed it.
     newest_runs: dict[str, Row] = {}
-    for one in latest.values():
+    for place, one in enumerate(latest.values()):
+        has_deployed_last = place == 0
         run = await snapshot.row(_RUN, (one.run_id,))
-        is_current = not current  # the first task is the one that deployed last
-        if run is not None:  # otherwise it has been deleted
+        if run is None:  # it has been deleted
+            is_current = has_deployed_last
+        else:
             newest = newest_runs.setdefault(run["git_file"] or run["name"], run)
-            if not is_current:
-                is_current = await _still_deploys(snapshot, key, run["name"], one.task, newest)
+            is_current = has_deployed_last or await _still_deploys(snapshot, key, run["name"], one.task, newest)
         if is_current:
             current.append(one)
     return current

@@ -1,4 +1,8 @@
-"""Entry point of `pistage import`: converts another tool's file to pipeline files that pass `lint` or have a `todo`."""
+"""Entry point of `pistage import`: converts another tool's file to pipeline files that pass `lint` or have a `todo`.
+
+A `Draft` is the new pipeline as a dict. Its key `todo` lists what the user must still convert by hand. A `Conversion`
+collects everything else about one source file: the remarks, the secrets, and the workflows that its jobs call.
+"""
 
 from __future__ import annotations
 
@@ -98,7 +102,8 @@ def import_foreign_file(
     if tool is not OtherTool.GITHUB and tool is not OtherTool.GITLAB and "include" not in root.entries:
         message = f"{origin} is not a GitHub Actions workflow, a GitLab CI pipeline or a crontab"
         raise PistageError(Code.INVALID, message, hint="for other tools, pistage lint FILE lists the changes needed")
-    draft = draft_by(converted_workflow if tool is OtherTool.GITHUB else converted_pipeline, root, conversion)
+    converter = converted_workflow if tool is OtherTool.GITHUB else converted_pipeline
+    draft = draft_by(converter, root, conversion)  # a failure of the converter becomes a `todo`
     if conversion.is_dropped:
         notes = tuple(one for one in conversion.remarks if one.kind == "dropped")
         return [ImportedFile(name="", text="", remarks=notes, secrets=(), is_only_called=conversion.is_only_called)]
@@ -137,6 +142,9 @@ def _with_calls(
 
     `name` is empty for the top-level workflow, and `lib/STEM` for a called one. A `call` is relative to the calling
     file, so it is `./lib/STEM.yaml` in the top-level workflow and `./STEM.yaml` in a called one.
+
+    `CALLED` is the directory `lib`. `conversion.called` has the converted workflow that each task calls, by task name.
+    `called` collects the finished files of the whole import, by file name.
     """
     for task, (callee_draft, callee) in conversion.called.items():
         file_name = callee.origin.rpartition("/")[2]

@@ -51,7 +51,8 @@ class MaskedStream(Protocol):
 class AddedMasks:
     """The values that the steps of one attempt have added to its masks.
 
-    `on_change` receives the masks of all secrets and values. `fail` is called if a limit is exceeded.
+    `on_change` receives the masks of all secrets and values. `fail` is called if a limit is exceeded. Without `files`,
+    the values are kept only in this process, so an attempt that has any is lost at a restart.
     """
 
     def __init__(
@@ -140,7 +141,10 @@ class AddedMasks:
         return 0, bytes_until_change
 
     async def masks(self, base: Masks, count: int | None = None) -> Masks:
-        """Return `base` plus the first `count` values, or plus all of them."""
+        """Return `base` plus the first `count` values, or plus all of them.
+
+        `base` is `self.base`, or the masks with which a log stream's filter was set up.
+        """
         if count is None:
             count = len(self._since)
         if not count:
@@ -148,7 +152,7 @@ class AddedMasks:
         async with self._compiling:
             if self._compiled_count(base) != count:
                 values = list(self._since)[:count]
-                self._compiled[base] = count, await asyncio.to_thread(base.plus, (), values)
+                self._compiled[base] = count, await asyncio.to_thread(base.plus, secrets=(), added=values)
             masks = self._compiled_masks(base)
         if base is self.base and count == len(self._since):
             self._on_change(masks)
@@ -156,6 +160,7 @@ class AddedMasks:
 
     async def refresh(self) -> None:
         """Pass the masks of all secrets and values to `on_change`."""
+        # More values may be added while the masks are being compiled, so repeat until they include all.
         while self._since and self._compiled_count(self.base) != len(self._since):
             await self.masks(self.base)
         self._on_change(self._compiled_masks(self.base) if self._since else self.base)

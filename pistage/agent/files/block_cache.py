@@ -1,7 +1,11 @@
 """The agent's local copy of the blocks of caches and artifacts, which saves later tasks from downloading them again.
 
 The masters store the originals, so any block may be evicted at any time. The least recently used are evicted first.
-A spare block, which was saved in case a task needs it, counts as older than all others until it is read.
+A "spare" block is one that no task may ever read here, such as the copy of an artifact that this agent has uploaded.
+It counts as older than all others until it is read.
+
+Blocks are deleted in two ways. `_trim` enforces this cache's own size limit. The agent's disk cleanup evicts blocks
+through `disk_cache` when the disk is low on space. Only the disk cleanup spares blocks that are `pinned`.
 
 All attempts share this cache, but cannot see each other's data through it. An attempt only asks for the blocks of the
 artifacts and caches that the masters have assigned to it.
@@ -114,6 +118,7 @@ class LocalBlockCache:
             return
         if is_spare and path.exists():  # rewriting the block as a spare would backdate it
             return
+        # Skip a block that is known to be intact and still exists. `find` also marks it as used.
         if block.name in self._verified and self.find(block.name) is not None:
             return
         draft = self._directory / f"{next(self._draft_numbers)}{_DRAFT}"
@@ -152,6 +157,7 @@ class LocalBlockCache:
             self._pins -= pins
 
     def disk_cache(self) -> DiskCache:
+        """Return the interface through which the agent's disk cleanup lists and evicts blocks."""
         return DiskCache(directory=self._directory, list_unused=partial(run_in_thread, self._unused))
 
     def _unused(self) -> list[CachedItem]:

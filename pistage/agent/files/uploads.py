@@ -82,11 +82,11 @@ class BlockUpload:
             async with raising_first(), self._group:
                 self._start(self._announce(announce))
                 yield self
-                self._send_batch()
+                self._send_batch()  # the last batch also asks whether the root is missing
                 await asyncio.wait(self._tasks)
         finally:
             self._release(self._held_bytes)
-        await self._store(self._root)
+        await self._store(self._root)  # only now, because the root must not refer to blocks that are not stored
 
     async def add(self, read: ReadChunks, lengths: Sequence[int]) -> tuple[FileBlock, ...]:
         """Add data as blocks of these `lengths`. Return all blocks in order, also those that the masters have."""
@@ -149,6 +149,8 @@ class BlockUpload:
         for span in spans:
             await span.is_hashed.wait()
             blocks += span.blocks
+        # A block can occur in several batches. The first batch asks about it, and it is sent once: `_store` removes
+        # it from `_missing`.
         unasked = [block for block in blocks if block.digest not in self._asked]
         if unasked:
             self._asked.update(block.digest for block in unasked)

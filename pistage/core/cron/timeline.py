@@ -9,6 +9,9 @@ that date has its period already. The next period reaches from Monday 06:00 to T
 
 Throughout this file, `left` and `right` are the stored periods before and after a gap, or None where there is none. A
 daily time is the scheduled time of a date on which the expression fires exactly once.
+
+A stored period keeps the date that it got in the schedule's zone back then. After a change of zone, `period.day` can
+therefore differ from the date that the current zone gives for the period's end.
 """
 
 from __future__ import annotations
@@ -82,6 +85,7 @@ class Recurrence(Frozen, kw_only=False):
         """
         cron = parse_cron(self.cron)
         local_day = self.local_date(time)
+        # Only fixed times of day are delayed. In a wildcard expression, the minute or hour field starts with `*`.
         if cron.is_wildcard or self.local_date(time - _SECOND_MS) == local_day:
             return local_day
         # `time` is the first second of its date, so a clock change may have moved it there. For example, if the clocks
@@ -100,10 +104,10 @@ class Recurrence(Frozen, kw_only=False):
         """Convert the dates from `first` to `last` to an interval of instants, (after, until], that contains all their
         scheduled times.
 
-        The interval includes the midnight at the end of `last`.
+        The interval includes the midnight at the end of `last`, to which a clock change may delay a time of `last`.
         """
-        before, end = days.bounds_of(self._schedule, first, last)
-        return before, end + 1
+        before, final_millisecond = days.bounds_of(self._schedule, first, last)
+        return before, final_millisecond + 1
 
     @property
     def _schedule(self) -> Schedule:
@@ -154,8 +158,6 @@ class _PeriodEnd(NamedTuple):
 class Timeline:
     """Divides a schedule's history into periods, one for each scheduled time, whether or not a run exists.
 
-    A period is the time interval that the run for one scheduled time covers.
-
     `stored` holds the periods that were saved with their runs, in order and with none left out between the first and
     the last. The periods between them are computed from the cron expression. Results before or after `stored` are
     correct only if no further periods were saved there.
@@ -175,8 +177,6 @@ class Timeline:
 
     def periods(self, first: date, last: date, *, after: int = BEGINNING, until: int = END) -> Iterator[Period]:
         """Yield, in order, the schedule's periods for the dates from `first` to `last`.
-
-        A period is the time interval that one occurrence covers.
 
         Only periods that end in (`after`, `until`] are included.
         """
@@ -201,8 +201,9 @@ class Timeline:
         left, _ = self._neighbors(bisect_left(self.stored, time, key=lambda one: one.nominal))
         if period is None or period.run_id or left is None:
             return period
-        spans_change = left.nominal < period.since <= self._retimed_at
-        if not spans_change or left.recurrence == self.recurrence:
+        follows_hole = left.nominal < period.since
+        starts_before_change = period.since <= self._retimed_at
+        if not (follows_hole and starts_before_change) or left.recurrence == self.recurrence:
             return period
         # The schedule changed after the last run, so the new expression's earlier times were never due. Extend this
         # run's period back over them, unless the old expression missed a date.
@@ -241,7 +242,10 @@ class Timeline:
         return found[::-1]
 
     def _uncovered(self, left: Period | None, right: Period | None, after: int, until: int) -> Period | None:
-        """Return one period that spans all scheduled times without a run between `left` and `right`, or None."""
+        """Return one period that spans all scheduled times without a run between `left` and `right`, or None.
+
+        `after` matters only if there is no `left`: it then says where the gap starts.
+        """
         after = max(after, self._forgotten_until) if left is None else left.nominal
         missing = self._divide(left, right, after, until)
         first = next((one for one in missing if after < one.nominal <= until), None)
@@ -258,8 +262,6 @@ class Timeline:
     def _divide(self, left: Period | None, right: Period | None, after: int, until: int) -> Iterator[Period]:
         """Yield a `Period` for each scheduled time between the recorded runs `left` and `right` that has no run.
 
-        Each period is the time interval and the date that the missing run would have covered.
-
         Only periods that end in (`after`, `until`] are computed. As an exception, the periods next to `left` and
         `right` are always yielded if they had to be adjusted to avoid an overlap or a hole.
         """
@@ -274,7 +276,7 @@ class Timeline:
         head_end = head[-1].nominal if head else gap_start
 
         def boundary(at: int) -> int:
-            """Return the end of the last regular period up to `at`, or else where the first one starts."""
+            """Return the last regular scheduled time up to `at`, or `head_end` if there is none."""
             time = self.recurrence.last_time(start, min(at, stop))
             return time if time > start else head_end
 
@@ -298,9 +300,12 @@ class Timeline:
     def _start_of_gap(self, left: Period, right: Period | None) -> tuple[list[_PeriodEnd], int]:
         """Compute the first periods after the stored period `left`, so that no date is repeated or lost.
 
-        A period is the time interval and the date that one run of a schedule covers. `right` is the next stored period,
-        if any. The new periods can deviate from the cron expression in two ways. A daily time is dropped if `left`
-        already covers its date. A later date whose scheduled time falls within `left` gets a period of one second.
+        The new periods can deviate from the cron expression in two ways:
+
+        - A daily time is dropped if `left` already covers its date, as in the example at the top of this file.
+        - A later date whose time falls within `left` gets a period of one second. For example, `left` ends on Monday
+          at 23:00 in Los Angeles, and the schedule then moves to 06:00 in Tokyo. Tuesday's 06:00 has already passed
+          there, so Tuesday gets the second that follows `left`.
 
         Return the end and the date of each new period, and the instant after which the cron expression applies
         normally.
@@ -308,7 +313,11 @@ class Timeline:
         head: list[_PeriodEnd] = []
         start = left.nominal
         local_day = self.recurrence.local_date(left.nominal)
-        for day in _dates(min(local_day, left.day + _DAY), max(local_day, left.day)):
+        # Usually `local_day` equals `left.day`, and only that date is examined. After a change of zone, these are the
+        # dates that the new zone repeats (it is behind) or has jumped over (it is ahead).
+        first_day = min(local_day, left.day + _DAY)
+        last_day = max(local_day, left.day)
+        for day in _dates(first_day, last_day):
             time = self._daily_time(day)
             if time is None:
                 continue
@@ -325,9 +334,12 @@ class Timeline:
     ) -> tuple[list[_PeriodEnd], int]:
         """Compute the last periods before the stored period `right`, so that no date is repeated or lost.
 
-        A period is the time interval and the date that one run of a schedule covers. The new periods can deviate from
-        the cron expression in two ways. A daily time is dropped if `right` already covers its date. An earlier date
-        whose scheduled time falls within `right` gets a period that ends where `right` starts.
+        The new periods can deviate from the cron expression in three ways. In the examples, `right` is Thursday's
+        period, and starts on Wednesday at 06:00.
+
+        - A daily time is dropped if `right` already covers its date.
+        - A period that would end within `right` is cut. With runs at 18:00, Wednesday's period ends at 06:00.
+        - A period that would leave a hole is stretched. With runs at 03:00, Wednesday's period also ends at 06:00.
 
         `start` and `head` come from `_start_of_gap`. The last entry of `head` may be moved into the result.
 
@@ -343,7 +355,8 @@ class Timeline:
             stop = last - 1
         elif head:
             tail.insert(0, head.pop())
-        # The time that is left before `right` gets a period of its own if it belongs to a later date, `rest_day`.
+        # `rest_day` is the date of the time that is left before `right`. It cannot be the date of a daily `right`,
+        # which has its one period. If it is later than the tail's last date, it gets a period of its own.
         rest_day = min(local_day, right.day - _DAY) if _is_daily(right) else local_day
         if not tail or (tail[-1].nominal < right.since and tail[-1].day < rest_day):
             tail.append(_PeriodEnd(right.since, max(rest_day, left.day) if left else rest_day))
@@ -361,7 +374,8 @@ class Timeline:
         displaced: list[_PeriodEnd] = []
         # Examine the dates around the start of `right`, and at most two days into it.
         first_day = min(local_day, right.day)
-        last_day = max(local_day, min(right.day - _DAY, local_day + 2 * _DAY))
+        last_day_inside = min(right.day - _DAY, local_day + 2 * _DAY)
+        last_day = max(local_day, last_day_inside)
         for day in _dates(first_day, last_day):
             time = self._daily_time(day)
             if time is None:

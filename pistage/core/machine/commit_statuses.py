@@ -8,7 +8,12 @@ A status is identified by its repository, commit and `context`, which is its nam
 branch's pull request have one row each. `posted` describes what was last posted, and `is_final = 0` marks a row whose
 status still has to be posted.
 
-Comparisons with `versions` keep the behavior of older masters until every master supports the newer one.
+Two columns of `run` affect whether it counts as passed. A run in which somebody had a debug shell (`debugged`) never
+does. A cancelled run does if everything passed except deployments that never ran (`is_undeployed`). Some flags, such
+as `run.is_untrusted` and `task.may_fail`, are NULL when they are false.
+
+Comparisons with `versions` keep the behavior of older masters until every master supports the newer one. Appending to
+`tx.subjects` announces that a repository has changed.
 """
 
 from __future__ import annotations
@@ -39,7 +44,8 @@ from pistage.core.wording import UNCHANGED_IN_TEXT
 IS_AT_HEAD: Final = """EXISTS (SELECT 1 FROM head WHERE (head.repository_id, head.ref, head.commit_id)
   = (commit_status.repository_id, commit_status.ref, commit_status.commit_id))"""
 #: SQL expression: a new value for `posted` that causes every status to be posted again. With older masters, it is ''.
-#: The first line of `posted` is the run's own status, and each further line is the status of a deployment.
+#: The first line of `posted` is the run's own status, and each further line is the status of a deployment. Such a line
+#: ends with the status's name, as in `pending DESCRIPTION Deploy to prod: Pistage/ci`.
 #: - `substr` drops the first line, which is the text before the first newline (`char(10)`).
 #: - The lines of deployments are kept, so that a pending deployment status can still be ended.
 #: - `replace` puts a question mark into each of these lines. A line then equals no real status, and so looks outdated.
@@ -187,7 +193,9 @@ def claim(
     tx.subjects.append(Subject("repository", project, git.repository))
     if git.event is GitEvent.PULL_REQUEST_CLOSED:  # the run checks neither the default branch nor the pull request
         return
-    if _is_by_ref(tx) and git.event is not GitEvent.SCHEDULE:
+    # A scheduled run claims no status, except with older masters: GitHub allows only 1,000 per commit and name.
+    is_scheduled = git.event is GitEvent.SCHEDULE
+    if _is_by_ref(tx) and not is_scheduled:
         _inherit_failures(tx, run_id)
     repository = tx.db.execute(_AT_FORGE, (run_id,)).fetchone()
     if repository is None:
@@ -211,7 +219,7 @@ def claim(
     }
     if not _is_by_ref(tx):
         _claim_alone(tx, row)
-    elif git.event is not GitEvent.SCHEDULE:  # not for schedules: GitHub allows 1,000 statuses per commit and name
+    elif not is_scheduled:
         tx.db.execute(_FOLLOWS_REMOVED, row)
         tx.db.execute(_CLAIM, row)
 
@@ -248,6 +256,8 @@ def note_rollback(tx: Transaction, run_id: str) -> None:
     """Prevent a successful rollback from giving a passing commit status to a commit that never passed.
 
     A rollback skips the other environments and their tests, so a successful rollback proves nothing about the commit.
+    Unless an earlier run passed, every task is recorded as having failed before. A task that the rollback skips then
+    fails the status. This matters with older masters, which still give a rollback a status; see `_is_withheld`.
     """
     tx.db.execute(_NEVER_PASSED, (run_id,))
 
@@ -279,8 +289,9 @@ def record(tx: Transaction, command: c.RecordStatus) -> dict[str, object]:
 def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str) -> None:
     """Update the statuses of `commit` after the branch, tag or pull request `ref` has moved to another commit.
 
-    Several refs can contribute a run to one commit's status. If the run from `ref` was cancelled, only the runs from
-    other refs count from now on.
+    Several refs can contribute a run to one commit's status. If the run from `ref` was deleted or cancelled, or failed
+    before it started, only the runs from other refs count from now on. This function marks the status for posting
+    whenever that run did not succeed, and leaves the exact decision to the code that posts it.
     """
     if _is_by_ref(tx):
         tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT} AND NOT {_HAS_RUN}", (repository_id, commit, ref))
@@ -350,7 +361,7 @@ def _checked_tasks(tx: Transaction, run_id: str) -> tuple[list[approval_gates.Ch
     row = tx.db.execute(_WITH_DEPLOYMENTS, (run_id,)).fetchone()
     if row is None:
         return None
-    details.unpack(tx.db, run_id)
+    details.unpack(tx.db, run_id)  # if the run's history is compacted, restore its tasks to their table
     tasks = [approval_gates.CheckedTask(*one) for one in tx.db.execute(CHECKED_TASKS, (run_id,))]
     (failed_before,) = row
     return tasks, set(json.loads(failed_before))

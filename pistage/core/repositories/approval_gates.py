@@ -47,8 +47,8 @@ class CheckedTask(NamedTuple):
     is_superseded: bool = False  # a deployment whose place a newer one has taken
     has_bad_leg: bool = False  # a matrix that cannot succeed because of one of its jobs ("legs")
     pauses: str = ""  # the kinds of pauses that hold the deployment back, separated by spaces
-    # Equals `is_superseded` once all masters are new enough to ignore a superseded deployment that is not a gate.
-    # Until then, it is False.
+    # The deployment is superseded, and may be ignored even if it is not a gate. Older masters lack that rule, so this
+    # is False until all masters are upgraded.
     is_replaced: bool = False
     is_optional: bool = False  # its own condition skips it, or it has `when: failure`
     caller: str | None = None  # the call that contains it
@@ -95,7 +95,8 @@ def check_without_gates(tasks: Sequence[CheckedTask], failed_before: Collection[
     counted = [task for task in tasks if task.name not in unrun or _is_among(task, failed_before)]
     if not all(State(task.state).is_terminal for task in counted):
         return None
-    ignores_tasks = len(counted) < len(tasks)  # if nothing is ignored, the run's own state usually applies
+    # If nothing is ignored, the run's own state applies, unless a skipped task hides an earlier failure.
+    ignores_tasks = len(counted) < len(tasks)
     worst = _first_failed_or_cancelled(counted)
     if worst is not None:
         reason = ReasonCode.TASK_ENDED.of(task=worst.name, cause=Reason.load(worst.reason)).dump()
@@ -126,7 +127,7 @@ def _behind_gates(tasks: Sequence[CheckedTask]) -> tuple[set[str], set[str]]:
 
     Return two sets of task names:
     - the deployments that need approval, and all tasks that depend on them;
-    - the subset that was cancelled before running, again with all dependent tasks.
+    - those of them that were called off (see `is_called_off`), again with all tasks that depend on them.
 
     A deployment is included only once it has requested approval or was superseded. Before that, the environment's rule
     may still forbid the deployment.

@@ -9,7 +9,13 @@ This adds the branch's name as a tag, if the run has a branch. The last word tel
 `latest`. The input `flavor` sets a prefix and a suffix for all rules, and can force `latest` on or off.
 
 In the script, the array `names` collects the tags, such as `main`. The array `tags` combines each of them with each
-image, as in `shop/web:main`.
+image, as in `shop/web:main`. Writing the file `$PISTAGE_ENV/NAME` sets the variable `NAME` for later steps.
+
+`step` is the workflow step that is being converted. These of its methods are used here:
+
+- `word` converts a string with `${{ }}` expressions to shell text. `scope.text` evaluates it at once instead.
+- `ignore` drops the inputs in a space-separated list, and `say` tells the user about a difference in behavior.
+- `provide` says what the action's outputs become in later steps. `running_variable(NAME)` makes one read `$NAME`.
 """
 
 from __future__ import annotations
@@ -94,7 +100,8 @@ def metadata_script(step: ActionStep) -> str:
     if any(one.get("type") == "semver" for one in rules):
         lines.append(_SEMVER)
     # In the script, `latest` is "true", "false", or "" for `auto`, which lets the first tag decide.
-    lines.append(f"images=({_images(step)}) names=() tags=() labels=() latest={flavor['latest'].removesuffix('auto')}")
+    latest_setting = flavor["latest"].removesuffix("auto")
+    lines.append(f"images=({_images(step)}) names=() tags=() labels=() latest={latest_setting}")
     lines += [_rule(step, one, flavor) for one in rules]
     latest = _expanded(step, f"{flavor.get('latest-prefix', '')}latest{flavor.get('latest-suffix', '')}", {})
     lines += [f'[[ $latest != true || -z $names ]] || add "{latest}"', _END]
@@ -171,18 +178,19 @@ def _flavor(step: ActionStep) -> dict[str, str]:
             raise NotConvertedError("'flavor' is converted only with latest, prefix, suffix and onlatest")
         flavor |= options
     latest = step.word(flavor["latest"])
-    # The script represents `auto` as "". If the value is known only at run time, the script must remove the word.
+    # The script represents `auto` as "". The caller converts a literal word. For an expression, `sed` does at run time.
     return flavor | {"latest": latest if latest.isalpha() else f'$(echo "{latest}" | sed s/auto//)'}
 
 
 def _images(step: ActionStep) -> str:
-    step.disclose("images")
+    """Return the image names as quoted shell words."""
+    step.disclose("images")  # turns `secrets.NAME` into `vars.NAME`, unless the name looks like a credential
     names = step.lines("images", ",\n")
     has_other_attribute = any(re.match(r"(?!name=)\w+=", one) for one in names)  # such as enable=true
     if not names or has_other_attribute:
         raise NotConvertedError("'images' is converted only as a list of names")
     words = " ".join(f'"{step.word(one.removeprefix("name="))}"' for one in names)
-    if "secrets" in step.scope.step:
+    if "secrets" in step.scope.step:  # converting the names has added a secret to the step
         raise NotConvertedError("a secret cannot be a part of an image name: write that part literally")
     return words
 
@@ -255,6 +263,11 @@ def _parts(step: ActionStep, kind: str, rule: dict[str, str]) -> _TagRule:
         return _TagRule(test=f'[ "$PISTAGE_GIT_BRANCH" = "{branch}" ]' if branch else _IS_DEFAULT, tag="edge")
     if kind == "raw" and "value" in rule:
         return _TagRule(test="", tag=_expanded(step, rule.pop("value"), _GLOBALS))
+    return _match_rule(step, kind, rule)
+
+
+def _match_rule(step: ActionStep, kind: str, rule: dict[str, str]) -> _TagRule:
+    """Convert a `match` rule, whose tag is a group of a regular expression. Refuse a rule of any other `kind`."""
     pattern = step.scope.text(rule.pop("pattern", "")).replace(r"\d", "[0-9]")
     group = rule.pop("group", "0")
     if kind == "match" and group.isdecimal() and _is_portable(pattern):

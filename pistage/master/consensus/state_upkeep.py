@@ -43,6 +43,12 @@ class StateUpkeep:
     A generation is a numbered copy of the state database in its own directory, and the Raft log records which one is in
     use. The next generation is first made durable, then recorded in the Raft log, and only then used. The former one is
     deleted last, so the recorded generation exists after any crash.
+
+    `_next` is the generation in preparation. `_next.open(write)` calls `write` to create its file, unless an earlier
+    call has completed that file. `_next.catch_up` then applies the entries that were committed in the meantime.
+
+    The Raft log may have dropped those entries by then. `kept_log` therefore keeps a copy of them for its `receivers`,
+    the masters that are receiving a snapshot. `fetch_progress` describes a running download, for status reports.
     """
 
     def __init__(
@@ -155,10 +161,11 @@ class StateUpkeep:
         config = raft.Membership.decode(position.membership.encode())
         base = raft.Base(index=position.index, term=position.term, config=config)
         async with self._applier.paused():
-            before = self._driver.node.writes.last_seq
+            last_seq = self._driver.node.writes.last_seq  # the sequence number of the last log write so far
             self._driver.step(raft.SnapInstalled(base=base, digest=position.digest))
             # The node accepts the snapshot by queueing a log write that records its installation.
-            installs = [write.seq for write in self._writer.writes if write.install is not None and write.seq > before]
+            new_writes = (write for write in self._writer.writes if write.seq > last_seq)
+            installs = [write.seq for write in new_writes if write.install is not None]
             if not installs:
                 # The node has rejected the snapshot. Either it has caught up without it, and the download is useless,
                 # or the leader has changed, and the next request resumes the download.

@@ -5,8 +5,9 @@ access:
 
     magic | blocks, stream after stream | directory | checksum and length of the directory, magic
 
-The directory lists each stream with its length and SHA-256, and each block of a stream with its offset, codec and
-checksum. Every byte of the file is thus covered by a checksum, and a read touches only the blocks that it needs.
+The directory is the file's table of contents. It lists each stream with its length and SHA-256, and each block of a
+stream with its offset, codec and checksum. Every byte of the file is thus covered by a checksum, and a read touches
+only the blocks that it needs.
 
 When a file is moved to the archive, a stub replaces it. The stub has the file's location instead of the blocks:
 
@@ -47,9 +48,8 @@ _DIRECTORY_BYTES_MAX = 64 * limits.MIB  # enough for a stream of a terabyte, or 
 _SYNC_BYTES = 8 * limits.MIB  # sync in increments, so that other log writes do not wait long for the disk
 _CACHED_BLOCKS = 64  # 16 MiB, shared by all files
 _OPEN_FILES = 64
-#: Prevents a race between reading logs and expanding a compacted file back into plain files. While a reader holds this
-#: lock, expansion cannot delete the compacted file. A reader that finds no plain files is therefore certain to find the
-#: compacted one.
+#: A reader looks for the plain files first, and then for the compacted file. If the file is expanded in between, the
+#: reader misses both. It then looks again with this lock, which `expand_compacted` needs to delete the compacted file.
 UNSEALING: Final = threading.Lock()
 
 StepStream = tuple[str, int]  # a step's id and a stream (1 stdout, 2 stderr); called `part` in identifiers
@@ -149,6 +149,7 @@ class _Writer:
 
 
 def _pack_directory(streams: Sequence[tuple[StepStream, _StreamEntry]]) -> bytes:
+    """Encode everything that follows the blocks: the directory, its checksum and length, and the magic."""
     directory = b"".join(
         _STREAM.pack(int(step), stream, len(entry.blocks) // _BLOCK.size, entry.length, entry.sha256) + entry.blocks
         for (step, stream), entry in streams
@@ -165,10 +166,10 @@ def _compress(codec: Codec, data: bytes) -> tuple[Codec, bytes]:
 
 
 class CompactedFile:
-    """Reads the compressed file that holds all logs of a finished attempt.
+    """Reads the compacted file that holds all logs of a finished attempt.
 
-    The local file may be only a small pointer to the archive, in which case the data is read from there. The reader is
-    thread-safe, and closes the file when the last reference to the reader is dropped.
+    The local file may be only a stub that points to the archive, in which case the data is read from there. The reader
+    is thread-safe, and closes the file when the last reference to the reader is dropped.
     """
 
     def __init__(self, path: Path, fd: int) -> None:
@@ -414,10 +415,10 @@ def expand_compacted(path: Path, directory: Path) -> None:
 
 
 def stub_of(url: str, name: str) -> tuple[bytes, Mapping[StepStream, CompactedStream]]:
-    """Build the small pointer file that can replace the local copy of the archived log file `name`.
+    """Build the stub that can replace the local copy of the archived log file `name`.
 
-    It includes the table of contents, which is read from the archive at `url`. Returns the pointer file's content, and
-    the length and digest of each log stream.
+    It includes the directory, which is read from the archive at `url`. Returns the stub's content, and the length and
+    digest of each log stream.
 
     Raises PistageError `storage` if the archived file is missing or damaged, or `unavailable` if the archive does not
     respond.
@@ -445,6 +446,7 @@ def _fetch_directory(url: str, name: str) -> bytes | None:
     checksum, length, magic = _TAIL.unpack(archive.read(name, tail_at, _TAIL.size))
     if magic != _MAGIC:
         return None
+    # A length that exceeds the file is damage. Nothing is read then, and the checksum rejects the empty result.
     directory = archive.read(name, tail_at - length, length) if length <= tail_at else b""
     return directory if zlib.crc32(directory) == checksum else None
 

@@ -5,7 +5,12 @@ A run's index has one record for each chunk of output. These terms are used here
 - A "block" is the summary of `BLOCK_RECORDS` consecutive index records, stored in the run's file `blocks`.
 - A "gap" is a record for output that was printed but is not stored.
 - A "tail" is the last output of a stream that exceeded a size limit. It follows the gap that replaces the middle.
+- A "barrier" is a record that marks the start of a leader's term. It belongs to no stream.
 - A "sealed" or "compacted" file holds all logs of one attempt in compressed form.
+
+A record's `offset` counts all bytes that its stream printed before it, and its `place` only the stored ones. After 100
+stored bytes and a gap of 50, the next record has offset 150 and place 100. Likewise, `kept` is the stored part of
+`length`. `makes_room` is true for a gap that a size limit caused, and `is_sound` for a well-formed record.
 """
 
 from __future__ import annotations
@@ -41,7 +46,7 @@ class Stream(Mutable, kw_only=False):
 
     end: int = 0  # bytes printed so far, including gaps
     kept: int = 0  # bytes in the file
-    tail: int | None = None  # bytes stored after the latest gap caused by a size limit
+    tail: int | None = None  # bytes stored after the latest gap caused by a size limit; None without such a gap
     last_gap: tuple[RecordKind, int] | None = None  # kind and end offset of the latest gap
 
     @property
@@ -232,6 +237,7 @@ def _load_index(run: OpenRun) -> list[bytes]:
         actual_crc = zlib.crc32(raw, run.blocks_crc)
         if stored := next(stored_blocks, None):
             block, stored_crc, packed = stored
+            # The summary must match its records and have no gaps, and the files must hold all the data it describes.
             can_use_summary = stored_crc == actual_crc and not block.gaps and sizes.hold(run, block)
             if can_use_summary:
                 last_term = run_index.term_of(raw, BLOCK_RECORDS - 1)
@@ -242,7 +248,7 @@ def _load_index(run: OpenRun) -> list[bytes]:
         accepted_count = _add_records(run, run_index.unpack(raw), sizes)
         if accepted_count < BLOCK_RECORDS:  # the index ends here, or the next record is damaged
             break
-        blocks.append(run.take_new_blocks())
+        blocks.append(run.take_new_blocks())  # adding the group's last record has completed its summary
     return blocks
 
 

@@ -62,7 +62,10 @@ class OutputStore:
         self.signals = Signals()  # by run id: more logs are readable, or the run has finished
 
     def on_change(self, listener: Callable[[str], None]) -> None:
-        """Register a callback that receives a run's id whenever logs of the run arrive or are compacted."""
+        """Register a callback that receives a run's id whenever logs of the run arrive or are compacted.
+
+        For a chunk from an agent, the call comes when the chunk is queued, so it may not be on disk yet.
+        """
         self._listeners.append(listener)
 
     def _report_change(self, run_id: str) -> None:
@@ -99,7 +102,7 @@ class OutputStore:
             if kind is _QueuedFrame:
                 answers += self._writer.write([queued.incoming for queued in group if isinstance(queued, _QueuedFrame)])
             else:
-                answers += [job.done() for job in group if isinstance(job, _QueuedJob)]
+                answers += [job.done() for job in group if isinstance(job, _QueuedJob)]  # `done` runs the job
         return answers
 
     def _log_disk_state(self, answers: Sequence[Any]) -> None:
@@ -144,7 +147,7 @@ class OutputStore:
         """
         return await self._run_job(lambda: self._writer.begin_term(run_id, term))
 
-    # --- also for requests from other masters ---
+    # --- replication between masters ---
 
     async def survey(self, term: int, run_ids: Sequence[str]) -> tuple[Extent, ...]:
         """Return how much of each run's log this master has, so that the leader can find the most complete copy.
@@ -182,7 +185,9 @@ class OutputStore:
     async def read_batch(self, run_id: str, start: int, end: int, bytes_max: int) -> RecordBatch:
         """Read a run's log index records `start` to `end - 1` with their log data, to send to another master.
 
-        The batch is limited to `bytes_max` bytes of data, but always includes at least one record.
+        The batch is limited to `bytes_max` bytes of data, but always includes at least one record. It also has
+        record `start - 1` (`before`), by which the receiver checks that its copy matches. For an attempt whose logs are
+        only in the archive, it has a pointer to them (in `stubs`) instead of the data.
         """
         directory = self.directory / run_id
         before, records, data, stubs = await asyncio.to_thread(run_index.read_batch, directory, start, end, bytes_max)

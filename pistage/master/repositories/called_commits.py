@@ -2,6 +2,9 @@
 
 Two rules apply. The files of a private repository must not reach a run that outsiders can read or influence, which is
 called *exposed*. And a called commit must come from a trusted branch or tag.
+
+A submission is the request to plan a run. It `is_stored` if it comes from a stored trigger, such as a schedule or a
+repository, and not directly from a client. A mirror is this master's local clone of a repository.
 """
 
 from __future__ import annotations
@@ -92,8 +95,10 @@ class CallResolver:
             caller = None if git is None else await repository_queries.named(snapshot, self._project, git.repository)
             is_stopped = caller is not None and await _has_stopped_for(snapshot, caller, name)
         is_private = called is None or not await self._is_public(lister, called)
+        # `has_text_of_stranger` means that an external contributor may have written the pipeline file.
         is_exposed = project.is_public or self._submission.is_untrusted or self._submission.has_text_of_stranger
         if is_private and not is_exposed and caller is not None:  # the runs of a public repository are exposed too
+            # In doubt, assume the worst: that the caller is public, just as the called repository counts as private.
             is_exposed = await self._is_public(lister, caller, if_unclear=True)
         if is_private and is_exposed:
             return _NOT_PUBLIC
@@ -114,9 +119,10 @@ class CallResolver:
         async with parts.mirror_locks[called.id + FOR_CALLS]:
             if not await mirror.has(tip):
                 await mirror.fetch(source)
-                await mirror.tidy(listed.commits)
-            if await mirror.text_of(tip) is None:  # a tag may also point to a tree or a file
+                await mirror.tidy(listed.commits)  # deletes the refs that the server no longer lists
+            if await mirror.text_of(tip) is None:  # no commit message: a tag may also point to a tree or a file
                 return "the tag names no commit"
+            # An older commit must have been on the branch itself. One that a merge brought in does not count.
             if commit != tip and not await mirror.is_first_parent(commit, tip):
                 return "the commit is not on its default branch, and no trusted branch or tag points to it"
             return CalledCommit(id=commit, files=await mirror.definitions_of(commit), is_private=is_private)
@@ -124,7 +130,8 @@ class CallResolver:
     async def _is_public(self, lister: HeadLister, repository: StoredRepository, *, if_unclear: bool = False) -> bool:
         """Return whether the Git server shows a repository without a login. Raises PistageError in an outage.
 
-        `if_unclear` is the result for an answer that does not tell, such as a redirect or a rate limit.
+        A server that refuses the listing causes the error `conflict`. The statuses 401 and 404 (`needs_login`) mean
+        that the repository is private. `if_unclear` is the result for other refusals, such as a redirect or a 403.
         """
         remote = await self._parts.remotes.remote_of(repository)
         try:
@@ -152,7 +159,7 @@ class CallResolver:
             git = GitFacts(repository=called.name, event=GitEvent.PUSH, commit="", sender=pusher or "")
             if name.startswith(BRANCHES):
                 git = replace(git, branch=name.removeprefix(BRANCHES), default_branch=listed.default_branch)
-            is_of_merge_queue = merge_queue.queued_in(name, {}) is not None
+            is_of_merge_queue = merge_queue.queued_in(name, pull_requests={}) is not None
             if not is_of_merge_queue and not distrust.marked(git).is_untrusted:
                 return name
         raise PistageError(Code.INVALID, "the ref is untrusted, or belongs to a merge queue; call it after the merge")
@@ -169,10 +176,11 @@ def _candidate_refs(ref: str, listed: Advertisement) -> list[str]:
 
 
 async def _has_stopped_for(snapshot: Snapshot, caller: StoredRepository, called: str) -> bool:
-    """Return whether the repository `called` has stopped, while `caller` keeps running without its owner's role.
+    """Return whether `caller` may no longer call the repository `called`, because that repository has stopped.
 
-    A repository stops when the user who added it loses their role, unless it belongs to an organization. That user may
-    have left, and could otherwise still run code in `caller` by pushing to a repository of their own that it calls.
+    A repository stops when the user who added it loses their role, unless it belongs to an organization. For example,
+    Ada adds the organization's `app` and her personal `lib`, and then leaves. `lib` stops, but `app` keeps running: it
+    has "outlasted the lapse" of her role. If `app` could still call `lib`, Ada could run code in it by pushing there.
     """
     finder = StopFinder(snapshot, caller.project)
     stop = await finder.of_one(DependentKind.REPOSITORY, called)

@@ -85,7 +85,8 @@ async def _schedules_of(snapshot: Snapshot, run: Row, name: str, *, is_sibling: 
     """Return the schedules that start the pipeline `name`, each with its `path`. Enabled schedules are preferred.
 
     In a repository's run, `name` may mean a pipeline of the project or one of that repository, but not both.
-    `is_sibling` means that a file in the waiting run's own commit schedules a pipeline of that name.
+    `is_sibling` means that a file in the waiting run's own commit schedules a pipeline of that name. The
+    stored schedules may not show that yet, because a repository's pipeline can be unknown until its first run.
     """
     # The query returns None if a pipeline certainly has no schedule, and an empty list if that is not known yet.
     rows = await wait_queries.schedules_of(snapshot, run["project"], name)
@@ -129,6 +130,7 @@ async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedT
     first = upstream.recurrence.date_of(upstream.after + 1)  # the interval's first millisecond
     last = upstream.recurrence.date_of(upstream.until)
     timeline = await schedule_queries.load_dates(snapshot, upstream.id, upstream.schedule, first, last)
+    # Dates select whole periods, even those that ran at another time of day under an earlier cron expression.
     bounds = {} if upstream.is_by_date else {"after": upstream.after, "until": upstream.until}
     periods = list(islice(timeline.periods(first, last, **bounds), limits.AWAITED_RUNS_MAX + 1))
     if not periods:
@@ -136,6 +138,8 @@ async def _occurrences(snapshot: Snapshot, upstream: _Upstream) -> list[AwaitedT
     if len(periods) > limits.AWAITED_RUNS_MAX:
         message = f"it would wait for more than {limits.AWAITED_RUNS_MAX} runs of one schedule; run it more often"
         raise PistageError(Code.INVALID, message)
+    # `results` has the result of the awaited pipeline itself. A period's `state` also covers the other runs that the
+    # same scheduled time started through `after` triggers.
     results = await wait_queries.own_results(
         snapshot, upstream.id, upstream.path, periods[0].nominal, periods[-1].nominal
     )

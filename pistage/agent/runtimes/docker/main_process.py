@@ -47,7 +47,8 @@ _ENGINE_POLL_S = 0.5
 #: How long to wait for a container to exit after its output has ended. If it keeps running, it has closed its output or
 #: the connection broke.
 _END_DELAY_S = 0.5
-_END_DELAY_MAX_S = 10.0  # after this delay, the log is read again from the start
+#: If the container keeps running, its log is read again after each wait. The wait grows up to this maximum.
+_END_DELAY_MAX_S = 10.0
 #: How long to wait for an engine outage to be detected after a container's connection breaks. In an outage, the
 #: connection that monitors the engine breaks at the same time.
 _NOTICE_S = 0.25
@@ -66,9 +67,15 @@ class MainProcess:
     An "absence" is an outage of the container engine. `absences` is the number of outages that were recorded before the
     container started. Those earlier outages are ignored.
 
-    An agent that reads slowly can block the container's pipes. An older engine closes the pipes `OUTPUT_GRACE_S` after
-    the container exits, and any output that is still in them is lost. `_safe_ns` is the time from which no agent was
-    blocking the pipes any longer. If that time is after the grace period, `_mark_possible_loss` may mark a gap.
+    The last output can be lost in this way:
+
+    1. The agent reads slowly. Once it lags by `BLOCKING_BYTES`, the engine stops reading the container's pipes.
+    2. The container exits. `OUTPUT_GRACE_S` later, Docker before 24.0 closes the pipes and discards their contents.
+
+    `_safe_ns` is when the agent had read enough or disconnected, so that it could no longer block the pipes. If that
+    was too late, `_mark_possible_loss` may mark a gap in the step's log.
+
+    A `sink` receives the output. If it `is_discarding`, it drops everything, so the engine's log need not be read.
     """
 
     def __init__(self, engine: Engine, log: ContainerLog, stream: Stream | None, *, absences: int = 0) -> None:
@@ -90,11 +97,11 @@ class MainProcess:
     async def start(
         cls, engine: Engine, log: ContainerLog, launch: LaunchGate, check: Callable[[], None] = lambda: None
     ) -> MainProcess:
-        """Attach to the container, start it, and then call `check`."""
+        """Attach to the container, start it, and then call `check`, which may raise to fail the start."""
         container = log.container
         absences = engine.absence_count
         stream = await engine.attach(container)
-        launch.begin()
+        launch.begin()  # from here on, the command may be running, so a cancellation has to stop it
         try:
             await engine.start(container)
             check()
@@ -107,6 +114,7 @@ class MainProcess:
         return cls(engine, log, stream, absences=absences)
 
     async def ended(self, sink: Sink) -> Exit:
+        """Copy all output to `sink` until the command exits. Return its exit code and resource usage."""
         meter = UsageMeter(ContainerUsage(self._engine, self.container).read)
         async with running(meter.watch()):
             ended = await self._follow(sink)
@@ -145,7 +153,8 @@ class MainProcess:
     async def _follow_log(self, sink: Sink, wait_s: float) -> int | None:
         """Copy the engine's log to `sink`. Return the exit code, or None if the container still runs `wait_s` later.
 
-        The log contains all output from the start, and the sink skips what it already has.
+        The log contains all output from the start, and the sink skips what it already has. `tell` streams the log, but
+        may return before the exit. After the exit, `complete` copies the rest.
         """
         self._note_absences()
         if not sink.is_discarding:
@@ -166,7 +175,10 @@ class MainProcess:
             return False
         self._received = {STDOUT: ReceivedOutput(), STDERR: ReceivedOutput()}
         attached = AttachedOutput(stream, self._engine.urgent)
-        watched = attached.watch(partial(process_end, self._engine, self.container, self._note_oom_kill))
+        # Two jobs run beside the copying: `watch` buffers the remaining output as soon as the process exits, and `look`
+        # monitors the reading speed. Either disconnects if the agent is too slow, and then sets `has_hung_up`.
+        wait_for_exit = partial(process_end, self._engine, self.container, self._note_oom_kill)
+        watched = attached.watch(wait_for_exit)
         is_whole = True
         try:
             async with running(attached.look(), watched):
@@ -194,8 +206,9 @@ class MainProcess:
         An older engine closes the container's pipes shortly after the exit, even if a slow agent or a slow log driver
         is blocking them. Every engine closes the log a little later, even if the log driver has not finished.
         """
-        longest = max(map(sink.length_of, (STDOUT, STDERR)))
-        could_block = longest > BLOCKING_BYTES and self._engine.api_version < DRAINS_PIPES
+        longest_bytes = max(map(sink.length_of, (STDOUT, STDERR)))
+        # From the API version `DRAINS_PIPES` on, the engine waits until the pipes are empty.
+        could_block = longest_bytes > BLOCKING_BYTES and self._engine.api_version < DRAINS_PIPES
         if sink.is_discarding or not (could_block or is_from_log):
             return
         if await self._may_have_lost_output(could_block=could_block, is_from_log=is_from_log):
@@ -207,6 +220,9 @@ class MainProcess:
 
         `could_block` means that there was enough output to block the pipes, on an engine that closes blocked pipes.
         `is_from_log` means that the end of the output came from the engine's log, and not from the attached stream.
+
+        There are three possible causes: this agent process read too slowly, an earlier one did, or the log driver
+        lagged. The first was recorded while reading. The other two show only as late timestamps in the engine's log.
         """
         finished_s = await self._finished_s()
         was_read_late = await self._safe_s() - finished_s > OUTPUT_GRACE_S
@@ -265,6 +281,7 @@ class MainProcess:
         if code is not None:
             return code
         finished_s = await self._finished_s()
+        # The agent was attached at least until `_safe_s`.
         has_exited_while_attached = _is_known_time(finished_s) and finished_s <= await self._safe_s()
         if has_exited_while_attached:
             return await self._engine.wait(self.container)
@@ -304,11 +321,12 @@ class MainProcess:
                 raise ExecutionError(FailureClass.FAILURE, reason, exit_code=code)
 
     async def signal(self, name: str) -> None:
+        """Send a signal, such as "TERM", to all of the container's processes, or else to its main process."""
         with contextlib.suppress(EngineGoneError, EngineError):
-            if name == "KILL" or not await self._has_signalled_all(name):
+            if name == "KILL" or not await self._try_to_signal_all(name):
                 await self._engine.kill(self.container, f"SIG{name}")
 
-    async def _has_signalled_all(self, name: str) -> bool:
+    async def _try_to_signal_all(self, name: str) -> bool:
         """Send the signal `name` to every process in the container, and return True on success.
 
         Return False if the signal was not sent, for example because the image's own init program is responsible for

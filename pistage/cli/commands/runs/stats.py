@@ -50,17 +50,26 @@ def stats_verb(*, pipeline: str | None, branch: str | None, last: int, fmt: str,
         return await all_items(partial(client.fetch_pipelines, last=last))
 
     found = call_cluster(config, fetch)
-    if not pipeline or fmt == "name":
-        items = [found] if pipeline else found
-        stdio.print_items(items, _shown_columns(_PIPELINE, items), fmt=fmt, name="name")
+    if not pipeline:
+        _print_pipelines(found, fmt)
+    elif fmt == "name":
+        _print_pipelines([found], fmt)
     elif fmt == "table":
         _print_details(found)
     else:
         stdio.print_value(found, fmt=fmt)
 
 
+def _print_pipelines(pipelines: Any, fmt: str) -> None:
+    stdio.print_items(pipelines, _shown_columns(_PIPELINE, pipelines), fmt=fmt, name="name")
+
+
 def _mark_of(run: Any) -> str:
-    """Return the character that represents a run in the RUNS column."""
+    """Return the character that represents a run in the RUNS column.
+
+    `is_hit` means that an earlier result was reused. `is_undeployed` means that the run was cancelled, but everything
+    passed except deployments that never ran.
+    """
     if run.get("is_hit"):
         return "="
     state = "succeeded" if run.get("is_undeployed") else run["state"]

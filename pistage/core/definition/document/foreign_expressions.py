@@ -145,7 +145,10 @@ _CALLS: Final = (
 
 @memoized(512 * limits.KIB)
 def translated(expression: str) -> Translation:
-    """Translate a GitHub Actions expression, given without its braces."""
+    """Translate a GitHub Actions expression, given without its braces.
+
+    An expression longer than `_CHARS_MAX` gets no translation, but its start is still searched for notes.
+    """
     source = _without_calls(expression[:_CHARS_MAX])
     words: list[str | None] = []
     notes: dict[str, None] = {}  # used as an ordered set
@@ -181,7 +184,7 @@ def _word(token: str) -> tuple[str | None, str]:
     """Return Pistage's spelling of a token, or None if it has none, and a note for the user."""
     if token in _SIGNS or _SAME.fullmatch(token):
         return _SIGNS.get(token, token), ""
-    if not _ANY_NAME.fullmatch(token):
+    if not _ANY_NAME.fullmatch(token):  # a shortcut: one match instead of one for each row
         return None, ""
     for pattern, replacement, note in _NAMES:
         if found := re.fullmatch(pattern, token):

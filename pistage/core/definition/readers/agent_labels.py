@@ -20,7 +20,7 @@ class RuntimeConstraint(Frozen, kw_only=False):
     matrix value.
 
     If `label` is set, the template gives the required value of that label. Otherwise it gives complete constraints,
-    such as `gpu=true`.
+    such as `gpu=true`. `late` holds the template, with the data that is needed to evaluate it.
     """
 
     label: str
@@ -38,8 +38,8 @@ def constraints_field(report: DocumentReport, node: Node | None) -> tuple[Constr
     match node:
         case None:
             return None
-        case ScalarNode(text=RuntimeString() as late):
-            return (RuntimeConstraint("", late.late),)
+        case ScalarNode(text=RuntimeString() as template):
+            return (RuntimeConstraint(label="", late=template.late),)
         case MapNode():
             return tuple(filter(None, (_constraint_of_entry(report, node, key) for key in node.entries)))
         case ListNode():
@@ -77,6 +77,7 @@ def _constraint_of_entry(report: DocumentReport, node: MapNode, key: str) -> Con
         return Constraint(key=key, operator="present")
     if isinstance(item, ScalarNode) and isinstance(item.text, RuntimeString):
         return RuntimeConstraint(key, item.text.late)
+    # An unknown value is a template that could not be rendered because a parameter is missing. It cannot be checked.
     if any(isinstance(one, ScalarNode) and one.is_unknown for one in walk_nodes(item)):
         return None
     values = []
@@ -92,8 +93,9 @@ def _constraint_of_entry(report: DocumentReport, node: MapNode, key: str) -> Con
 
 
 def _one_of(label: str, values: list[str]) -> Constraint | RuntimeConstraint | None:
-    if (late := runtime_structure(values)) is not None:
-        return RuntimeConstraint(label, late.late)
+    """Require one of `values`. If any of them is a runtime expression, the whole list is evaluated during the run."""
+    if (template := runtime_structure(values)) is not None:
+        return RuntimeConstraint(label, template.late)
     return Constraint(key=label, operator="in", values=tuple(values)) if values else None
 
 

@@ -1,6 +1,9 @@
 """Reader for a pipeline file's `on` triggers (push, tag, pull request, manual), and matching of events against them.
 
 A "slip" is a probable mistake. `report.slip` reports an error for a new file, but only a warning for a stored one.
+
+There are two filters for files. `paths` (`ChangedFiles`) looks at the changes since the pipeline last passed, and
+`changed` (`PushMatcher`) at the changes of the push or pull request itself.
 """
 
 from __future__ import annotations
@@ -114,7 +117,7 @@ class Events(Frozen):
     def reason_to_skip(self, commit: Commit) -> str | None:
         """Return the reason why the commit's event does not trigger the file, or None if it does."""
         git = commit.git
-        if git.event in _KINDS:
+        if git.event in _KINDS:  # `on` cannot list the other events: schedules and local runs
             if git.event not in self.filters:
                 return f"'on' has no '{git.event}'"
             name = _name_of(git)
@@ -129,8 +132,9 @@ class Events(Frozen):
     def reason_to_skip_tree(self, commit: Commit) -> str | None:
         """Return why `on.changed` skips the file in a remote run, or None if it does not.
 
-        The uploaded tree could become a push or a pull request. The file is skipped only if each of these two events
-        that `on` lists has a `changed` filter, and the tree's changes match none of them.
+        A remote run (`pistage run --remote`) runs an uploaded working tree, which could become a push or a pull
+        request. The file is skipped only if each of these two events that `on` lists has a `changed` filter, and the
+        tree's changes match none of them.
         """
         if commit.git.remote is None:
             return None
@@ -192,6 +196,7 @@ def events_field(report: DocumentReport, node: Node | None) -> Events | None:
         report.slip(node, "wrong-kind", "a list in 'on' can contain only event names", f"remove the '-': {_EXAMPLE}")
         return None
     mapping = _as_mapping(node)
+    # `NOTE` matches the keys that are allowed and ignored: `x-…` and `$schema`.
     unknown = [key for key in mapping.entries if key not in EVENTS.keys and not re.match(NOTE, key)]
     for key in unknown:
         report.slip(
@@ -294,7 +299,7 @@ def _instead_of(kind: GitEvent, node: MapNode) -> Iterator[str]:
     branches, tags, paths = (_listed(node, name) for name in ("branches", "tags", "paths"))
     if kind is GitEvent.TAG:
         yield f"tag: {tags or 'true'}"
-    elif "'closed'" in _listed(node, "types"):
+    elif "'closed'" in _listed(node, "types"):  # searches a string such as "['opened', 'closed']"
         yield f"{GitEvent.PULL_REQUEST_CLOSED}: {branches or 'true'}"
     elif branches or not tags:  # on GitHub, a filter with only tags excludes all branches
         yield f"{kind}: {branches or 'true'}"

@@ -2,6 +2,10 @@
 
 An "operator" is a cluster administrator. After each change, `rows.announce_account` or `rows.announce_token` updates
 the masters' cached copy of the account or token.
+
+The `owner` of a user, role, API token or join token is whoever created it. `CLUSTER` is the name that stands for the
+cluster token there. The `owner` of a session or login link is the user whom it logs in. A token's `known_by` lists the
+other users who have seen it, or have seen the token that created it.
 """
 
 from __future__ import annotations
@@ -159,6 +163,7 @@ def set_subject(tx: Transaction, name: str, subject: str) -> None:
     if other := tx.db.execute("SELECT name FROM user WHERE subject = ? AND name != ?", (subject, name)).fetchone():
         message = f"this subject is the user {other[0]!r} already"
         raise PistageError(Code.CONFLICT, message, hint=f"to give a role: pistage member add {other[0]} --role ROLE")
+    # `is_own_subject` is 1 only if users have added single sign-on to their account themselves.
     tx.db.execute("UPDATE user SET subject = ?, is_own_subject = 0 WHERE name = ?", (subject, name))
 
 
@@ -214,6 +219,7 @@ def _create_token(tx: Transaction, command: c.CreateToken) -> int:
         raise PistageError(Code.CONFLICT, message, hint="revoke some: pistage token rm ID")
     if tx.db.execute("SELECT 1 FROM token WHERE digest = ? OR id = ?", (command.digest, command.id)).fetchone():
         raise PistageError(Code.CONFLICT, "there is such a token already", hint="try again")
+    # In a strict project, a role from a single sign-on group expires. A token that relies on it must not outlive it.
     ends_at = group_expiry.token_end(tx.db, user, command.project, command.ends_at)
     scope = None if command.scope is None else codec.to_json(TokenScope, command.scope)
     tx.db.execute(

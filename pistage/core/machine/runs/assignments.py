@@ -56,8 +56,8 @@ SELECT COUNT(*) FROM run WHERE queue = ? AND state = 'running' AND is_parked IS 
 AND (? OR NOT {IS_COUNTED_SEPARATELY})
 """
 # Selects the agent to which a gang is pinned, given a run id and the gang's name. The gang's networks and volumes are
-# on the agent of its latest attempt, as long as that agent is up. The innermost SELECT provides the row `task` that
-# `COLOCATION_AGENT` reads.
+# on the agent of its latest attempt (`COLOCATION_AGENT`). They count only while that agent is up, and a drain has not
+# released them (`PINS_TASKS`). The innermost SELECT provides the row `task` that `COLOCATION_AGENT` reads.
 _GANG_AGENT = f"""
 SELECT id FROM agent
 WHERE {PINS_TASKS} AND id = (SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id, ? AS gang) AS task)
@@ -67,7 +67,8 @@ WHERE {PINS_TASKS} AND id = (SELECT {COLOCATION_AGENT} FROM (SELECT ? AS run_id,
 def assign(tx: Transaction, command: c.AssignTasks) -> dict[str, object]:
     """Assign queued tasks to the agents that the scheduler chose, unless a choice is no longer valid.
 
-    In the result, `refused` maps the attempt id of each rejected assignment to the reason.
+    In the result, `refused` maps the attempt id of each rejected assignment to the reason. `fence` is the fencing token
+    of the new attempts: this command's log index. By it, the masters reject the requests of a replaced attempt.
     """
     rooms: dict[str, _Room] = {}
     gangs: dict[tuple[str, str], str | None] = {}  # the agent of each (run id, gang), or None if it has none yet
@@ -213,7 +214,7 @@ def _assign(
     if starts_run:
         _refuse_unless_run_may_begin(tx.db, task)
     if (slot := slot_in(task.slot)) is not None:
-        slots.take((run_id, position), slot)
+        slots.take((run_id, position), slot)  # the last check: it raises if the task's concurrency group is full
     room.take(wanted)
     quota.take(wanted)
     if gang is not None:
@@ -268,6 +269,7 @@ def _refuse_if_only_for_pinned(room: _Room, assignment: c.Assignment, *, is_pinn
 def _refuse_unless_with_its_gang(
     db: sqlite3.Connection, assignment: c.Assignment, gang: str, gangs: dict[tuple[str, str], str | None]
 ) -> None:
+    """Refuse the assignment if the gang is pinned to another agent. Afterwards, `gangs` has an entry for the gang."""
     key = (assignment.run_id, gang)
     if key not in gangs:
         bound = db.execute(_GANG_AGENT, key).fetchone()

@@ -1,7 +1,9 @@
 """Tracks each project's storage usage: the logs of its finished runs, its artifacts and its caches.
 
+The table `project_stored` has each project's total, and `untrusted_stored` the part that comes from untrusted runs.
+
 Only the scheduler reads these totals. No command may depend on them, because masters recompute them at different Raft
-log positions.
+log positions: each does so when it upgrades its own database.
 """
 
 from __future__ import annotations
@@ -65,7 +67,7 @@ def of_run(db: sqlite3.Connection, run_id: str) -> int:
 def count_again(db: sqlite3.Connection) -> None:
     """Recompute the storage usage of all projects from their runs, artifacts and caches.
 
-    No master may have the state open.
+    This is for restoring a backup. It bypasses the Raft log, so no master may have the state open.
     """
     for table, is_of_all in (("project_stored", True), ("untrusted_stored", False)):
         db.execute(f"DELETE FROM {table}")
@@ -75,13 +77,15 @@ def count_again(db: sqlite3.Connection) -> None:
 def _add(db: sqlite3.Connection, table: str, project: str, added_bytes: int) -> int:
     """Add to a project's total in `table`, and return the new total, which stays between 0 and `COUNT_MAX`.
 
-    A project whose total is 0 has no row.
+    Adding 0 only reads the total. A project whose total is 0 has no row.
     """
     row = db.execute(f"SELECT stored_bytes FROM {table} WHERE project = ?", (project,)).fetchone()
     previous = 0 if row is None else int(row[0])
     total = max(0, min(COUNT_MAX, previous + added_bytes))
-    if added_bytes and total:
+    if not added_bytes:
+        return total
+    if total:
         db.execute(f"INSERT OR REPLACE INTO {table} (project, stored_bytes) VALUES (?, ?)", (project, total))
-    elif added_bytes:
+    else:
         db.execute(f"DELETE FROM {table} WHERE project = ?", (project,))
     return total

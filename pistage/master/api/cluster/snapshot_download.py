@@ -74,11 +74,12 @@ class SnapshotHandlers(Mutable, kw_only=False):
     async def snapshot(self, request: web.Request) -> web.StreamResponse:
         index = self.replica.applied_index
         is_resumable = TRANSFER in request.headers
+        # The header is "new" in the first request of a resumable download, and the transfer id in later requests.
         resumed = _TRANSFER.fullmatch(request.headers.get(TRANSFER, ""))
         if resumed:
             transfer = resumed.group()
             index_at_start = int(resumed[1])
-            index = min(index, index_at_start)
+            index = min(index, index_at_start)  # the client sent this index, and it may be ahead of this master
             wait_s = _POLL_S
         else:
             self.refuse_unless_space()
@@ -132,7 +133,8 @@ class SnapshotHandlers(Mutable, kw_only=False):
                 await self._audit(request)
             await http.begin(request, response)
             with path.open("rb") as file:
-                digest = hashlib.sha256(file.read(sent))
+                already_sent = file.read(sent)
+                digest = hashlib.sha256(already_sent)
                 while part := await run_in_thread(file.read, PART_BYTES):
                     digest.update(part)
                     await response.write(part)
@@ -144,7 +146,8 @@ class SnapshotHandlers(Mutable, kw_only=False):
             request.protocol.force_close()
             raise ConnectionError from None
         finally:
-            await run_in_thread(self.snapshots.private_path(transfer).unlink, True)
+            private_copy = self.snapshots.private_path(transfer)
+            await run_in_thread(lambda: private_copy.unlink(missing_ok=True))
         return response
 
     async def _prepare_readable(self, request: web.Request, index: int, transfer: str) -> Path:
@@ -159,7 +162,8 @@ class SnapshotHandlers(Mutable, kw_only=False):
         expanded = self.snapshots.private_path(transfer)
         if request.headers["User-Agent"].startswith(OLDER_BACKUP_CLIENTS):
             with closing(self.snapshots.expand_in_batches(copy.index, expanded)) as batches:
-                # Each `next` expands one batch of runs. Without any batch, no copy is made and `path` stays as it is.
+                # Each `next` expands one batch of runs and returns its size, or the default 0 at the end. Without any
+                # batch, no copy is made and `path` stays as it is.
                 while await run_in_thread(next, batches, 0):
                     path = expanded
         return path

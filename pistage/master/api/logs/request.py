@@ -1,4 +1,8 @@
-"""Parses the options of a log request from its query string and headers."""
+"""Parses the options of a log request from its query string and headers.
+
+Logs are stored in the chunks in which they arrived (`OutputUnit.PIECE`). In a stream of server-sent events, an event's
+id is the number of its chunk. `http.LAST_EVENT` (2**53) is the id that marks the end of such a stream.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ class LogRequestOptions(Frozen):
     includes_kept: bool = False  # include the logs of earlier runs whose task results this run reuses
     pattern: LinePattern | None = None  # return only matching lines; `limit` counts matches
     has_hits: bool = False  # return only the line numbers of matches; `limit` caps how many are listed
-    before: int | None = None  # search only the lines below this number, and report the gaps among them
+    before: int | None = None  # search only the lines that precede this line number, and report missing output there
     has_controls: bool = False  # keep ANSI control sequences
     has_times: bool = False
     is_by_time: bool = False

@@ -2,6 +2,11 @@
 
 A "stream" is the stdout or stderr of one step, and a `place` is a byte offset in a stream's file. The data arrives in
 chunks (`OutputPiece`). A chunk's `lines` is the number of newlines before it, and so the number of its first line.
+Lines are numbered across all the streams that are being read.
+
+A chunk is the data of one index record, without its first `skip` bytes. `piece.record.place` is where the record
+starts in the file, and `piece.place` is where the chunk does. A chunk with `missing` has no data, and marks output that
+was not stored.
 """
 
 from __future__ import annotations

@@ -3,8 +3,12 @@
 - The "starters" of a run are the users who caused it.
 - An approval's "terms" say who may give it and which secrets it covers.
 - A "demand" is a secret's or an environment's own list of approvers.
-- `takes_two` means that two users must approve, because the project is strict and some starter is unknown.
+- Two users may have to approve if a starter is unknown, because one approver could be that starter. The column
+  `takes_two` says that this is always so, because the project is strict. `first_approver` is the first of the two.
+- A task's `reason` is the stored explanation of its state, as a code with fields.
 - A "shortage" is a message that too few users can give the approval.
+
+`@reads_details` makes a query work for a run whose history is compacted too.
 """
 
 from __future__ import annotations
@@ -72,6 +76,7 @@ AND approval.run_id <= ? ORDER BY approval.run_id, approval.position LIMIT ?
 """
 _ONE: Final = f"SELECT {_COLUMNS} FROM {_WITH_TASK} WHERE approval.run_id = ? AND approval.position = ?"
 # If a retry has kept a task's result from an earlier run, the task shows the approval that was given in that run.
+# `ORIGINAL_TASK` is the run id and position of that earlier task, or else of the task itself.
 _OF_RUN: Final = f"""
 SELECT {_COLUMNS} FROM task
 JOIN approval ON (approval.run_id, approval.position) = {ORIGINAL_TASK}
@@ -89,8 +94,9 @@ _CAUSES: Final = """
 SELECT causes, repository_id FROM run JOIN approval ON approval.run_id = run.id
 WHERE run.id = ? AND task = ? AND approval.state = 'waiting' AND NOT json_extract(terms, '$.is_of_fork')
 """
-# Lists the `by` entries of pending tasks. `late_state` is set for every task that the leader must release, so the
-# others need not be parsed. A `spec` that is not JSON is replaced by an empty object, because `json_each` would fail.
+# Lists the `by` entries of pending tasks.
+# - A `spec` that is not JSON is replaced by an empty object, because `json_each` would fail.
+# - `late_state` is set if the leader must act before the task can start. The other tasks need not be parsed.
 _NAMED: Final = """
 SELECT DISTINCT entry.value
 FROM task, json_each(IIF(json_valid(task.spec), task.spec, '{}'), '$.approval.by') AS entry
@@ -101,7 +107,8 @@ _GUARDED: Final = "SELECT name FROM environment WHERE project = ? AND json_array
 # retries A, the rows for C are "C retries B" and "B retries A". In the row "C retries B":
 # - `id` and `title` are those of B, the retried run (`earlier`);
 # - `earlier_owners` lists the starters that C inherited from B, and `created_at` is when C was created (`run`).
-# A rollback gets no rows, because it inherits no starters.
+# A rollback gets no rows, because it inherits no starters. Only the last ten or so links are followed. In SQLite,
+# CROSS JOIN is a plain join that fixes the order of the tables.
 _RETRIED: Final = """
 WITH RECURSIVE chain (id, depth) AS (
   SELECT ?1, 0 UNION ALL SELECT retry_of, depth + 1 FROM chain JOIN run USING (id) WHERE depth < 10)
@@ -231,9 +238,8 @@ async def approval_views(snapshot: Snapshot, rows: Sequence[Row]) -> list[Approv
         named.update(one.terms.by, *one.demands.values())
     users = await pool(snapshot, rows[0]["project"], named)
     for index, one in open_approvals.items():
-        # Two approvals can be needed for two causes, and `one.takes_two` covers both:
-        # - The column `takes_two` is set. Two users must then approve, whoever they are.
-        # - The task's reason asks for two. A user who cannot be a starter ("cleared") may then still approve alone.
+        # In a strict project, an unknown starter means that two users must approve, whoever they are. Elsewhere, even
+        # if `one.takes_two` is set, a user who cannot be that starter ("cleared") may approve alone.
         always_takes_two = bool(rows[index]["takes_two"])
         cleared = frozenset[str]() if always_takes_two else await _cleared_users(snapshot, one, users)
         explanation = explain_approval(users, replace(one, cleared=cleared))
@@ -268,14 +274,15 @@ async def _open_approval(snapshot: Snapshot, row: Row) -> OpenApproval:
 async def _retried_runs(snapshot: Snapshot, row: Row, terms: ApprovalTerms) -> tuple[RetriedRun, ...]:
     """Return the runs whose retries led to the run of an approval, latest first.
 
-    Each run comes with the users who might count as starters if that run were retried again:
+    They are used to suggest a remedy. If Ada may not approve only because she retried a run, Bob can retry that run
+    again. Each run therefore comes with the users who might count as starters of such a new retry:
 
     - the starters that its last retry inherited;
     - the users who had a debug shell;
     - the starters who have linked a Git provider account since that retry.
     """
-    mark = mark_in(row["debugged"])
-    debuggers = mark.by if mark else ()
+    debug_mark = mark_in(row["debugged"])
+    debuggers = debug_mark.by if debug_mark else ()
     runs = []
     for one in await snapshot.rows(_RETRIED, (row["run_id"],)):
         linked = await snapshot.rows(_LINKED_SINCE, (json.dumps(terms.starters), one["created_at"]))
@@ -296,7 +303,8 @@ async def _cleared_users(snapshot: Snapshot, asked: OpenApproval, users: Approve
     """
     names = [one.name for one in users.users] if asked.unlinked else []
     for account in asked.unlinked:  # each account narrows `names` further
-        values = (place_of(asked.forge_url), account.id, account.login.lower(), json.dumps(names))
+        provider_address = place_of(asked.forge_url)
+        values = (provider_address, account.id, account.login.lower(), json.dumps(names))
         names = [name for (name,) in await snapshot.rows(WITH_OTHER_ACCOUNT, values)]
     return frozenset(names)
 
@@ -324,7 +332,7 @@ async def has_people(snapshot: Snapshot) -> bool:
 
 
 def approval_view(row: Row, shortage: str = "") -> Approval:
-    """Convert an approval row to its JSON form, without the parts that `approval_views` adds."""
+    """Convert an approval row to its JSON form. Only `approval_views` computes the shortage and the explanation."""
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, row["terms"])
     return {
         "task": row["task"],

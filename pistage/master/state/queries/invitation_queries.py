@@ -97,7 +97,8 @@ _WITH_ID: Final = f"""
 SELECT digest FROM (SELECT digest FROM agent_invitation UNION SELECT invitation FROM agent_credential)
 WHERE substr(digest, 1, {ID_CHARS}) = ?
 """
-#: ?1 is the agent's id. The MIN is true only if the agent has credentials and all of them are revoked.
+#: ?1 is the agent's id. `revoked_at IS NOT NULL` is 1 for a revoked credential and 0 for a valid one. The MIN is
+#: therefore 1 only if the agent has credentials and all of them are revoked.
 _HAS_WORK_LEFT: Final = """
 SELECT 1 FROM attempt WHERE agent_id = ?1 AND state IN ('queued', 'running')
 AND (SELECT MIN(revoked_at IS NOT NULL) FROM agent_credential WHERE agent_id = ?1)
@@ -169,6 +170,9 @@ async def grant(snapshot: Snapshot, credential: str) -> Row | None:
     """Return the name and labels that an agent was granted when it joined.
 
     `credential` is the digest of the agent's secret. Return None if it is unknown or revoked.
+
+    In the row, `granted_name` is the name that the join token specifies, if any. `name` is the name that the agent
+    actually got, and is NULL until its first connection.
     """
     return await snapshot.row(_GRANT, (credential,))
 
@@ -195,7 +199,7 @@ SELECT EXISTS (SELECT 1 FROM agent_invitation WHERE token IS NOT ?)
 OR EXISTS (SELECT 1 FROM agent_credential WHERE granted_from IS NULL)
 """
 #: An agent that joined under older masters has no granted name or labels until `AdoptAdmissions` upgrades its
-#: credential. Meanwhile, it has the name and labels that it last registered with.
+#: credential. Meanwhile, it has the name and labels that it last registered with (`agent.name` and `agent.info`).
 _GRANT: Final = """
 SELECT granted_name, once,
   COALESCE(credential.name, CASE WHEN granted_from IS NULL THEN agent.name END) AS name,

@@ -27,7 +27,8 @@ WHERE commit_status.repository_id = ?1 AND commit_id IN (
 # - `is_asking`: the run waits for an approval.
 # - `repeats_blind_skip`: the run retries a run of release 0.3.0, in which the `paths` filter could skip a task that had
 #   never passed. It is recognized by having a task that was skipped as unchanged, although its plan has no
-#   `fingerprints`, which later releases record.
+#   `fingerprints`, which later releases record. Such a retry skips the task again, so its success is posted as a
+#   failure.
 _OPEN: Final = f"""
 SELECT run_id, commit_id, context, ref, source_ref, rank, posted, problem, is_final, {IS_AT_HEAD} AS is_at_head,
   number, state, reason, started_at, finished_at, idle_ms, debugged, is_untrusted, failed_before,
@@ -46,7 +47,10 @@ class OpenStatus(Frozen):
     """A commit status that is yet to be posted to the Git provider, with the state of the run behind it.
 
     Each instance covers one ref. If several refs point to the same commit, their instances are combined into one
-    status. `posted` and `problem` record the outcome of the latest attempts to post the status.
+    status. A ref is left out of it if it is "abandoned": it has moved on, and its run was cancelled or never started.
+
+    `posted` has a line for each status that was last posted: the run's own, then those of its deployments. `problem` is
+    the error of the last attempt to post, or "".
     """
 
     run_id: str
@@ -62,7 +66,8 @@ class OpenStatus(Frozen):
     is_at_head: bool = True  # the ref still points to the commit
     is_of_fork: bool = False
     is_covered: bool = False  # the run is from a fork, and runs of trusted refs have all of its steps
-    deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)  # by environment
+    #: The deployments that get a status, by environment: those that are paused, or asked for approval, began or ended.
+    deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)
     #: All deployments by environment. Those that are not in `deployments` get a status only if one was posted earlier.
     all_deployments: Mapping[str, RunStatusInputs] = field(default_factory=dict)
 

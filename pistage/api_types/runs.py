@@ -85,7 +85,7 @@ class ConcurrencyGroup(TypedDict, total=False):
 class NoticeOfRun(TypedDict, total=False):
     """A notification about a finished run or an approval request, with its recipient and delivery state."""
 
-    delivery: str
+    delivery: str  # the notification's id
     receiver: str | None
     url: str | None  # set if the notification channel has no name; contains only the host of its URL
     state: str
@@ -202,7 +202,7 @@ class Task(TypedDict, total=False):
     cancel_reason: str | None
     cleanup_until: str | None  # deadline for cleanup after a cancellation
     queue_timeout_s: float | None
-    on_partition: str
+    on_partition: str  # `kill` or `continue`: what happens to the task if its agent is cut off from the masters
     retry_limits: dict[str, int]  # allowed retries for each kind of failure
     hold_s: int  # how long a failed step stays paused
     holds: list[Hold]  # currently paused steps; both they and the task are in state `running`
@@ -251,7 +251,7 @@ class RunHead(RunCaption, total=False):
     started_by: StartedBy
     git: RunGit | None
     is_untrusted: bool  # an external contributor may have caused the run
-    debugged: Debugged | None
+    debugged: Debugged | None  # who opened debug shells in this run, or in a run from which it is derived
     state: str
     reason: str
     cause: dict[str, Any] | None  # `reason` as a `code` with fields
@@ -267,7 +267,7 @@ class RunHead(RunCaption, total=False):
     concurrency: ConcurrencyGroup | None
     retry_of: str | None  # the run that this run retries
     retry_of_number: int | None
-    notes: list[str]
+    notes: list[str]  # remarks about the run that are shown to users
     is_pinned: bool  # the logs are exempt from retention limits
     output_bytes: int | None  # total size of the step logs, once the run has finished
     output_dropped_at: str | None
@@ -304,9 +304,11 @@ class Run(RunHead, total=False):
     # `tree_expired`.
     retry_obstacle: NotRequired[str]
     is_rollback: NotRequired[bool]  # the run repeats the deployment of `retry_of` to roll an environment back
-    stop: NotRequired[OwnedStop]  # for a refused run, why its repository is stopped, for as long as that lasts
+    # A repository "stops" if, for example, the user who added it loses their role. For a run that was refused because
+    # of that, this gives the reason, for as long as the stop lasts.
+    stop: NotRequired[OwnedStop]
     withheld: NotRequired[list[WithheldWork]]  # what a remote run skips, because it is untrusted
-    applied_index: int
+    applied_index: int  # the index of the last Raft log entry that this response reflects
 
 
 class Why(RunHead, total=False):

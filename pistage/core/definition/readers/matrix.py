@@ -147,6 +147,7 @@ class MatrixReader(Frozen, kw_only=False):
             if (text := runtime_structure(rows)) is not None:
                 late.append(LateValue(kind=LateKind.MATRIX, name=key, text=text.late))
         self._check_excluded(mapping)
+        # These values are known during planning, so the renderer allows them even in keys that take no runtime value.
         self.renderer.matrix.names = _literal_names(mapping)
         has_included_values = any(row.keys() - {_MAY_FAIL} for row in include)
         if not lists and not has_included_values:

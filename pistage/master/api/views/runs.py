@@ -368,6 +368,7 @@ def _task(
         state = State.QUEUED
         waiting = sentence_of(row["reason"])
     elif waiting and Reason.load(row["reason"]).code is ReasonCode.WAITS_FOR_PROVIDER:
+        # The task's retry is delayed until the Git provider is available. Show that before any other reason.
         waiting = f"{sentence_of(row['reason'])}; {waiting}"
     values_of_call = spec.call.values if spec.call else ""  # for an item of a call, its matrix values as JSON
     return {

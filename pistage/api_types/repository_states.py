@@ -24,7 +24,7 @@ class RepositoryPipeline(TypedDict, total=False):
     file: str
     # The pipeline can be started manually; also true if its `on` key is invalid, so that starting it reports the error.
     is_manual: bool
-    definition: str
+    definition: str  # the file's text, with passwords masked
     schema: dict[str, Any]  # JSON Schema of the inputs; empty if there are none
     problem: str  # why the inputs could not be read
 
@@ -114,8 +114,8 @@ class RepositoryState(TypedDict, total=False):
     problems: list[SetupProblem]  # problems with its webhook, or with the connection to its Git provider
     warnings: list[str]  # `problems`, written as sentences
     forge_id: str  # the repository's id at the Git provider; "" until the provider reports it
-    suspended: list[SuspendedBinding]
-    suspended_branches: list[SuspendedBranch]
+    suspended: list[SuspendedBinding]  # its permissions to use secrets that an admin must grant again
+    suspended_branches: list[SuspendedBranch]  # branches that are not trusted, because their names may have been reused
     unposted: list[UnpostedStatus]  # the five newest commit statuses that the Git provider has not accepted
     unposted_comments: list[UnpostedComment]  # the same for comments on pull requests
     head: RepositoryHead | None

@@ -1,4 +1,8 @@
-"""Turns the stored reasons of runs, tasks and deployments into sentences and API values."""
+"""Turns the stored reasons of runs, tasks and deployments into sentences and API values.
+
+A reason has a code and fields, from which `SENTENCES` builds the sentence. Some reasons hold a finished `message`
+instead. Stored messages can never be edited, so `displayed` rewrites them into the wording that users should see.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,8 @@ class CacheSchedule:
     - With `save: task`, a cache is saved after the container's last step.
 
     `step.context` is the id of a step's container. The parameter `cases` holds the running step's `when` conditions,
-    which decide whether the work may continue after the attempt has been told to stop.
+    which decide whether the work may continue after the attempt has been told to stop. A cleanup step, such as
+    `when: always`, gets extra time. Work that belongs to no step has `NO_CASES`, and gets none.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class CacheSchedule:
                 self._saved_after_step[step.id].append(step)
 
     async def restore(self, step: Step, cases: Cases) -> None:
+        """Install the `tools` of the step's container, if it has any, and then restore the step's cache."""
         began = time.monotonic()
         # If the attempt is told to stop meanwhile, the stop is handled when the step's command starts.
         with suppress(StoppedError), self._phases.timed(Phase.CACHE_RESTORE):

@@ -21,7 +21,7 @@ _STOP: Final = "stop-commands"
 # Matches the start of a command that Pistage handles, such as "::error " or "::Add-Mask:".
 # RE2 searches ordinary output several times faster than `re`.
 _KNOWN: Final = re2.compile(f"::(?i:{'|'.join((*SEVERITIES, ADD_MASK, _STOP))})[ :]".encode())
-re2.purge()  # the cache of compiled expressions stays empty throughout the program
+re2.purge()  # every `re2.compile` in Pistage is followed by this, since other expressions may hold secrets or be large
 _ANY: Final = re.compile(b"::")
 _INDENT: Final = re.compile(rb"[ \t]*")
 _MASK_STARTS: Final = (b"::add-mask:", b"::add-mask ")
@@ -90,12 +90,11 @@ class CommandScanner:
             newline = text.find(b"\n", at)
             is_line_complete = newline >= 0
             end = newline if is_line_complete else len(data)
-            withheld = _withheld_prefix(line)
-            room = limits.COMMAND_LINE_BYTES_MAX + 1 - len(line)  # the extra byte reveals an overlong line
-            line += data[at : min(end, at + room)]
-            if _may_add_mask(line):
+            withheld = _withheld_prefix(line)  # must be computed before the line grows
+            _extend_line(line, data, start=at, end=end)
+            if _may_add_mask(line):  # yield the output before the line, and resume the output after its line ending
                 yield data[output_start:at]
-                output_start = end + 1  # leave the line out of the output
+                output_start = end + 1
             elif withheld:  # for example, "::add" has continued as "::added", so it was ordinary output after all
                 yield withheld
             if is_line_complete:
@@ -145,6 +144,12 @@ class CommandScanner:
             self._resume_token = command.message.lower() or None
         elif command.name in SEVERITIES:
             yield CommandLine(name=command.name, text=text, end=end, is_cut=is_cut)
+
+
+def _extend_line(line: bytearray, data: bytes, *, start: int, end: int) -> None:
+    """Append `data[start:end]` to `line`, up to one byte beyond the length limit. That byte marks an overlong line."""
+    room = limits.COMMAND_LINE_BYTES_MAX + 1 - len(line)
+    line += data[start : min(end, start + room)]
 
 
 def _may_add_mask(line: bytearray) -> bool:

@@ -10,6 +10,12 @@ that run, and is deleted with the run.
 Both kinds are rows of `task_result`: `key` is "" for `paths`, and the reuse key otherwise. For `reuse`, the column
 `file` holds the pipeline's name, and `until` is when the result expires. `task_key` has the reuse key and the input
 digests of each task of a run. In the SQL, `planned` is the matrix if `task` is one of its jobs, and otherwise `task`.
+
+`task_key` has three digests with similar names:
+
+- `key` is the reuse key, which covers all inputs. A later task may reuse a result with the same key.
+- `files_key` identifies only the task's files. After a failure, it selects the results to invalidate.
+- `files` is the digest that the agent must report for the files that it used. Otherwise no result is stored.
 """
 
 from __future__ import annotations
@@ -33,9 +39,11 @@ from pistage.value import replace
 _INSERT: Final = """
 INSERT OR REPLACE INTO task_result (repository_id, ref, file, task, run_id, position, commit_id, definitions)
 """
-_RUNS: Final = f"{_INSERT} VALUES (:repository_id, :ref, :file, :task, :run_id, :position, :commit, :definitions)"
+_STORE_BASELINE: Final = (
+    f"{_INSERT} VALUES (:repository_id, :ref, :file, :task, :run_id, :position, :commit, :definitions)"
+)
 # For a task that is skipped because it passed in the run :relies_on: copies that run's record to the ref :ref.
-_RELIES: Final = f"""{_INSERT}
+_COPY_BASELINE: Final = f"""{_INSERT}
 SELECT repository_id, :ref, file, task, run_id, position, :commit, :definitions FROM task_result
 WHERE run_id = :relies_on AND task = :task AND key = '' ORDER BY ref LIMIT 1
 """
@@ -112,7 +120,7 @@ _ACCEPT: Final = f"{_COPY.format(ref='reader.git_ref')} {IF_MERGED_RESULTS} AND 
 # - The task has not restored a cache of its own branch, because that cache may come from a commit that is never merged.
 #   The query cannot see what was restored. It therefore rules out a task with a `cache` if the branch has ever had
 #   caches (`may_have_caches`), or if the run belongs to an earlier, deleted branch of the same name.
-_OFFER: Final = f"""{_COPY.format(ref=f"'{IF_MERGED}' || result.ref")}
+_COPY_TO_IF_MERGED: Final = f"""{_COPY.format(ref=f"'{IF_MERGED}' || result.ref")}
 FROM task JOIN run ON run.id = task.run_id JOIN repository ON repository.id = run.repository_id
 JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
 JOIN head ON (head.repository_id, head.ref) = (run.repository_id, run.git_ref)
@@ -149,30 +157,30 @@ WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND task_key.key != '' AND
 """
 # Stores a reusable result. The six plain parameters fill the first six columns. ?7 is the id of the task's run, ?8 is
 # the task's position, and ?9 is the current time. The subqueries copy the task's `files_key` and its last agent.
-_PASSED: Final = """
+_STORE_RESULT: Final = """
 INSERT OR REPLACE INTO task_result
   (repository_id, ref, file, task, key, until, run_id, position, commit_id, definitions, files_key, finished_at,
    agent_id)
 VALUES (?, ?, ?, ?, ?, ?, ?7, ?8, '', '[]', (SELECT files_key FROM task_key WHERE run_id = ?7 AND position = ?8), ?9,
   (SELECT agent_id FROM task JOIN attempt ON attempt.id = attempt_id WHERE task.run_id = ?7 AND task.position = ?8))
 """
-_EXPIRED: Final = """
+_DELETE_EXPIRED: Final = """
 DELETE FROM task_result WHERE (repository_id, ref, file, task) = (?, ?, ?, ?) AND key != '' AND until <= ?
 """
 # Clears the input digests of a task's newest stored result, just before a newer one is stored. Only the newest result
 # is needed to explain misses, and the inputs of a working tree are large.
-_SUPERSEDED: Final = """
+_CLEAR_PREVIOUS_INPUTS: Final = """
 UPDATE task_key SET inputs = '{}' WHERE (run_id, position) = (
   SELECT run_id, position FROM task_result AS result INDEXED BY task_result_by_age CROSS JOIN run ON run.id = run_id
   WHERE (result.repository_id, ref, file, task) = (?, ?, ?, ?) AND key != ''
   AND project = (SELECT project FROM run WHERE id = ?) ORDER BY until DESC LIMIT 1)
 """
-_UNUSED: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND position = ?"
-_IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
+_CLEAR_INPUTS: Final = "UPDATE task_key SET inputs = '{}' WHERE run_id = ? AND position = ?"
+_SET_IMAGES: Final = "UPDATE task_key SET images = ? WHERE run_id = ? AND position = ?"
 _WITH_KEY: Final = "DELETE FROM task_result WHERE key != '' AND key = ?"
 # Selects what `note_attempt` needs to invalidate a task's results, unless the run is untrusted. ?1 is the id of the
 # run, and ?2 is the task's position. `files_key` identifies the task's files, regardless of its other inputs.
-_FAILED: Final = f"""
+_SELECT_FOR_INVALIDATION: Final = f"""
 SELECT task_key.files_key, run.project, run.name, COALESCE(run.repository_id, ''), {HAS_FAILED_STEP}
 FROM task_key JOIN task USING (run_id, position) JOIN run ON run.id = ?1
 WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND NOT COALESCE(run.is_untrusted, 0)
@@ -180,17 +188,17 @@ WHERE task_key.run_id = ?1 AND task_key.position = ?2 AND NOT COALESCE(run.is_un
 _WITH_FILES: Final = "DELETE FROM task_result WHERE files_key != '' AND files_key = ?"
 # Deletes all reusable results of one task. ?1 is the project, ?2 is the pipeline's name, ?3 is the id of the
 # repository, and ?4 is the task's name.
-_OF_TASK: Final = """
+_DELETE_OF_TASK: Final = """
 DELETE FROM task_result INDEXED BY task_result_by_name
 WHERE key != '' AND file = ?2 AND repository_id = ?3 AND task = ?4
 AND (SELECT project FROM run WHERE id = run_id) = ?1
 """
 # Deletes the reusable results of one task of a run, or of all its tasks if the position is NULL.
-_LEFT_BY: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
+_DELETE_OF_RUN: Final = "DELETE FROM task_result WHERE run_id = ? AND position = COALESCE(?, position) AND key != ''"
 # Replaces the expected digest of the task's files with a value that no agent reports. A task that is still running will
 # then store no reusable result.
 _INCOMPLETE: Final = "UPDATE task_key SET files = 'incomplete' WHERE run_id = ? AND position = ?"
-_MADE_ON: Final = "DELETE FROM task_result WHERE key != '' AND agent_id = ?"
+_DELETE_OF_AGENT: Final = "DELETE FROM task_result WHERE key != '' AND agent_id = ?"
 
 
 def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None = None) -> None:
@@ -220,7 +228,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     repository_id, head_commit = head
     positions = dict(tx.db.execute(_POSITIONS, (run_id,)).fetchall())
     about = {"repository_id": repository_id, "ref": git.ref, "file": git.file, "run_id": run_id, "commit": git.commit}
-    templates = {task.name for task in plan.head.tasks}  # the tasks with `is_template`, which never run themselves
+    # `plan.head` is the plan with only the tasks that have `is_template`. These never run themselves.
+    templates = {task.name for task in plan.head.tasks}
     # A skipped task `relies_on` the earlier run in which it passed.
     running = [one for one in plan.fingerprints if not one.relies_on and one.task not in templates]
     unproven: set[str] = set()
@@ -229,7 +238,8 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
     elif retry_of is not None:
         unproven = {task for (task,) in tx.db.execute(_OF_OTHER_RUNS, about | {"retry_of": retry_of})}
     recorded = _fingerprints_to_record(running, unproven, is_latest_commit=git.commit == head_commit)
-    tx.db.executemany(_RUNS, [about | _values_of(one) | {"position": positions.get(one.task)} for one in recorded])
+    baselines = [about | _values_of(one) | {"position": positions.get(one.task)} for one in recorded]
+    tx.db.executemany(_STORE_BASELINE, baselines)
     if retry_of is None:
         note_skips(tx, git.ref, git.commit, [one for one in plan.fingerprints if one.relies_on])
 
@@ -240,7 +250,7 @@ def note_skips(tx: Transaction, ref: str, commit: str, skipped: Iterable[Fingerp
     The results in `skipped` are copied to `ref`, as the baseline with which later commits on that ref are compared. The
     copies remain when the default branch gets newer results, which keeps the diffs small.
     """
-    tx.db.executemany(_RELIES, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
+    tx.db.executemany(_COPY_BASELINE, [{"ref": ref, "commit": commit} | _values_of(one) for one in skipped])
 
 
 def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: ObservedInputs | None) -> None:
@@ -255,7 +265,7 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
     """
     if command_version(tx.db) < versions.FAILED_ATTEMPTS_SINCE:
         return
-    if (row := tx.db.execute(_FAILED, task.id).fetchone()) is None:
+    if (row := tx.db.execute(_SELECT_FOR_INVALIDATION, task.id).fetchone()) is None:
         return
     files_key, project, pipeline, repository_id, has_failed_step = row
     is_unobserved = state is State.SUCCEEDED and observed is None
@@ -265,7 +275,7 @@ def note_attempt(tx: Transaction, task: TaskKey, state: State, observed: Observe
         elif has_failed_step:
             # A failed attempt alone is not enough here. Any branch can cause one by requesting a secret that it may not
             # have, and could then delete the results of all refs.
-            tx.db.execute(_OF_TASK, (project, pipeline, repository_id, task.name))
+            tx.db.execute(_DELETE_OF_TASK, (project, pipeline, repository_id, task.name))
         tx.db.execute(_INCOMPLETE, task.id)
 
 
@@ -290,19 +300,20 @@ def note_end(tx: Transaction, task: TaskKey, state: State, observed: ObservedInp
     if has_failed_step:
         state = State.FAILED
     if state is State.FAILED:
-        tx.db.execute(_WITH_KEY, (key,))
-    # A result is stored only if `_KEYED` allows it (`may_leave`), and the agent has confirmed the expected files.
+        tx.db.execute(_WITH_KEY, (key,))  # deletes the results with this key
+    # `may_leave` says whether the task may leave a result behind: not after debugging, and not for a deleted ref. The
+    # agent must also have confirmed the expected files.
     if state is not State.SUCCEEDED or not may_leave or observed is None or observed.files != files:
-        tx.db.execute(_UNUSED, task.id)
+        tx.db.execute(_CLEAR_INPUTS, task.id)
         return
     place = (repository_id, ref, pipeline, task.name)
-    tx.db.execute(_SUPERSEDED, (*place, task.run_id))
-    tx.db.execute(_EXPIRED, (*place, tx.at))
+    tx.db.execute(_CLEAR_PREVIOUS_INPUTS, (*place, task.run_id))
+    tx.db.execute(_DELETE_EXPIRED, (*place, tx.at))
     until = min(tx.at + round(for_s * 1000), INSTANT_MAX)
-    tx.db.execute(_PASSED, (*place, key, until, task.run_id, task.position, tx.at))
-    tx.db.execute(_IMAGES, (codec.canonical_json(observed.images), *task.id))
-    tx.db.execute(_EXPIRED, (repository_id, IF_MERGED + ref, pipeline, task.name, tx.at))
-    tx.db.execute(_OFFER, (task.run_id, task.position, key))
+    tx.db.execute(_STORE_RESULT, (*place, key, until, task.run_id, task.position, tx.at))
+    tx.db.execute(_SET_IMAGES, (codec.canonical_json(observed.images), *task.id))
+    tx.db.execute(_DELETE_EXPIRED, (repository_id, IF_MERGED + ref, pipeline, task.name, tx.at))
+    tx.db.execute(_COPY_TO_IF_MERGED, (task.run_id, task.position, key))
 
 
 def accept_merged(tx: Transaction, run_id: str, key: str, source_id: str) -> None:
@@ -320,13 +331,13 @@ def forget_incomplete(tx: Transaction, run_id: str, position: int | None = None)
 
     `position` limits this to one task of the run.
     """
-    tx.db.execute(_LEFT_BY, (run_id, position))
+    tx.db.execute(_DELETE_OF_RUN, (run_id, position))
     tx.db.execute(_INCOMPLETE, (run_id, position))
 
 
 def forget_agent(tx: Transaction, agent_id: str) -> None:
     """Invalidate the reusable results that a revoked agent produced, because they can no longer be trusted."""
-    tx.db.execute(_MADE_ON, (agent_id,))
+    tx.db.execute(_DELETE_OF_AGENT, (agent_id,))
 
 
 def forget_reusable(tx: Transaction, repository_id: str, ref: str) -> None:
@@ -351,7 +362,7 @@ def _fingerprints_to_record(
     for one in running:
         if one.task not in unproven:
             recorded.append(one)
-        elif is_latest_commit or not one.has_changed:
+        elif is_latest_commit or not one.has_changed:  # `has_changed` means that the task has the key `changed`
             recorded.append(replace(one, definitions=()))
     return recorded
 

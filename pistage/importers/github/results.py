@@ -7,6 +7,13 @@ after a failure or a cancellation, its condition reads `.needs.TASK.state` inste
 Conditions are strings that hold Pistage expressions, with "true" and "false" for constants. Each job has two forms. The
 green form assumes that no job has failed or was cancelled, and is enough for a task with the default `when`. The exact
 form holds for any states of the earlier tasks.
+
+For example, `test` needs `build`, which has the condition `.debug`. The green form of `test` is `.debug` too. Its exact
+form is that `.needs.build.state` is "succeeded".
+
+A `Term` is the value of a GitHub expression. A `PlannedTerm` is one that is written as a Pistage expression, and its
+`truth` is the condition under which GitHub treats it as true. `planned_choice(cases, otherwise)` builds the term for a
+string with few possible values, from the condition for each value. `both`, `either` and `negated` are AND, OR and NOT.
 """
 
 from __future__ import annotations
@@ -88,32 +95,34 @@ def condition_of(
 
     def truth(values: Mapping[str, Term], **statuses: str) -> str:
         """Evaluate the `if` with these context values and status functions. An omitted function is false."""
-        functions = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
-        extended = replace(contexts, values={**contexts.values, **values, **functions})
-        # A scope without an `outcome` looks up `success()` and the other status functions in the contexts.
-        evaluator = replace(scope, outcome="", look_up=extended.look_up)
+        evaluator = _scope_with(scope, contexts, values, statuses)
         return evaluator.planned(evaluator.evaluate(tree)).truth
 
-    inherited = [one for job in earlier for one in job.condition.if_green]
+    # In a green run, every job that runs succeeds. There, `success()` means that the earlier jobs' conditions all hold.
+    earlier_if_green = [one for job in earlier for one in job.condition.if_green]
     statuses = _status_conditions(needs, earlier)
     events = caller.events
     implicit_green: list[str] = []
     implicit_exact = "true"
     if not has_status:  # GitHub implies `success()`, so the job is skipped whenever an earlier one is
         events = events.intersection(*(job.condition.events for job in earlier))
-        implicit_green = inherited
+        implicit_green = earlier_if_green
         implicit_exact = statuses["success"]
-    waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
-    if_green = (*caller.if_green, *implicit_green, truth(green_values, success=both(inherited)))
+
+    own_green = truth(green_values, success=both(earlier_if_green))
     possible_events = [event for event in events if truth(exact_values | _event_is(event), **statuses) != "false"]
+    own_exact = truth(exact_values, **statuses)
+    waits = [job.condition.waits for job in needs.values()] if needs else [caller.waits]
     condition = JobCondition(
         events=frozenset(possible_events),
-        if_green=tuple(dict.fromkeys(if_green)),
-        exact=both([caller.exact, implicit_exact, truth(exact_values, **statuses)]),
+        if_green=tuple(dict.fromkeys((*caller.if_green, *implicit_green, own_green))),
+        exact=both([caller.exact, implicit_exact, own_exact]),
         waits=_merged(waits),
         earlier=_merged([caller.earlier, *(job.condition.earlier for job in needs.values())]),
         values=exact_values,
     )
+
+    # Only a status function can make a job run after an earlier job has failed or was cancelled.
     if_failed = if_cancelled = "false"
     if has_status and earlier:
         if_failed = truth(exact_values, failure="true")
@@ -145,7 +154,8 @@ def dropped_job(condition: JobCondition, outputs: Mapping[str, Term] | None = No
     """Describe a job without a task. It counts as successful whenever it would have run."""
     if condition.is_impossible:
         condition = replace(condition, exact="false", if_green=("false",))
-        outputs = {"*": replace(planned_choice({}, ""), truth="false")}  # every output, of any name, is empty
+        empty_string = replace(_constant(""), truth="false")
+        outputs = {"*": empty_string}  # "*" stands for an output of any name
     results = dict.fromkeys(_STATES, "false") | {"success": condition.exact}
     return ConvertedJob(condition=condition, results=results, outputs=outputs or {})
 
@@ -179,6 +189,16 @@ def converted_call(caller: JobCondition, jobs: Sequence[ConvertedJob]) -> Conver
 def task_reference(name: str) -> str:
     """Return the expression with which a template reads the dependency `name`."""
     return f".needs.{name}" if name.isidentifier() else f".needs[{literal(name)}]"
+
+
+def _scope_with(
+    scope: ExpressionScope, contexts: WorkflowContexts, values: Mapping[str, Term], statuses: Mapping[str, str]
+) -> ExpressionScope:
+    """Return a scope with extra context `values`, in which each status function has its condition in `statuses`."""
+    functions = {f"{name}()": planned_condition(statuses.get(name, "false")) for name in _STATES}
+    extended = replace(contexts, values={**contexts.values, **values, **functions})
+    # A scope without an `outcome` looks up `success()` and the other status functions in the contexts.
+    return replace(scope, outcome="", look_up=extended.look_up)
 
 
 def _status_conditions(needs: Mapping[str, ConvertedJob], earlier: Sequence[ConvertedJob]) -> dict[str, str]:
@@ -224,6 +244,7 @@ def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is
         values[f"needs.{name}.result".lower()] = result
         values |= {f"needs.{name.lower()}.outputs.{key}": term for key, term in job.outputs.items()}
         objects.append(f'"{name}": {{"result": "{{{{ {choice.expression} }}}}", "outputs": {{}} }}')
+        # Charge the import's work budget, which stops a file from expanding without limit.
         scope.conversion.spend(len(values) + len(result.expression) // 10)
     listed = f"[{', '.join(one.expression for one in results)}]"
     if not any(job.outputs for job in needs.values()):
@@ -233,7 +254,11 @@ def _context_of(needs: Mapping[str, ConvertedJob], scope: ExpressionScope, *, is
 
 
 def _event_is(name: str) -> dict[str, Term]:
-    return {"github.event_name": planned_choice({}, name)}  # a choice without cases is a constant
+    return {"github.event_name": _constant(name)}
+
+
+def _constant(text: str) -> PlannedTerm:
+    return planned_choice(cases={}, otherwise=text)
 
 
 def _merged(lists: Iterable[Iterable[str]]) -> tuple[str, ...]:

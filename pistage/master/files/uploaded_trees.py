@@ -84,8 +84,8 @@ class UploadedTrees:
         self._receipts = receipts
         self._bytes_max = bytes_max
         self._is_short = is_short
-        # Time is divided into periods of half the grace time. A receipt is valid in the period in which it was issued
-        # and in the next one. It therefore expires before the sweeper, which waits for the grace time, deletes it.
+        # The sweeper leaves an unused file alone for `grace_s`. A receipt must expire within that time. Time is
+        # therefore divided into periods of half that length, and a receipt is valid in its own period and the next.
         self._period_ms = max(1, int(grace_s * 1000 / 2))
         self._unsubmitted = UnsubmittedBlocks(grace_s)
         self._blocks_by_tree = BoundedCache[frozenset[FileBlock]](
@@ -181,6 +181,7 @@ class UploadedTrees:
 
     async def _uploader(self, project: str, user: str) -> _Uploader:
         async with self._replica.reader.snapshot() as snapshot:
+            # The time at which the user was added tells the user apart from a removed one with the same name.
             since = await tree_queries.added_at(snapshot, user)
             trees = await tree_queries.recent_trees(snapshot, project, user, since=since, count=_RECENT_TREES)
         return _Uploader(name=json.dumps([project, user, since]), trees=trees)
@@ -242,7 +243,7 @@ def _check_index(root: BundleRoot, pages: Sequence[bytes]) -> None:
     do_sizes_differ = len(sizes) > 1
     if do_sizes_differ or not 0 <= root.files <= len(entries):
         raise damaged_tree("its root does not match its files")
-    if root.top or root.outer_links:
+    if root.top or root.outer_links:  # an artifact's base directory, and its links that point outside it
         raise damaged_tree("it has the root of an artifact")
 
 

@@ -2,7 +2,7 @@
 
 A scan covers runs newest first, and finds work in four ways:
 
-- Its owner marks the runs that have changed.
+- The service that uses the scan calls `mark` for the runs that have changed.
 - An outage leaves a backlog: a series of consecutive runs that all need work. The scan therefore checks the newest
   runs, and continues at full speed for as long as many of them need work.
 - A process that stops halfway through a backlog, such as a master that was joining, leaves the oldest runs undone. The
@@ -99,7 +99,7 @@ class LogScan:
         while True:
             await asyncio.sleep(check.due_in_s)
             try:
-                pause_s = await check.advance(step)
+                pause_s = await check.advance(step)  # works on one page, and saves the position
             except PistageError as refusal:
                 log.debug("check=%s failed; will retry: %s", self._file.name, refusal)
                 pause_s = _RETRY_S
@@ -158,7 +158,9 @@ class RunScan(LogScan):
         is_of_dropped: bool = False,
         on_pass: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        oldest = None if is_of_dropped else self._find_oldest  # drops are ordered by time, so backlogs are recent
+        # Runs whose logs were dropped (deleted) are listed by the time of the deletion. A backlog of them is therefore
+        # among the first pages, and the oldest need no check.
+        oldest = None if is_of_dropped else self._find_oldest
         super().__init__(logs, name, self._visit_page, oldest=oldest, on_pass=on_pass)
         self._reader = reader
         self._visit = visit

@@ -3,6 +3,9 @@
 Two deployments have the same release if their digests are equal. The digest is computed like the key for reusing a
 task's result, but without secrets. It covers the task's definition with the outputs that it reads, its artifacts and
 its checked-out files.
+
+A `DeploymentCase` has what the leader knows about a waiting deployment. `case.own` is that deployment, and
+`case.stored` is its run's repository, or None if the run has none or it was removed.
 """
 
 from __future__ import annotations
@@ -71,11 +74,12 @@ async def _digest_of(replica: Replica, digests: ContentDigests, case: Deployment
     commit = case.own.commit
     has_outputs = _receives_outputs(codec.from_json(Task, rows[0]["spec"]))
     has_checkout = jobs[0].checkout is not None
-    has_repository_checkout = has_checkout and case.stored is not None  # `case.stored` is the run's repository
+    has_repository_checkout = has_checkout and case.stored is not None
     has_inputs = any(received) or has_outputs or has_repository_checkout
     # If the inputs do not show what the task deploys, each commit counts as a release of its own.
     needs_commit = not has_inputs or _has_hidden_inputs(jobs[0])
-    needs_repository = needs_commit or (has_checkout and commit)
+    checks_out_commit = has_checkout and bool(commit)
+    needs_repository = needs_commit or checks_out_commit
     if needs_repository and case.stored is None:
         return None
     inputs = [
@@ -106,14 +110,15 @@ def _has_hidden_inputs(task: Task) -> bool:
 
 def _reads_run_variables(task: Task) -> bool:
     """Return whether a step reads an environment variable that describes the run or its commit."""
-    return any(any(absent_variables(step)) for step in task.steps())
+    # `absent_variables` yields exactly these variables. They are "absent" from tasks with `reuse`.
+    return any(name for step in task.steps() for name in absent_variables(step))
 
 
 def _without_commit(inputs: TaskInputs, commit: str) -> TaskInputs:
     """Remove the commit id from a task's definition, as `paths` does when it compares two runs."""
     if not commit:
         return inputs
-    # The default mark is a NUL character, which JSON text cannot contain.
+    # The id is replaced with its length between two marks. The default mark is NUL, which would make the JSON invalid.
     masked = mask_commit(codec.to_json(Task, inputs.task), commit, mark="1")
     return replace(inputs, task=codec.from_json(Task, masked))
 

@@ -152,7 +152,7 @@ class Snapshots:
                 for start in range(0, len(runs), _EXPANDED_AT_ONCE):
                     # Cap the file's size, so that SQLite fails with SQLITE_FULL before it uses the reserve.
                     room = to.stat().st_size + shutil.disk_usage(self._directory).free - RESERVE_BYTES
-                    page_bytes = page_copy.read_layout(db)[-1]
+                    _auto_vacuum, _pages, _free_pages, page_bytes = page_copy.read_layout(db)
                     db.execute(f"PRAGMA max_page_count = {max(1, room // page_bytes)}")
                     batch = runs[start : start + _EXPANDED_AT_ONCE]
                     for (run_id,) in batch:
@@ -286,7 +286,7 @@ def _copy_error(state_path: Path, error: Exception) -> PistageError:
 
 def copy_state(state_path: Path, to: Path, *, is_durable: bool = True) -> None:
     """Rebuild the last committed state in a single file, without blocking the writer."""
-    page_copy.rebuild(state_path, to, lambda done_bytes: False)
+    page_copy.rebuild(state_path, to, report=lambda done_bytes: False)  # returning True would abort the copy
     if is_durable:
         with to.open("rb") as file:
             platforms.sync_file(file.fileno())

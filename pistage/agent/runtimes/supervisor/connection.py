@@ -90,7 +90,8 @@ class SupervisorLink(ABC):
         self._frames = FrameReader(broken)
 
     @abstractmethod
-    async def write_in(self, data: bytes) -> None: ...
+    async def write_in(self, data: bytes) -> None:
+        """Send bytes to the supervisor, or raise `broken`."""
 
     @abstractmethod
     async def receive(self) -> SupervisorCommandOutput:
@@ -142,6 +143,7 @@ class SupervisorLink(ABC):
         await self.ask(SupervisorAnswer.VERB, before, order(SupervisorOrder.VERB, *words))
 
     async def read_out(self) -> SupervisorCommandOutput:
+        """Return the next output of a subcommand whose stdout and stderr arrive in frames."""
         kind, data = await self.next()
         return SupervisorCommandOutput(STDERR if kind is SupervisorAnswer.STDERR else STDOUT, data)
 
@@ -152,6 +154,7 @@ class SupervisorLink(ABC):
         return b""
 
     async def write(self, data: bytes) -> None:
+        """Send raw bytes. A broken connection is ignored here, and shows as the end of the output in `read`."""
         with suppress(self._broken):
             await self.write_in(data)
 

@@ -34,7 +34,8 @@ class SupervisorOrder(StrEnum):
     PING = "P"  # responds with CLOCK once all earlier requests have been executed
     LEASE = "L"  # UNTIL: commands may run until this time on the node's clock
     KILL = "K"  # terminate the pod and all its commands
-    # OWNER DIRECTORY… -- OWN…: create two lists of directories for the user OWNER; container.c has the rules for each.
+    # OWNER DIRECTORY… -- OWN…: create directories for the user OWNER. DIRECTORY… are working directories, which are
+    # created if they are missing. OWN… are directories such as volumes, which are given to OWNER.
     DIRECTORIES = "I"
     USER = "U"  # USER: execute the following requests as this user
     # COUNT VARIABLE… KEY NONCE DIRECTORY INPUT WORD…: start the command line WORD… at most once. It runs in DIRECTORY,
@@ -49,11 +50,11 @@ class SupervisorOrder(StrEnum):
     SIGNAL = "T"  # SIGNAL KEY: send the signal TERM or KILL to every process of a command
     VERB = "V"  # VERB WORD…: switch to the `list`, `contents` or `who` command
     OWNER = "O"  # USER: give the following files to this user; the supervisors of version 0.4 lack it
-    DIRECTORY = "D"  # PATH
-    LINK = "Y"  # PATH TARGET [SECONDS NANOSECONDS]
-    FILE = "W"  # PATH
+    DIRECTORY = "D"  # PATH: create a directory
+    LINK = "Y"  # PATH TARGET [SECONDS NANOSECONDS]: create a symbolic link, optionally with this modification time
+    FILE = "W"  # PATH: start writing a file
     APPEND = "A"  # raw bytes to append to that file
-    MODE = "M"  # PATH MODE SECONDS NANOSECONDS
+    MODE = "M"  # PATH MODE SECONDS NANOSECONDS: set the permissions and the modification time
     REMOVE = "X"  # PATH
     QUIT = "Q"
 

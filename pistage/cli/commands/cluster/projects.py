@@ -1,4 +1,7 @@
-"""The `project ls|add|set|rm` commands, which manage projects, their quotas and strict mode."""
+"""The `project ls|add|set|rm` commands, which manage projects, their quotas and strict mode.
+
+`add` and `set` connect with `may_found`: if no server is configured, they may create ("found") a new local cluster.
+"""
 
 from __future__ import annotations
 
@@ -170,7 +173,8 @@ def set_project(
         strictness = call_cluster(config, lambda client: client.fetch_strictness(name), may_found=True)
         if name != (config.settings.project or "default"):
             choose_project(name)  # so that the commands suggested below name this project
-        effects = lines_of(strictness["items"], "effect")
+        # Each item is an object that relies on a permissive default. Its "effect" is what strict mode would do to it.
+        effects = lines_of(strictness["items"], aspect="effect")
         _print_strict_effects(name, effects)
         if is_dry:
             stdio.print_result(strictness, fmt=fmt)

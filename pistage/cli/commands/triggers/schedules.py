@@ -140,6 +140,7 @@ def add_schedule(
         with pipeline_files.naming_file_in_errors(target):
             return await client.put_schedule(name, body | {"schedule": schedule})
 
+    # A schedule needs a cluster that outlives this command. `lasting` is the explanation in the error if there is none.
     registered = call_cluster(config, put, lasting=f"{name} runs on a schedule")
     for finding in registered.get("warnings") or []:
         stdio.print_message(findings.line(finding, target), fg="yellow")
@@ -320,6 +321,7 @@ def _date_options(gaps: Sequence[Any]) -> str:
 
 
 def _gaps_cell(gaps: list[dict[str, str]]) -> str:
+    """List the latest gaps, one on each line. A gap lasts from the timestamp `previous` to the timestamp `at`."""
     lines = [f"{gap['previous']} to {gap['at']} {gap['state']} (from date {gap['date']})" for gap in gaps]
     if len(lines) > _GAPS_SHOWN:
         lines = ["there are earlier gaps; --json lists all", *lines[-_GAPS_SHOWN:]]

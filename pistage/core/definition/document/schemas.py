@@ -174,6 +174,7 @@ def mapping(level: Level, *required: str) -> Schema:
     for key in level.declared:
         schema = annotations_of(key) | key.schema
         properties |= dict.fromkeys((key.name, *key.spellings), schema if key.name in required else absent_or(schema))
+    # `NOTE` matches the keys that Pistage ignores: `$schema`, and those that start with `x-`. They may have any value.
     made: Schema = {"type": "object", "properties": properties, "patternProperties": {f"^(?:{NOTE})": {}}}
     return made | {"additionalProperties": False} | ({"required": list(required)} if required else {})
 

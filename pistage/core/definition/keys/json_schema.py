@@ -8,6 +8,13 @@ A key whose value is null counts as absent. `{"properties": {KEY: NULL}}` theref
 `{"required": [KEY], "properties": {KEY: {"not": NULL}}}` means "KEY is set".
 
 A file is one of three `$defs`: "pipeline" (pipeline JSON), "definition" (a file with tasks) or "alone" (a single step).
+
+A "level" lists the keys of one kind of mapping, and `mapping(level)` is its schema. The levels are:
+
+- `DEFINITION`, a file with tasks, and `LEAF`, a file that is a single step.
+- `GROUP`, a task with `steps`, and `SHORT_GROUP`, a task that is written as a single step.
+- `STEP`, an item of `steps`.
+- `PIPELINE`, `JSON_TASK` and `JSON_STEP`, the file, task and step of pipeline JSON.
 """
 
 from __future__ import annotations
@@ -50,7 +57,9 @@ from pistage.core.definition.readers.scripts import SCRIPT_ONLY_KEYS
 from pistage.core.definition.readers.services import services_schema
 
 _DIALECT: Final = "https://json-schema.org/draft/2020-12/schema"
-_COMMANDS: Final = ("run", "script", "command", "entrypoint")
+_EXCLUDED_BY_SCRIPT: Final = ("command", "entrypoint")
+_EXCLUDED_BY_RUN: Final = ("script", *_EXCLUDED_BY_SCRIPT)
+_COMMANDS: Final = ("run", *_EXCLUDED_BY_RUN)
 
 
 @cache
@@ -99,28 +108,46 @@ def definition_schema() -> Schema:
 
 def only_with_matrix(*keys: str) -> Schema:
     """Return a schema that rejects `keys` in a task without `matrix` or `split`, where they have no effect."""
-    without: Schema = {"not": {"required": ["matrix"], "properties": {"matrix": {"not": NULL}}}}
-    without["properties"] = {"split": NULL}
-    return {"if": without, "then": {"properties": {key: {"enum": [None, False]} for key in keys}}}
+    has_neither: Schema = {"not": _is_set("matrix"), **_are_unset("split")}
+    return {"if": has_neither, "then": {"properties": {key: {"enum": [None, False]} for key in keys}}}
+
+
+def _is_set(key: str) -> Schema:
+    return {"required": [key], "properties": {key: {"not": NULL}}}
+
+
+def _are_unset(*keys: str) -> Schema:
+    return {"properties": dict.fromkeys(keys, NULL)}
 
 
 def _steps_or_group() -> Schema:
     """Return the schema of a task: a list of steps, a mapping with `steps`, or a mapping that is a single step."""
-    of_task = (key for key in GROUP.declared if key.name != "cache")  # the cache of an only step may have `save`
-    group = mapping(level_of(GROUP.what, *SHORT_GROUP.declared, *of_task), "steps")
-    del group["required"]
-    group |= only_with_matrix("max_parallel", "fail_fast")
-    has_steps = {"required": ["steps"], "properties": {"steps": {"not": {"type": "null"}}}}
+    group = _task_mapping()
+    has_steps = _is_set("steps")
     # `group` allows the keys of a task and of its only step. A task with `steps` must not set those of a step.
     no_step_keys = none_of(sorted(SHORT_GROUP.keys - GROUP.keys), "has no effect together with 'steps'")
-    # A key that is valid only at certain levels is an error elsewhere even if it is null.
+    # If `HOMES[key].only` is set, `lint` reports the key as misplaced at any other level, even if it is null.
     misplaced = [key for key in no_step_keys["properties"] if key in HOMES and HOMES[key].only]
     no_step_keys |= {"propertyNames": {"not": {"enum": misplaced}}}
     no_step_keys["properties"]["cache"] = {"propertyNames": {"not": {"enum": ["save"]}}}
+
+    # A task with `call` may set only the keys in `WITH_CALL`.
     of_call = none_of(sorted((SHORT_GROUP.keys | GROUP.keys) - WITH_CALL), "has no effect together with 'call'")
-    with_call = {"if": {"properties": {"call": NULL}}, "else": of_call}
-    rules = {"allOf": [{"if": has_steps, "then": no_step_keys, "else": _with_work({}, "wait", "call")}]}
+    with_call = {"if": _are_unset("call"), "else": of_call}
+
+    single_step_rules = _with_work({}, "wait", "call")
+    rules = {"allOf": [{"if": has_steps, "then": no_step_keys, "else": single_step_rules}]}
     return any_of(list_of(refer("step"), least=1), group) | rules | {"dependentSchemas": {"call": with_call}}
+
+
+def _task_mapping() -> Schema:
+    """Return the schema of a mapping that may have the keys of a task and those of a single step."""
+    # Both levels declare `cache`. Use the step's declaration, because only that one allows `save`.
+    task_keys = (key for key in GROUP.declared if key.name != "cache")
+    # `steps` may be omitted, but must not be null. Naming it as required rules out null, and `del` makes it optional.
+    task = mapping(level_of(GROUP.what, *SHORT_GROUP.declared, *task_keys), "steps")
+    del task["required"]
+    return task | only_with_matrix("max_parallel", "fail_fast")
 
 
 def _with_work(step: Schema, *instead: str) -> Schema:
@@ -130,29 +157,30 @@ def _with_work(step: Schema, *instead: str) -> Schema:
     With one of the keys `instead`, the command is optional.
     """
     without_dep: Schema = {"not": {"required": ["dep"]}}
-    needs_command: Schema = {"properties": {"build": NULL, "publish": NULL}}
-    needs_command["properties"] |= dict.fromkeys(instead, NULL)
-    has_command = one_present("run", "dep", *_COMMANDS[1:], "settings", "todo")
+    # `one_present` returns {"if": all its keys are missing, "then": an error}. Narrow that condition, so that there is
+    # no error if the step has `build`, `publish` or one of `instead`.
+    has_command = one_present("run", "dep", *_EXCLUDED_BY_RUN, "settings", "todo")
+    lacks_work = has_command["if"] | _are_unset("build", "publish", *instead)
     others = ("dep", *_COMMANDS, "settings", *NOT_WITH_BUILD)
     excluded_by = {"build": (*others, "publish"), "publish": others}
     return step | {
         "dependentSchemas": {
-            key: {"if": {"properties": {key: NULL}}, "else": none_of(beside, f"has no effect together with '{key}'")}
+            key: {"if": _are_unset(key), "else": none_of(beside, f"has no effect together with '{key}'")}
             for key, beside in excluded_by.items()
         },
         "allOf": [
-            has_command | {"if": has_command["if"] | needs_command},
+            has_command | {"if": lacks_work},
             {
-                "if": {"required": ["dep"], "properties": {"dep": {"not": {"type": "null"}}}},
+                "if": _is_set("dep"),
                 "then": none_of(("cache", "settings"), "has no effect together with 'dep'"),
             },
             {
                 "if": {"required": ["run"], **without_dep},
-                "then": none_of(_COMMANDS[1:], "has no effect together with 'run'"),
+                "then": none_of(_EXCLUDED_BY_RUN, "has no effect together with 'run'"),
             },
             {
                 "if": {"required": ["script"], **without_dep},
-                "then": none_of(_COMMANDS[2:], "has no effect together with 'script'"),
+                "then": none_of(_EXCLUDED_BY_SCRIPT, "has no effect together with 'script'"),
             },
             {
                 "if": {"not": {"required": ["script"]}},

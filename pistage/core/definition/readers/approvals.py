@@ -120,7 +120,8 @@ def _message(report: DocumentReport, node: Node | None) -> str:
     text = text_field(report, node, "approve.message") or ""
     if node is None or not isinstance(text, RuntimeString):
         return text
-    if any(path[0] == MATRIX for path in paths_read_by(text.late)):
+    read_paths = paths_read_by(text.late)  # `late` is the runtime expression, which may read paths like `.matrix.os`
+    if any(path[0] == MATRIX for path in read_paths):
         report.error(
             node, "late-value", "all matrix jobs share one approval, so its message cannot use '.matrix'", "remove it"
         )
@@ -169,11 +170,11 @@ def checked_inputs(declared: Inputs, given: Mapping[str, object], bytes_max: int
         missing = [one.at[0] for one in checked.faults if one.code == MISSING]  # `at` starts with the input's name
         first = checked.faults[0]
         domain = declared.entries[str(first.at[0])].domain if first.code == MISSING else None
-        # The hint is left out if the first error is a missing input for which any string would do.
+        # An input's `domain` describes its valid values. A missing input that accepts any string needs no hint.
         takes_any_string = domain and domain.type is InputType.STRING and not domain.options
         hint = None if takes_any_string else first.hint
         raise PistageError(Code.INVALID, message, hint=hint, details={"missing_inputs": missing})
-    fuel = Fuel()
+    fuel = Fuel()  # a budget that limits the total work of converting the values to strings
     texts = {name: text_of(checked.values.get(name, ""), fuel) for name in declared.entries}
     size = sum(len(f"{name}{text}".encode()) for name, text in texts.items())
     if size > bytes_max:

@@ -176,6 +176,12 @@ class BuildReader(Mutable, kw_only=False):
 
     The plan of a build must not change during the run. A value that is known only then, such as another task's output,
     is therefore put into a new variable in `env`, such as BUILD_VALUE_1. The build refers to that variable.
+
+    The parameter `may_have` says which restricted values a template may use. `SpecialValues.LATE` allows runtime
+    expressions, and `SpecialValues.TEXT` allows the free-text inputs of a manual run.
+
+    `renderer.scripts.check_image` records the untrusted parameters that could choose an image's registry or namespace.
+    Whether they are errors is decided later.
     """
 
     report: DocumentReport
@@ -360,14 +366,18 @@ class BuildReader(Mutable, kw_only=False):
                 self.report.error(login, "bad-login", "a login needs 'username' and 'password'", hint)
                 continue
             is_from_env = isinstance(password, MapNode) and "from_env" in password.entries
-            # The password is `{from_env: NAME}` or the name of a secret. In both cases, the login stores only the name
-            # of the variable that will hold the password.
             yield BuildLogin(
                 registry=self._value(login.get("registry"), "registry"),
                 username=self._value(login.get("username"), "username"),
-                password=self._value(password, "").variable if is_from_env else self._secret(password, "password"),
+                password=self._password_variable(password, is_from_env=is_from_env),
                 is_from_env=is_from_env,
             )
+
+    def _password_variable(self, password: Node, *, is_from_env: bool) -> str:
+        """Return the variable that will hold a password, which is written as `{from_env: NAME}` or names a secret."""
+        if is_from_env:
+            return self._value(password, label="").variable  # the errors of `from_env` do not use the label
+        return self._secret(password, "password")
 
 
 def _is_condition(push: Node | None) -> bool:

@@ -2,6 +2,10 @@
 
 Sessions are in the table `login`. A login link creates a session once; an invitation is such a link. Both are
 identified by the digest of their secret.
+
+The owner of a session or link need not have an account: a browser can also log in with the cluster token.
+
+Each master caches sessions and accounts in memory. The `rows.announce_…` functions update those caches after a change.
 """
 
 from __future__ import annotations
@@ -72,7 +76,7 @@ def _log_in(tx: Transaction, command: c.LogIn | c.UseLoginLink, owner: str) -> d
         rows.remove_sessions(tx, _IS_SURPLUS_OF_USER, (owner, limits.USER_LOGINS_MAX - 1))
     rows.remove_sessions(tx, _IS_SURPLUS, (limits.LOGINS_MAX - 1,))
     ends_at = tx.at + min(command.idle_ms, command.age_ms)
-    # An invited session has come from a link, and stays marked until it sets a password.
+    # A user who came through a link may set a password without knowing the current one. Doing so clears the flag.
     is_invited = isinstance(command, c.UseLoginLink) and account is not None
     made = {"digest": command.digest, "owner": owner, "at": tx.at, "ends_at": ends_at, "is_invited": is_invited}
     tx.db.execute(_LOG_IN, made)

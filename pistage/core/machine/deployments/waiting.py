@@ -3,6 +3,14 @@
 A "verdict" is the leader's decision whether a deployment may take its environment's lock and run. `is_stale = 1` marks
 a deployment that awaits a verdict. `age` orders deployments by their creation, so a lower value is an older deployment.
 An environment's `fence` changes whenever its history or rule does. A task's `key.id` is its run's id and its position.
+
+A deployment is `planned` while its task waits for other tasks, and `running` once it holds the lock. In between, it is
+in one of the `WAITING` states. It then waits for a verdict (`due`), for an admin to confirm the order of deployments
+(`confirming`), for its task's approval (`asking`) or for the lock (`queued`).
+
+Each repository can have its own `production`, so an environment is identified by its project, name and "scope". The
+scope is usually the name of the repository that owns it. In SQL, `HERE` selects the deployments to the environment in
+?1 to ?3, and `OF_DEPLOYMENT` selects a deployment's environment.
 """
 
 from __future__ import annotations
@@ -65,8 +73,10 @@ def hold_back(tx: Transaction, key: TaskKey) -> bool:
     row = tx.db.execute(_STATE, key.id).fetchone()
     state = None if row is None else row[0]  # None if the task does not deploy
     if state == DeploymentState.PLANNED:
+        # Choose the scope. The repository may adopt an environment whose owner is gone, for example after a rename.
         environment_scopes.assign(tx, key.id, may_adopt=True)
         _ask_leader(tx, key)
+    # A run can hold a lock while it tests its deployment. Progress of any of its tasks may have released that lock.
     deployment_tests.note_progress(tx, key.run_id)
     return state is not None and state != DeploymentState.RUNNING
 
@@ -102,7 +112,7 @@ def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
 
     `place` is the environment's project, name and scope, and `age` is that of the lock's holder.
     """
-    includes_rollbacks = environment_scopes.is_scoped(tx.db)  # older masters do not include them
+    includes_rollbacks = _are_all_masters_recent(tx)
     marked_count = tx.db.execute(_COMPARE_AGAIN, (*place, age, includes_rollbacks)).rowcount
     tx.has_due_tasks |= marked_count > 0
 
@@ -110,7 +120,7 @@ def compare_again(tx: Transaction, place: Sequence[str], age: int) -> None:
 def note_step(tx: Transaction, attempt_id: str) -> None:
     """Record that a step has started. The first step of a deployment supersedes the older deployments."""
     row = tx.db.execute(_OF_ATTEMPT, (attempt_id,)).fetchone()
-    if row and environment_scopes.is_scoped(tx.db):
+    if row and _are_all_masters_recent(tx):
         project, environment, scope, age = row
         compare_again(tx, (project, environment, scope), age)
 
@@ -122,12 +132,20 @@ def mark_history_unknown(tx: Transaction) -> list[str]:
     The leader must then decide again whether each waiting deployment may proceed. Return the ids of the runs that hold
     an environment's lock.
     """
-    # Deployments from before RESTORED_AT may be lost. Adding 1 ms makes that include the current instant.
+    # The history counts as complete from RESTORED_AT on. It is not complete for the current millisecond, so add 1.
     meta.put(tx.db, {meta.WAS_RESTORED: "1", meta.RESTORED_AT: str(tx.at + 1)})
     for statement in _AFTER_RESTORE:
         tx.db.execute(statement)
     rows = tx.db.execute("SELECT DISTINCT run_id FROM deployment WHERE state = 'running' ORDER BY run_id")
     return [run_id for (run_id,) in rows]
+
+
+def _are_all_masters_recent(tx: Transaction) -> bool:
+    """Return whether all masters run at least the release that added scopes.
+
+    All masters must compute the same state, so behavior that came with that release stays off until then.
+    """
+    return environment_scopes.is_scoped(tx.db)
 
 
 def _ask_leader(tx: Transaction, key: TaskKey) -> None:

@@ -37,6 +37,8 @@ _OF_PROJECT: Final = "SELECT id, identity, at FROM former_schedule WHERE project
 # - `decided_until` is the time up to which occurrences have been processed. The later of the two values is kept.
 # - `retimed_at` is when the cron expression or time zone last changed. It becomes the current time if the current
 #   command also removed the old schedule (`at = ?2`).
+# - `results` is the number of results in the schedule's history.
+# - `forgotten_until` is the time up to which results may have been deleted from that history.
 _REVIVE: Final = """
 UPDATE schedule SET (created_at, decided_until, retimed_at, results, forgotten_until) = (
   SELECT created_at, MAX(decided_until, schedule.decided_until), IIF(at = ?2, ?2, retimed_at), results, forgotten_until
@@ -59,7 +61,9 @@ class ScheduleIdentity(Frozen):
     pipeline: str
     repository_id: str = ""
     content: str = ""  # digest of the repository's pipeline file, without its `name` line
-    lines: tuple[int, ...] = ()  # the lowest checksums of that file's lines, ignoring comments and schedule times
+    # Checksums of that file's lines, ignoring comments and schedule times. For a long file, only the lowest are kept,
+    # so that similar files are sampled at mostly the same lines.
+    lines: tuple[int, ...] = ()
 
     def likeness(self, former: ScheduleIdentity, *, is_same_push: bool = False) -> tuple[float, ...] | None:
         """Rate how likely this schedule is to be a new version of the removed schedule `former`.

@@ -97,7 +97,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
         grant = grant_for(
             asked,
             caller,
-            configured=request.query.get("project"),
+            configured=request.query.get("project"),  # the project that the request is addressed to
             accounts=self.directory.accounts,
             projects=self.directory.projects,
             now=now,
@@ -120,6 +120,7 @@ class TokenHandlers(ClientHandlers, kw_only=False):
             others = tuple(name for name in caller.witnesses if name not in {command.owner, command.user})
             command = replace(command, known_by=others)
         outcome = await self.replica.propose(command)
+        # The state machine may shorten the lifetime, if the user's role in a strict project comes from an SSO group.
         ends_at = int(str(outcome.value["ends_at"]))
         made: NewToken = {
             "id": token_id,

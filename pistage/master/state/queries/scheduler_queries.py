@@ -97,6 +97,8 @@ _QUEUED_TASKS = f"""{WAITING}
 WHERE task.state = 'queued' AND (task.run_id, task.position) > (?, ?)
 ORDER BY task.run_id, task.position LIMIT ?
 """
+# `slot` describes the attempt's place in its task's concurrency group, if it has one. The two queries below sort by
+# `attempt.fence`, the Raft log index at which the attempt was assigned.
 _ATTEMPTS = f"""
 SELECT attempt.id, attempt.agent_id, attempt.run_id, attempt.position, run.owner, run.project, task.gang,
   task.cpus_milli, task.memory_bytes, task.gpus, task.has_volumes, {SLOT} AS slot

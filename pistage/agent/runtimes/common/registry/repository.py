@@ -342,7 +342,7 @@ class ImageRepository:
         for entry in manifest.manifests or ():
             await self._push_manifest(source, entry.digest, entry.digest, depth + 1)
         for blob in filter(None, (manifest.config, *(manifest.layers or ()))):
-            layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")
+            layer = ImageLayer(digest=blob.digest, size=blob.size, diff_id="")  # a copy needs only digest and size
             await with_retries(partial(self.push_blob, layer, partial(source.send, layer)))
         await with_retries(partial(self._put_manifest, name, digest, content, _media_type_of(manifest)))
 
@@ -397,6 +397,7 @@ class ImageRepository:
             if not authorization:
                 raise self._refusal(answer)
             if origin == _origin_of(self._base):
+                # Keep only what `_authorize` needs to answer the challenge again.
                 self._challenge = replace(challenge, headers={}, body=b"")
             self._authorizations[origin] = authorization
             answer = await self._follow(url, request, self._authorizations)

@@ -9,6 +9,9 @@ runtime's saved state) into its own journal, so that a restarted agent finds the
 no journal, so the cleanup after a crash removes it. See decision 0036.
 
 A builder alternates between being lent to one attempt and being idle, until it is retired, which starts its removal.
+
+A layer cache is an engine's data directory. Only one engine can use it at a time, so a builder holds its layer cache
+even while it is idle. The cache outlives the builder, and a later engine of the same owner can start with it.
 """
 
 from __future__ import annotations
@@ -53,7 +56,10 @@ _PROBE: Final = f'docker -H {DOCKER_HOST} ps >&2 && [ "$(cat /proc/net/route)" =
 
 @runtime_checkable
 class BuilderClient(Protocol):
-    """An `Executor` whose `build` steps use the builder in the note `BUILDER`, if the task has no engine."""
+    """An `Executor` that can use a builder.
+
+    If its task has no engine of its own, it reads the builder's id from the journal key `BUILDER`.
+    """
 
     async def engine_identity(self, image: str) -> str:
         """Pull `image` if necessary, and return a string that changes whenever a new engine would differ."""
@@ -62,7 +68,7 @@ class BuilderClient(Protocol):
 def builder_context(assign: Assign) -> Context:
     """Return the container of the engine that a task's builds need."""
     image = next(one.image for one in assign.task.contexts if reaches_engine(assign.task, one))
-    return with_engine(assign, image).task.contexts[-1]
+    return with_engine(assign, image).task.contexts[-1]  # `with_engine` appends the engine's container
 
 
 class WarmBuilders:
@@ -124,13 +130,14 @@ class WarmBuilders:
         return builder
 
     async def free_cache(self, assign: Assign) -> None:
-        """Remove the idle builders whose last build was for this task, so that its new engine gets their layers."""
-        await self._settle(assign.layer_cache)
+        """Remove the idle builders that last built for this task, so that its new engine can take their layer cache."""
+        await self._settle(assign.layer_cache)  # includes the builders that are about to become idle
         self._retire(*(one for one in self._idle if (one.owner, one.task) == (assign.layer_cache, assign.task.name)))
-        await self._settle(assign.layer_cache)
+        await self._settle(assign.layer_cache)  # waits for the removals
 
     async def release(self, builder: WarmBuilder, entry: JournalEntry, *, may_stay: bool) -> None:
         """Take a builder back once the attempt's containers are gone. On return, the builder is idle or removed."""
+        # If a user had a debug shell, this note keeps the runtime from reusing the builder's layer cache.
         builder.notes.values[DEBUGGED] = entry.read(DEBUGGED)
         should_keep = may_stay and _is_reusable(builder, entry)
         is_reset = should_keep and await builder.succeeds(f"{builder.gateway.reset_script} && {_RESET}")
@@ -148,10 +155,11 @@ class WarmBuilders:
         async def evict(builder: WarmBuilder) -> bool:
             if builder not in self._idle:
                 return False
-            name = item_name(builder.notes)
+            # Removing the builder only makes its layer cache unused. That cache is then evicted like any other.
+            cache_name = item_name(builder.notes)
             self._retire(builder)
             await wait_at_most(builder.is_released, _WAIT_S)
-            return any([await one.evict() for one in await cache.list_unused() if one.name == name])
+            return any([await one.evict() for one in await cache.list_unused() if one.name == cache_name])
 
         async def list_unused() -> Sequence[CachedItem]:
             await self._settle()
@@ -242,8 +250,9 @@ class WarmBuilder:
         self.used_ns = 0
         self.executor = executor = runtime.executor(assign, notes, GpuPool())
         assert isinstance(executor, EngineHost) and isinstance(executor, GatewayHost)
-        # This gateway only runs scripts. Each attempt serves the engine through its own.
         self.engine = executor.private_engine()
+        # A gateway is the agent's connection to an engine. The builder uses its gateway only to run scripts, such as
+        # `_PROBE`. Images are pulled and pushed through the gateway of the borrowing attempt.
         self.gateway = executor.gateway()
         self.is_retired = asyncio.Event()  # set to request the builder's removal
         self.is_released = asyncio.Event()  # set while the builder is idle, and once it has been removed
@@ -252,6 +261,7 @@ class WarmBuilder:
 
     @property
     def is_ending(self) -> bool:
+        """Return whether the builder will soon be removed or idle: it is retired, or its attempt is over."""
         return self.is_retired.is_set() or (self.notes.entry is not None and self.notes.entry.is_over)
 
     async def prepare(self, entry: JournalEntry) -> None:
@@ -315,9 +325,13 @@ def _is_reusable(builder: WarmBuilder, entry: JournalEntry) -> bool:
     return builder.uses < limits.BUILDER_USES_MAX
 
 
-def _assign_of(builder_id: str, user: Assign) -> Assign:
-    """Return the assignment from which a runtime creates a builder. Its only step never runs."""
-    client = replace(builder_context(user), id="c1")
+def _assign_of(builder_id: str, borrower: Assign) -> Assign:
+    """Return the assignment from which a runtime creates a builder for the attempt `borrower`.
+
+    `with_engine` adds an engine only to a task that needs one, so the task has a `build` step that never runs. `client`
+    is that step's container, from which the engine gets its image and its limits.
+    """
+    client = replace(builder_context(borrower), id="c1")
     body = SequenceBlock(children=(Step(id="1", name="build", context=client.id, build=Build()),))
     assign = Assign(
         attempt_id=builder_id,
@@ -326,8 +340,8 @@ def _assign_of(builder_id: str, user: Assign) -> Assign:
         run_number=0,
         run_name="",
         number=1,
-        cluster_id=user.cluster_id,
-        task=Task(name=user.task.name, body=body, contexts=(client,)),
-        layer_cache=user.layer_cache,
+        cluster_id=borrower.cluster_id,
+        task=Task(name=borrower.task.name, body=body, contexts=(client,)),
+        layer_cache=borrower.layer_cache,
     )
     return with_engine(assign, client.image)

@@ -8,9 +8,16 @@ occurrence that was decided before it, which lets the state machine check that n
 
 A run's logical date is the date that the run is for. A schedule's `Timeline` knows which dates already have a run.
 
+`CronTrigger._fire_due` takes the due schedules through these stages:
+
+1. A schedule's `Timer` returns its `DueOccurrences`: the nominal times to run (`fires`), and those that were `missed`.
+2. `_planned` builds one plan for each schedule.
+3. `_decide` turns the occurrences into `Fire` decisions, gives each its logical date, and proposes them in batches.
+
 In this module, `about` is a schedule as stored. `sized` is the plan for its run, or the error that prevented planning.
-`sized.plan` is a `FirePlan`, which the Raft command carries, and `sized.run_plan` is the `Plan` in it. A plan with a
-`refusal` creates a run that fails at once, which is how users are told of an error.
+`sized.plan` is a `FirePlan`, which the Raft command carries, and `sized.run_plan` is the `Plan` in it. `Fire.plan` is
+only an index into the command's plans. A plan with a `refusal` creates a run that fails at once, which is how users are
+told of an error.
 """
 
 from __future__ import annotations
@@ -140,6 +147,9 @@ class CronTrigger:
     """Starts the runs of cron schedules. Run `serve` while this master is the leader.
 
     After a leader change, the new leader continues after the last decided occurrence of each schedule.
+
+    `refresh` polls a repository for new commits. It is called when a schedule of that repository is due, but not again
+    when the plan is rebuilt for another date.
     """
 
     def __init__(
@@ -263,8 +273,8 @@ class CronTrigger:
             )
             timelines = {entry.about.id: await self._load_timeline(entry.about, now) for entry in entries}
             to_plan = [(entry, occurrences) for entry, occurrences in due if _needs_plan(occurrences)]
-            sized = await self._planned(to_plan, timelines, now)
-            await self._decide(due, sized, timelines, now)
+            plans_by_schedule = await self._planned(to_plan, timelines, now)
+            await self._decide(due, plans_by_schedule, timelines, now)
         except BaseException:
             self._changed.update(entry.about.id for entry in entries)  # they were popped from the queue, so reload them
             raise
@@ -278,7 +288,8 @@ class CronTrigger:
         """Return the logical date of the occurrence at `nominal`. `period` is None if other runs already cover it."""
         if period is None:  # the plan is needed only for its name and notification channels
             return days.time_of(about.schedule, about.id, nominal)
-        return period.scheduled_time(about.id, is_stored=self._replica.command_version >= versions.INTERVALS_SINCE)
+        masters_store_all_fields = self._replica.command_version >= versions.INTERVALS_SINCE
+        return period.scheduled_time(about.id, is_stored=masters_store_all_fields)
 
     def _detect_clock_jump(self, now: int) -> None:
         """Record a forward jump of the wall clock, which shows as a later boot time than at the previous check."""
@@ -326,8 +337,8 @@ class CronTrigger:
             (about, self._time_of(about, timelines[about.id].regular_period(at), at)) for about, at in by_key.values()
         ]
         results = await asyncio.gather(*(self._plan(about, time, self._refresh) for about, time in times))
-        sized = dict(zip(by_key, results, strict=True))
-        return {entry.about.id: sized[_key_of(entry.about)] for entry, _ in due}
+        plans_by_key = dict(zip(by_key, results, strict=True))
+        return {entry.about.id: plans_by_key[_key_of(entry.about)] for entry, _ in due}
 
     async def _plan(
         self, about: EnabledSchedule, time: ScheduledTime, refresh: commits.Refresh | None = None
@@ -344,9 +355,9 @@ class CronTrigger:
         submission = Submission(
             source,
             about.action,
-            from_stored(about.schedule.parameters, about.schedule.written),
+            from_stored(about.schedule.parameters, about.schedule.written),  # `written` keeps spellings such as 3.10
             about.start_node,
-            names_secrets=True,
+            names_secrets=True,  # the schedule's owner set the parameters, so they may reference stored secrets
             scheduled=time,
         )
         found = await self._planner.plan_unattended(submission, about.project)
@@ -389,7 +400,7 @@ class CronTrigger:
     async def _decide(
         self,
         due: Sequence[tuple[_Entry, DueOccurrences]],
-        sized: dict[str, _SizedPlan | PistageError],
+        plans_by_schedule: dict[str, _SizedPlan | PistageError],
         timelines: dict[str, Timeline],
         now: int,
     ) -> None:
@@ -400,13 +411,13 @@ class CronTrigger:
         stays undecided.
         """
         backlog = Backlog(self._replica)
-        fires = []  # for each schedule, an iterator of its decisions with their plans
+        decisions = []  # for each schedule, an iterator of its decisions with their plans
         for entry, occurrences in due:
-            admitted = await self._admitted(backlog, entry, occurrences, sized.get(entry.about.id), now)
-            fires.append(self._fires(entry, occurrences, admitted))
+            admitted = await self._admitted(backlog, entry, occurrences, plans_by_schedule.get(entry.about.id), now)
+            decisions.append(self._fires(entry, occurrences, admitted))
         batch = _Batch()
         schedules = {entry.about.id: entry.about for entry, _ in due}
-        for undated, undated_plan in heapq.merge(*fires, key=_nominal_of):
+        for undated, undated_plan in heapq.merge(*decisions, key=_nominal_of):
             schedule_id = undated.schedule_id
             if not backlog.has_room(schedule_id):
                 continue
@@ -447,8 +458,9 @@ class CronTrigger:
         if period is None:  # other runs already cover the date
             if fire.until is not None:  # this run only reports a failure, so it is still created
                 return fire, sized
-            is_covered = self._replica.command_version >= versions.INTERVALS_SINCE  # older masters lack the field
-            return replace(fire, is_covered=is_covered, reason=_COVERED), None
+            # Older masters lack the field `is_covered`, so it stays false until all masters are upgraded.
+            may_mark_as_covered = self._replica.command_version >= versions.INTERVALS_SINCE
+            return replace(fire, is_covered=may_mark_as_covered, reason=_COVERED), None
         timeline.add(period)
         time = self._time_of(about, period, fire.nominal)
         original = sized.run_plan
@@ -468,7 +480,11 @@ class CronTrigger:
     async def _admitted(
         self, backlog: Backlog, entry: _Entry, due: DueOccurrences, sized: _SizedPlan | PistageError | None, now: int
     ) -> _SizedPlan | PistageError | None:
-        """Register a schedule's due runs with `backlog`, which may add a concurrency group to the returned plan."""
+        """Register a schedule's due runs with `backlog`, and return the plan that they must use.
+
+        With `catch_up: all` and `overlap: skip`, all overdue runs but the first would be skipped. If the runs are late,
+        `backlog` therefore adds a concurrency group to the plan, in which they queue.
+        """
         if not isinstance(sized, _SizedPlan) or not due.fires:
             return sized
         # An occurrence is overdue if it was due before this master became the leader, or more than `LATE_MS` ago.

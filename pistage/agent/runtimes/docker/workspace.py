@@ -34,7 +34,10 @@ _CPUS_MILLI_MIN: Final = 250
 
 
 def can_serve_workspace(task: Task) -> bool:
-    """Return whether the task has a single container that can start before its steps, and outlive them, at no cost."""
+    """Return whether the task has a single container that can start before its steps, and outlive them, at no cost.
+
+    For example, a container would hold its GPUs for that extra time, and its low limits would slow the transfers down.
+    """
     if not task.shares_workspace or len(task.contexts) != 1:
         return False
     context = task.contexts[0]
@@ -43,8 +46,9 @@ def can_serve_workspace(task: Task) -> bool:
     if _has_mount_outside_workspace(context):
         return False
     if any(step.program and step.program.requirements for step in task.steps()):
-        return False
-    if task.is_shared(context) or is_lone_script(task):
+        return False  # the script's packages must be installed before its container can be created
+    stays_alive_anyway = task.is_shared(context)  # for further steps, retries or debugging
+    if stays_alive_anyway or is_lone_script(task):
         return True
     # The task has a single step, which either needs no files or is a command that may expect to be process 1. That step
     # normally runs as the container's main process, so the container ends with the step. The container outlives the
@@ -101,7 +105,11 @@ class WorkspaceAccess:
                     await self._clear(self.own.container)
 
     async def opened(self, *, needs_helper: bool = False) -> str:
-        """Return the id or name of a running container that has the workspace and no process of a step."""
+        """Return the id or name of a running container that has the workspace and no process of a step.
+
+        With `needs_helper`, that is always the helper. Leftovers in `own` are still killed first, because they could
+        change the workspace while it is read.
+        """
         async with self._lock:
             if self._helper:
                 return self._helper
@@ -115,6 +123,7 @@ class WorkspaceAccess:
         """Return the id of the task's own container once it has no process of a step, or "" if it cannot be used."""
         if self.own is None or self._is_running_steps:
             return ""
+        # After a step has run, only the existing container is used. Before the first step, it is started on demand.
         container = self.own.container if self._may_have_leftovers else await self.own.started()
         if container and await self._clear(container):
             return container

@@ -32,13 +32,15 @@ from pistage.wire.bundles import BundleEntry, FileKind, Inode
 _KINDS: Final = {"8": FileKind.FILE, "4": FileKind.DIRECTORY, "a": FileKind.LINK}
 #: A record of `tell_file` in files.c. `findall` returns a tuple of these groups, with "" for those that did not match:
 #:
-#:   index 0      the mode
-#:   index 1      "a" if the mode starts with that digit, which means a symbolic link
-#:   index 2-4    the size, and the seconds and nanoseconds of the mtime
-#:   index 5      INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS, which an older supervisor omits
-#:   index 6      the path
-#:   index 7      the link target; `(?(2)…)` expects it only if the "a" has matched
-#:   index 8      instead of all the others: whatever follows the last complete record
+#:   0  mode         `(?:(a)|[0-9b-f])[0-9a-f]*+`
+#:   1  is_link      `(a)`: the mode's first digit, if it means a symbolic link
+#:   2  size
+#:   3  seconds      of the mtime
+#:   4  nanoseconds  of the mtime
+#:   5  inode        INODE,USER,GROUP,CTIME_SECONDS,CTIME_NANOSECONDS, which an older supervisor omits
+#:   6  path         `([^\0]*+)\0`
+#:   7  target       `(?(2)…)` expects it only if `is_link` has matched; a pattern numbers its groups from 1
+#:   8  rest         `|(.+)`, instead of all the others: whatever follows the last complete record
 #:
 #: `++` and `*+` are possessive quantifiers, which never backtrack.
 _ROW: Final = re.compile(
@@ -97,8 +99,8 @@ class ListedTree(ABC):
 
     def __init__(self, top: str) -> None:
         self._top = top.rstrip("/")
-        self.names: Sequence[str] = (top,)
-        self.keeps_files = False
+        self.names: Sequence[str] = (top,)  # the absolute paths under which steps see the root
+        self.keeps_files = False  # whether writing may leave existing files alone, because other programs share them
 
     @abstractmethod
     def listing(self, words: Sequence[str]) -> AbstractAsyncContextManager[SupervisorCommandStreams]:
@@ -150,6 +152,7 @@ class ListedTree(ABC):
         return entries
 
     async def read(self, files: Sequence[BundleEntry], lengths: Sequence[int]) -> Contents:
+        """Yield the contents of `files` as one stream, cut into chunks of the sizes in `lengths`."""
         if not lengths:
             return
         rows = await run_in_thread(b"".join, (self._row(file) for file in files if file.size))
@@ -183,7 +186,7 @@ class ListedTree(ABC):
         output_files.refuse_if_too_many(len(files), variable)
         bytes_max = output_files.FILE_BYTES_MAX
         non_empty = [replace(one, size=min(one.size, bytes_max), is_growing=True) for one in files if one.size]
-        if sum(one.size for one in non_empty) > output_files.TAR_BYTES_MAX:
+        if sum(one.size for one in non_empty) > output_files.TAR_BYTES_MAX:  # as if they came in a tar archive
             raise output_files.too_large(variable)
         contents = [bytes(piece) async for piece in self.read(non_empty, [one.size for one in non_empty])]
         by_name = {one.path: b"" for one in files}
@@ -219,8 +222,8 @@ class ListedTree(ABC):
                     rows, unread = await run_in_thread(self._parse, unread, selection)
                     yield rows
                     if len(unread) > _ROW_BYTES_MAX:
-                        break
-                if unread == b"\0":  # only the end of the listing is left
+                        break  # the output is not a listing, so fail below
+                if unread == b"\0":  # success: all records are parsed, and only the listing's final NUL is left
                     await stream.write_in(b"\n")
                     return
         raise self.broken("the file listing was cut off")
@@ -247,7 +250,8 @@ def _kind_of(mode: str) -> FileKind | None:
 def _entries_in(rows: Iterable[_Row]) -> list[BundleEntry]:
     """Convert rows to entries, omitting special files."""
     entries = []
-    for path, (mode, _, size, seconds, nanoseconds, inode, _, target, _) in rows:
+    for path, groups in rows:
+        mode, _is_link, size, seconds, nanoseconds, inode, _full_path, target, _rest = groups
         kind = _kind_of(mode)
         if kind is None:
             continue
@@ -272,7 +276,8 @@ def _fingerprint_lines(rows: Iterable[_Row]) -> list[str]:
     file's line has its path, permissions, size, mtime and ctime, in the hexadecimal form of the listing.
     """
     lines = []
-    for path, (mode, is_link, size, seconds, nanoseconds, inode, _, target, _) in rows:
+    for path, groups in rows:
+        mode, is_link, size, seconds, nanoseconds, inode, _full_path, target, _rest = groups
         if is_link:
             lines.append(f"{path}\0\0{target}")
         elif mode[0] == "8":  # S_IFREG in hexadecimal: a regular file

@@ -9,7 +9,10 @@ meaning. For example, this defines a variable named `when`, and the step runs un
         STAGE: production
         when: .git.branch == 'main'
 
-`report.slip` reports a probable mistake: an error when a file is submitted, and a warning in a stored file.
+`WORK` has the keys that define what runs, such as `run` and `steps`. `GUARDS` has those that decide whether it runs.
+
+`report.slip` reports a probable mistake: an error when a file is submitted, and a warning in a stored file. By default
+it appends "; it is ignored" to the warning. This module passes `effect=""`, because the misplaced text is not ignored.
 """
 
 from __future__ import annotations
@@ -60,10 +63,10 @@ def find_work(report: DocumentReport, outer: ScalarNode, value: Node) -> ScalarN
     if not isinstance(value, MapNode):
         return None
     for name, item in value.entries.items():
-        if is_null(item) or re.match(NOTE, name):
+        if is_null(item) or re.match(NOTE, name):  # `NOTE` matches `x-` keys and `$schema`
             continue
         if _is_command(name, value) or is_guard(report, name, item):
-            # An alias may refer to this value, or to the whole mapping. In that case its keys are reused too.
+            # An alias of this value repeats `item`. An alias of the whole mapping also repeats the mapping's keys.
             is_used_elsewhere = any(_is_aliased(report, outer, one) for one in (item, *value.keys.values()))
             if not is_used_elsewhere:
                 return value.keys[name]
@@ -111,7 +114,7 @@ def check_values(report: DocumentReport, node: MapNode, level: Level) -> None:
         if isinstance(value, ScalarNode) and key in {"run", "script", "description", "message"}:
             _check_lines(report, key, value)
         elif isinstance(value, MapNode) and key in _FREE_NAMES:
-            is_for_action = key == "with" and node.get("dep") is not None
+            is_for_action = key == "with" and node.get("dep") is not None  # the action chooses these names
             if not is_for_action:
                 for names in _mappings_of_names(key, value):
                     _check_names(report, key, names, level)
@@ -139,18 +142,22 @@ def _check_names(report: DocumentReport, parent: str, names: MapNode, level: Lev
     """Report pipeline keys that were accidentally indented into a free-form mapping such as `env`.
 
     For example, a `when` under `env` defines a variable instead of a condition. A key is reported only if it starts its
-    own line and follows another entry of the mapping.
+    own line and follows another entry of the mapping. Under `with` and `settings`, an entry whose value contains a
+    command or a guard is reported too, because it may be a whole task.
+
+    It is an error if repository events or a guard lose their effect, and otherwise a warning.
     """
     for name, value in list(names.entries.items())[1:]:
         key = names.keys[name]
-        is_task = parent in {"with", "settings"} and find_work(report, key, value) is not None
+        looks_like_task = parent in {"with", "settings"} and find_work(report, key, value) is not None
         is_pipeline_key = name in level.keys or name in GUARDS or name in {"run", "dep"}
-        is_suspect = (is_task or is_pipeline_key) and _may_be_misindented(report, name, key)
+        is_suspect = (looks_like_task or is_pipeline_key) and _may_be_misindented(report, name, key)
         if not is_suspect:
             continue
         if name == "on" and _names_event(value) and level.what == "a pipeline file":
             _report_nested(report, key, parent, is_error=True, code=MISPLACED_EVENT)
-        elif is_task or name in _SIGNIFICANT or parent in {"env", "environment", "secrets"}:
+        elif looks_like_task or name in _SIGNIFICANT or parent in {"env", "environment", "secrets"}:
+            # A plugin defines the names under `settings`, and may have a `when` of its own.
             loses_guard = parent != "settings" and is_guard(report, name, value)
             _report_nested(report, key, parent, is_error=loses_guard)
 
@@ -185,6 +192,8 @@ def _check_lines(report: DocumentReport, key: str, value: ScalarNode) -> None:
 
     An example is a `when:` line at the end of a `run` script. Similar lines inside a shell here-document are not
     reported, because the closing delimiter follows them. The start of a step in the middle of `run` gets a warning.
+
+    It is an error only if a guard or a command key ends a `run` script, and the shell would certainly try to run it.
     """
     if report.source is None or ":" not in value.text or not report.source.is_block(value):
         return
@@ -233,6 +242,7 @@ def _first_trailing_key(lines: list[str], report: DocumentReport) -> tuple[int, 
         depth = len(line) - len(line.lstrip(" "))
         if found := _KEY_LINE.match(line):
             name = found["key"]
+            # `homes` maps Pistage's keys to the places where they are valid: a file, a task or a step.
             is_known_key = name in report.lint_report.homes or name in GUARDS | WORK
             if depth < text_depth and is_known_key:
                 first = at, name
@@ -253,7 +263,10 @@ def _first_step(lines: list[str], offsets: list[int], shell: ShellReader) -> tup
 
 
 def _check_items(report: DocumentReport, key: str, value: Node) -> None:
-    """Report list items that YAML has joined into one string because of their indentation or a missing dash."""
+    """Report list items that YAML has joined into one string because of their indentation or a missing dash.
+
+    The `rows` of an unquoted scalar are the lines of the file that YAML has joined.
+    """
     hint = "start each item with '- ' in the same column; if one string is intended, put it in quotes"
     items = value.items if isinstance(value, ListNode) else (value,)
     for item in items:

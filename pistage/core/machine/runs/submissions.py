@@ -8,6 +8,10 @@ Terms used below:
 - A remote run executes a working tree that a user has uploaded with `pistage run --remote`.
 - A task with `call` runs another pipeline. The tasks of that pipeline are the members of the call.
 - A "move" is a task's change of state, and a task's "demand" is what it requires of an agent.
+- A task is "late" if the leader must evaluate it during the run, for example to expand its matrix. It is "due" once the
+  leader can do so.
+- A run's `identity` is the SHA-256 of the registered action that it runs, or NULL. It guards against cache poisoning:
+  a run whose identity no longer matches shares no caches.
 """
 
 from __future__ import annotations
@@ -66,14 +70,16 @@ SELECT *, {IDENTITY_OF_ACTION} FROM (SELECT {", ".join(f"? AS {name}" for name i
 """
 _INSERT_TASK = f"INSERT INTO task ({', '.join(_TASK_COLUMNS)}) VALUES ({', '.join('?' * len(_TASK_COLUMNS))})"
 # Links the run ?3 to the repository ?1, and stores in ?2 whether the run needs approval.
-# `IDENTITY_IN_DOUBT` is normally NULL, so the run keeps its `identity`. If the repository ?1 may no longer be the one
-# that was added to the project, the expression gives the repository's `standing`, which replaces the run's `identity`.
+# `IDENTITY_IN_DOUBT` is normally NULL, so the run keeps its `identity`. If the Git provider has not confirmed that ?1
+# is still the repository that was added, it is a word such as 'unconfirmed'. That matches no action, so the run shares
+# no caches.
 _MARK_RUN = f"""
 UPDATE run SET repository_id = ?1, needs_approval = ?2, identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?3
 """
 # Updates `identity` in the same way for the remote run ?2, without linking the run to the repository ?1.
 _MARK_REMOTE_RUN = f"UPDATE run SET identity = COALESCE({IDENTITY_IN_DOUBT}, identity) WHERE id = ?2"
-# Raises a pipeline's counter of runs by :count. A new counter starts at :counted_from, which is 0 until a restore.
+# Raises a pipeline's counter of runs by :count. A new counter starts at :counted_from. That is normally 0, but a
+# restore from a backup raises it, so that no number is issued twice.
 _TAKE_NUMBERS = """
 INSERT INTO pipeline (project, name, last_number) VALUES (:project, :name, :counted_from + :count)
 ON CONFLICT (project, name) DO UPDATE SET last_number = last_number + :count
@@ -241,6 +247,7 @@ def make_runs(tx: Transaction, origin: Origin, runs: Sequence[tuple[str, Draft]]
         _publish_run(tx, origin, run_id, number, draft)
     if made:
         _, last_number, last_draft = made[-1]
+        # With `overflow: cancel-old`, new runs cancel older ones of the same Git ref. The reason names the newest run.
         newest = f"{last_draft.name}#{last_number}"
         ref = ref_of(last_draft.plan, origin.repository_id)
         groups.cancel_excess(tx, origin.group_space, [draft.concurrency for _, draft in runs], newest, ref)
@@ -268,9 +275,9 @@ def _publish_run(tx: Transaction, origin: Origin, run_id: str, number: int, draf
         tx.effects.append(ReleaseRun(run_id=run_id, agent_ids=()))
         schedule_results.run_ended(tx, run_id, draft.state, mark_due_afters(tx, run_id))
         notices.run_ended(tx, run_id)
-    elif draft.plan.fingerprints:
-        # The run may skip an unchanged deployment and only test what an earlier run has deployed. If a newer
-        # deployment has replaced that one in the meantime, those tests are cancelled.
+    elif draft.plan.fingerprints:  # the pipeline uses `paths` to skip tasks whose files are unchanged
+        # The run may skip a deployment, and only test what an earlier run has deployed (the "kept" deployment). If a
+        # newer deployment has replaced that one in the meantime, those tests are cancelled.
         stale_tests = deployments.tie_tests_to_kept(tx, run_id, draft.plan)
         if stale_tests:
             cancellation.cancel_unstarted(tx, stale_tests, ReasonCode.TEST_SUPERSEDED.of(environment=None, run=None))
@@ -307,6 +314,8 @@ def _confined(tx: Transaction, origin: Origin, draft: Draft) -> Draft:
     """Restrict an untrusted run to the queues, notification channels and actions that allow such runs."""
     plan, notes = untrusted.confined(tx.db, origin.project, draft.plan)
     is_from_repository = origin.repository_id is not None or plan.remote is not None
+    # An action is "closed" if untrusted runs may not use it. The submitted text is passed along because a file that is
+    # itself a registered action belongs to the project, and may use any action.
     submitted = None if is_from_repository else origin.source
     if action := untrusted.closed_action(tx.db, origin.project, plan, submitted):
         plan = plan.refused(f"an untrusted run may not use the action {action!r}")
@@ -330,10 +339,10 @@ def take_numbers(tx: Transaction, project: str, name: str, count: int, *, tree: 
     """
     asked = {"project": project, "name": name, "count": count, "counted_from": meta.counted_from(tx.db)}
     last, short_name = tx.db.execute(_TAKE_NUMBERS, asked).fetchone()
-    # Without `tree`, a pipeline has a short name only if an earlier run of a working tree has stored one.
+    # `short_name` is `CI` for the pipeline `TREE/CI`. It is stored, so that it is also known without `tree`.
     if tree:
         short_name = name.removeprefix(f"{tree}/")
-    if short_name:
+    if short_name:  # take numbers from both counters, and set both to the higher result
         last_of_short_name, _ = tx.db.execute(_TAKE_NUMBERS, asked | {"name": short_name}).fetchone()
         last = max(last, last_of_short_name)
         tx.db.execute(_SHARE_NUMBERS, (last, project, name, short_name))
@@ -421,13 +430,13 @@ def _run_row(origin: Origin, at: int, run_id: str, number: int, draft: Draft) ->
         at,  # created_at
         finished_at,
         output_bytes,
-        1 if origin.is_untrusted else None,
+        1 if origin.is_untrusted else None,  # is_untrusted
         origin.stranger,
         *_git_columns(plan.git),
         draft.head,  # plan
         origin.source,
         origin.timezone,
-        None if plan.caption is None else codec.to_json(Caption, plan.caption),
+        None if plan.caption is None else codec.to_json(Caption, plan.caption),  # caption
         plan.is_backfill,
         known_by_column(origin.known_by),
     )
@@ -601,7 +610,9 @@ def _first_moves(
 
 def _planned_skips(plan: Plan, states: dict[str, State]) -> Iterator[Transition]:
     """Skip the tasks that have a `skip_reason` in the plan. Update `states`, and yield each change."""
+    # `relies_on` is the earlier run in which the task passed with the same files.
     codes = {one.task: ReasonCode.UNCHANGED for one in plan.fingerprints if one.relies_on}
+    # `withheld` lists the tasks that need something that a remote run does not get, such as a secret.
     codes |= {one.task: ReasonCode.WITHHELD for one in plan.withheld}
     for position, task in enumerate(plan.tasks):
         if task.skip_reason is not None:

@@ -1,8 +1,16 @@
 """Produces the response to a log request: finds the start position, then reads, filters and encodes the logs.
 
 A request's `offset` and `limit` count in the unit `by`: bytes, chunks ("pieces") or lines. A negative offset counts
-from the end. The `LogRequestOptions` also decide whether the response consists of chunks, of lines (`has_lines`), or
-only of the numbers of matching lines (`has_hits`). `WITHOUT_LIMIT` is a huge number that stands for no limit.
+from the end. `WITHOUT_LIMIT` is a huge number that stands for no limit. The other `LogRequestOptions` used here are:
+
+- `has_lines`: the response consists of lines. Otherwise it consists of chunks, as they arrived from the agent.
+- `has_hits`: the response has only the numbers of the matching lines.
+- `counts_lines`: `limit` is a number of lines. This is also possible for chunks, as in "the raw bytes of 10 lines".
+- `part`: how many bytes of the first chunk the client already has, when it resumes a response.
+- `is_stale`: the client accepts this master's copy of the logs, even if it is not up to date.
+
+An `OutputPiece` refers to a chunk. If its `missing` is set, it marks a gap in the logs instead. In a list of lines,
+every `OutputPiece` is such a gap.
 
 A run that reuses task results also shows the logs of the earlier runs. A "source" is one of these runs, and a "record"
 is the entry of one chunk in a source's log index. An "open" line is one that has no newline yet.
@@ -76,7 +84,8 @@ class ReaderResources:
     def reader(self, *, is_visitor: bool = False, project: str = DEFAULT_PROJECT) -> Iterator[None]:
         """Count a client as reading logs from this master for the duration of the `with` block.
 
-        Raises PistageError `unavailable` if too many clients are already reading.
+        Raises PistageError `unavailable` if too many clients are already reading. There are two limits:
+        `turns.readers` counts all clients, and `_places` keeps each project within its fair share.
         """
         most = limits.READERS_MAX // 2 if is_visitor else limits.READERS_MAX  # reserve capacity for members
         if self.turns.readers >= most:
@@ -125,7 +134,8 @@ class LogResponse:
         Call this before `write`, so that an error can still be reported: it raises PistageError if this master cannot
         serve the request.
         """
-        if self._options.is_simple_stream:  # fast path: a thousand such requests may arrive at once
+        # Fast path for an unlimited event stream that starts at a chunk's number. A thousand may be requested at once.
+        if self._options.is_simple_stream:
             await self._live.readable(self._selection.run_id)
             source, record = divmod(self._options.offset, SOURCE_RECORDS_MAX)  # a chunk's number encodes both
             self._start = OutputPosition(source, record, self._options.part)
@@ -193,13 +203,15 @@ class LogResponse:
         """
         options = self._options
         layout = self._layout
+        # For each source, the record number from which on all logs are later than the requested time range.
+        ends = [layout.end_in_time(source) for source in range(len(layout.counts))]
         walk = RecordWalk(
             files=self._files,
             selection=self._selection,
             live=self._live,
-            ends=[layout.end_in_time(source) for source in range(len(layout.counts))],
+            ends=ends,
             is_followed=options.is_followed,
-            has_all_times=options.has_lines,
+            has_all_times=options.has_lines,  # lines are filtered by time later, in `_select`
         )
         limit = WITHOUT_LIMIT if options.counts_lines else options.limit  # a limit on lines is applied through `_left`
         async with (
@@ -400,8 +412,11 @@ class LogResponse:
     async def _open_lines(self, read: LineSplitter | LineSearch) -> list[LineSpan]:
         """Return the unfinished last line of each log stream, that is, any text after the last newline.
 
-        `read` is the object that split or searched the logs for this response. For streams that `read` has processed,
-        the line is taken from `read`. For other streams, the line is taken from the stored logs.
+        `read` is the object that split or searched the logs for this response. There are three cases:
+
+        - `read` has seen all logs, or the client has limited the response in bytes or chunks: use only its lines.
+        - `read` stopped at a requested time: use only the stored logs.
+        - `read` started in the middle: use its lines, and the stored logs for the streams that it has not seen.
         """
         options = self._options
         until = self._selection.query.until

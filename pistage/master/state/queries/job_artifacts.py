@@ -40,7 +40,8 @@ async def merged_files(
     A producer is left out if it differs from the receiver in a variable, such as `os`. If that leaves out all
     producers, the receiver gets only the files that the most similar producers have in common.
     """
-    own = await matrix_values_of(snapshot, run_id, task) if any(one.jobs for one in sources) else {}
+    is_from_matrix = any(one.jobs for one in sources)  # `jobs` is empty for a producer outside any matrix
+    own = await matrix_values_of(snapshot, run_id, task) if is_from_matrix else {}
     identifying = await _identifying_variables(snapshot, run_id, sources, own)
     related = sources
     if identifying:
@@ -61,8 +62,10 @@ async def _identifying_variables(
 ) -> set[str]:
     """Return the variables of `own` in which a producer must agree with the receiver.
 
-    A variable counts if the producers have different values for it. If all producers have `os=linux`, `os` counts only
-    if that value was computed for this run. If the pipeline file lists just `linux`, every receiver may use the files.
+    A variable counts if the producers have different values for it. If they all have `os=linux`, there are two cases:
+
+    - The pipeline file lists only `linux`. Then `os` does not count, and a job with `os=windows` gets the files too.
+    - The list was computed, for example from a parameter. Then `os` counts, and that job matches no producer.
     """
     if not own:
         return set()
@@ -86,14 +89,16 @@ async def _identifying_variables(
 async def _computed_variables(snapshot: Snapshot, run_id: str, source: ArtifactSource) -> set[str]:
     """Return a producer's matrix variables whose values were computed, by a parameter, an output or `exclude`."""
     found: set[str] = set()
-    for matrix, _job_name, values in source.jobs:  # the producer's own matrix, and any matrices around it
-        task: Task = codec.from_json(Task, await snapshot.value(_SPEC, (run_id, matrix)))
+    # Matrices can nest: a task with `call` and a matrix may call a pipeline that has a matrix too. `source.jobs` has an
+    # entry for each level above the producer.
+    for matrix_task_name, _job_name, values_json in source.jobs:
+        task: Task = codec.from_json(Task, await snapshot.value(_SPEC, (run_id, matrix_task_name)))
         # `late` has the runtime expressions. A "structure" is a list or mapping that is written out in the file.
         names = {one.name for one in task.late if one.kind is LateKind.MATRIX and not one.text.is_structure}
         names.update(task.matrix.computed if task.matrix else ())
         names.update(task.call.computed if task.call else ())
-        computed_values = {name: value for name, value in loads(values).items() if name in names}
-        found.update(texts_of(computed_values).keys())
+        computed_values = {name: value for name, value in loads(values_json).items() if name in names}
+        found.update(texts_of(computed_values).keys())  # flattens mappings: `os: {cc: gcc}` gives the name `os_cc`
     return found
 
 

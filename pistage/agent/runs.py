@@ -23,6 +23,12 @@ class LocalRuns:
     removal waits until the restore is confirmed. `calls` is the HTTP client for asking the masters about that
     confirmation.
 
+    Resources are removed in three ways:
+
+    - `end` handles one run that the leader has reported as finished.
+    - `tidy` catches up after each connection, by ending the known runs that are no longer active.
+    - `sweep` has the runtime search for resources of unknown runs. `tidy` starts it once for each cluster.
+
     The callback `held` returns the assignments of the attempts that are still on this agent.
     """
 
@@ -122,7 +128,7 @@ class LocalRuns:
         self.end_others(self._live)
         if not self._is_swept:
             self._is_swept = True
-            self._runs |= self._live
+            self._runs |= self._live  # the sweep spares only `_runs`, and a later welcome may have listed more runs
             await self.sweep(self._cluster_id, attempts)
 
     async def _wait_until_removal_is_safe(self) -> None:

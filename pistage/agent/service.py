@@ -100,10 +100,12 @@ class AgentService:
     2. Once it is written to the journal, the attempt moves to `_entries`.
     3. When this process starts or resumes the attempt, a `Runner` for it is added to `_runners`.
     4. `_forget` removes the attempt once its runner is done, and the masters have acknowledged its result or have
-       abandoned it.
+       abandoned it. `_pending.settle` then remembers its id, so that a delayed duplicate assignment is ignored.
 
     `_held` returns all attempts in `_pending` and `_entries`. That name is unrelated to a runner's `holds` and
     `is_held`, which concern steps that are paused for debugging.
+
+    `_session.retirement` is "" until the masters take the agent out of service, and then holds their reason.
 
     The constructor raises PistageError `usage` if the configured log compression codec is not installed.
     """
@@ -294,10 +296,10 @@ class AgentService:
                 self._mask_files.sweep(self._entries)
                 # Track the lease before connecting: it may expire on the attempts of an earlier agent process before a
                 # master is found.
-                self._lease = Lease(self._settings.data_dir / "lease", self._fence)
+                self._lease = Lease(self._settings.data_dir / "lease", self._on_lease_expired)
                 self._lease.resume()
                 early_session = await self._open_runtime(group)
-                self._offer(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
+                self._set_gpus(gpus_to_offer(await self._runtime.gpus(), self._settings.gpus))
                 for entry in self._entries.values():
                     devices.claim(self._gpus, entry.attempt_id, entry, entry.contexts_left())
                 group.create_task(self._lease.watch())
@@ -343,6 +345,7 @@ class AgentService:
         caches = self._own_caches()
         if isinstance(self._runtime, CachingRuntime):
             runtime_caches = self._runtime.disk_caches(self._needed_images)
+            # `with_idle` makes the layer caches of idle warm builders evictable too.
             caches += map(self._builders.with_idle, runtime_caches)
         return caches
 
@@ -375,7 +378,7 @@ class AgentService:
         log.warning("agent=%s exits: no master admitted it within exit_when_idle", self._id)
         self.request_stop()
 
-    def _offer(self, gpus: Sequence[Gpu]) -> None:
+    def _set_gpus(self, gpus: Sequence[Gpu]) -> None:
         self._gpus = GpuPool(gpus)
         self._offered_gpus = gpus
 
@@ -533,11 +536,15 @@ class AgentService:
             self._refuse(assign, f"the agent {self._name} has `{setting}: false`")
             return
         self._runs.note_assigned(assign.run_id)
-        assign = self._builders.without_engine(with_engine(assign, self._settings.engine_image))
+        # A task with `build` or `docker: true` gets a container with a private Docker engine. It loses that container
+        # again if it can use a warm builder, which is an engine that keeps running between attempts.
+        assign = with_engine(assign, self._settings.engine_image)
+        assign = self._builders.without_engine(assign)
         self._run_in_background(self._begin(self._pending.add(assign)))
 
     def _accepts_while_closed(self, assign: Assign) -> bool:
         """Return whether the task's run has volumes here, and the agent rejects other tasks only for lack of disk."""
+        # `finishes_gangs` is true unless the agent has a reason other than disk space to reject tasks.
         return self._runs.is_bound(assign.run_id) and self._admission.finishes_gangs
 
     def _on_open_shell(self, asked: OpenShell) -> None:
@@ -680,7 +687,7 @@ class AgentService:
     def _lease_left_s(self) -> float:
         return 0.0 if self._lease is None else self._lease.left_s()
 
-    def _fence(self, expiry: Expiry) -> None:
+    def _on_lease_expired(self, expiry: Expiry) -> None:
         """Stop the agent's attempts because no master has responded in time, so that a task does not run twice when the
         masters reassign it.
 
@@ -715,9 +722,10 @@ class AgentService:
             self._forget(self._entries[attempt_id])
 
     def _on_digests(self, digests: Sequence[tuple[str, str, str]]) -> None:
-        for attempt_id, name, digest in digests:
+        """Tell the runners which digest the masters have recorded for each of their container images."""
+        for attempt_id, image, digest in digests:
             if (runner := self._runners.get(attempt_id)) is not None:
-                runner.images.take_answer(name, digest)
+                runner.images.take_answer(image, digest)
 
     def _on_reported(self, number: int, refused: Sequence[str]) -> None:
         self._settled.set()

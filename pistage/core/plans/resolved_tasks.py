@@ -18,7 +18,8 @@ from pistage.core.values.json_writer import dumps
 from pistage.value import replace
 
 #: Evaluated values, keyed by the place that they fill in: `(kind, at, name)`. `at` is the ID of a step, container or
-#: service. For example, `(LateKind.ENV, "2", "TOKEN")` is the variable TOKEN of step 2.
+#: service. For example, `(LateKind.ENV, "2", "TOKEN")` is the variable TOKEN of step 2. A path pattern has no name,
+#: so its own text in the plan serves as `name`.
 _Values = Mapping[tuple[LateKind, str, str], str]
 _WHOLE_TASK = ""  # the `at` of a value that belongs to the task itself
 _UNNAMED = ""  # the `name` of a setting that exists only once, such as the image of a container
@@ -31,7 +32,8 @@ def with_runtime_values(task: Task, values: Sequence[str]) -> Task:
     entry is the reason to skip the step, or "" if the step runs.
 
     The entries for the task's own condition and for its agent constraints are ignored, because those were already
-    applied before the task was assigned to an agent.
+    applied before the task was assigned to an agent. The copy also loses `unchanged_jobs`, which only tells the leader
+    which jobs of a matrix to skip.
     """
     if not values:
         return replace(task, unchanged_jobs=None) if task.unchanged_jobs else task

@@ -38,7 +38,7 @@ class RaftLogRetention:
         tick_s: float,
     ) -> None:
         self._driver = driver
-        self._log = durable_log
+        self._durable_log = durable_log
         self._applier = applier
         self._trimming = LogTrimming(entries_kept)
         self._tick_s = tick_s
@@ -54,21 +54,22 @@ class RaftLogRetention:
         """
         durable = self._applier.state.durable_index
         forgotten = min(self._applier.state.log_forgotten_to, durable)
-        self._log.forgotten_to = forgotten
-        live = self._driver.node.log
+        self._durable_log.forgotten_to = forgotten  # makes the log on disk erase these entries securely
+        live = self._driver.node.log  # the log in memory, whose entries start after `live.base.index`
         kept = self.kept_log
         # The index of the last entry to delete, or None if the log is not to be trimmed now.
         through = self._trimming.cut(
             live, applied, durable=durable, forgotten=forgotten, is_awaited=bool(kept.receivers)
         )
-        may_have_kept_secrets = forgotten > kept.oldest_index(live)
-        if may_have_kept_secrets:
+        if forgotten > kept.oldest_index(live):  # the saved entries may hold secrets
             kept.clear()
-        if through is not None:
-            may_trim_secrets = forgotten > live.base.index
-            if not may_trim_secrets:
-                kept.keep(live, through, bytes_max=max(size_of(self._applier.state.path), _KEPT_BYTES_MIN))
-            self._driver.step(raft.Compact(index=through))
+        if through is None:
+            return
+        is_free_of_secrets = forgotten <= live.base.index
+        if is_free_of_secrets:
+            # Once the saved entries are larger than the database, a new snapshot is cheaper for the receivers.
+            kept.keep(live, through, bytes_max=max(size_of(self._applier.state.path), _KEPT_BYTES_MIN))
+        self._driver.step(raft.Compact(index=through))
 
     def is_waiting_for_snapshot(self, node_id: str) -> bool:
         """Return whether this master leads, and that follower needs a snapshot and has responded recently."""

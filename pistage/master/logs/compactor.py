@@ -7,6 +7,9 @@ are deleted only after the compacted file has been read back and synced.
 An uncompacted attempt has a directory of "plain" files named `STEP.STREAM`, where stream 1 is stdout and 2 is stderr.
 A "part" is one such (step, stream) pair. A "stub" is a pointer to an attempt's logs in the archive.
 `ATTEMPT.sealing` is a compacted file that is being written, and `ATTEMPT.mending` holds copies fetched for a repair.
+
+A `Stream` describes one part: `end` counts the bytes that the step printed, and `kept` those in the plain file. The two
+differ if the log has gaps, for example because of a size limit.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ _DELAY_S = 10.0  # delay after an attempt finishes, because replication lags and
 _UNREPORTED_WAIT_MS = 3_600_000  # a lost agent that returns may still deliver logs that it had not reported
 _PAUSE_S = 10.0  # the first retry delay, which is doubled after each failure
 _PAUSE_MAX_S = 3_600.0
-_SCAN_EVERY_S = 3_600.0  # the scan finds attempts that arrived late, were expanded again or overflowed the queue
+_SCAN_EVERY_S = 3_600.0  # the scan finds plain files that the queue has missed, for example because it was full
 _WAITING_MAX = 10_000  # maximum queue length; the next scan finds the remaining attempts
 _ATTEMPTS_AT_ONCE = 64  # the steps of a run's attempts are read from the state with one query
 _ROWS_AT_ONCE = 500
@@ -128,6 +131,9 @@ class LogCompactor:
 
     Run `serve` on every master, and call `close` afterwards. Pass the outcome of every applied Raft command to
     `on_applied`, which detects the attempts that have finished.
+
+    Finished attempts wait in a queue. A `RunScan` adds those that were missed, by passing run ids to `_queue_plain`.
+    Its `check_recent` visits the newest runs and those "marked" as changed, and `check_all` visits every run daily.
     """
 
     def __init__(
@@ -257,7 +263,7 @@ class LogCompactor:
         """Queue the finished attempts of these runs that have plain files.
 
         Each run with plain files is also marked, so that the next scan checks it again. Return how many runs were newly
-        marked.
+        marked, from which the scan decides whether it has found a backlog and should continue with older runs.
         """
         by_run = await self._in_thread(lambda: self._plain_attempts(run_ids))
         new_count = sum(not self._runs.is_marked(run_id) for run_id in by_run)

@@ -1,7 +1,8 @@
 """Computes digests of a task's input files for result reuse: from a commit, a working tree, or artifacts.
 
 A "bundle" is the id of a stored set of files, such as an artifact or an uploaded working tree. Its root lists the
-blocks that hold the files' data (`contents`) and the list of files (`entries`).
+blocks that hold the files' data (`contents`) and the list of files (`entries`). The root itself holds `outer_links`,
+the symbolic links that point outside the artifact.
 """
 
 from __future__ import annotations
@@ -176,7 +177,7 @@ class ContentDigests:
             if root.keeps_times:
                 digest.update(b"keeps times")
             known = digest.hexdigest()
-            self._recent.keep(bundle, known, 0)
+            self._recent.keep(bundle, known, size_bytes=0)  # the cache charges its minimum size
         return known
 
     async def of_artifacts(self, stored: Iterable[StoredFiles]) -> dict[str, str]:
@@ -187,10 +188,11 @@ class ContentDigests:
         found: dict[str, str] = {}
         for one in stored:  # several artifacts may share one directory
             # An artifact with a `source` is restored to the directory that it was stored from, the root's `top`.
-            top = ascii((await self._bundles.root(one.bundle)).top) if one.source else ""
+            top_prefix = ascii((await self._bundles.root(one.bundle)).top) if one.source else ""
             # From a matrix job with other values (`is_foreign`), the task gets only a part of the artifact.
-            part = "only common files of " if one.is_foreign else ""
-            found[one.directory] = found.get(one.directory, "") + part + top + await self.of_bundle(one.bundle)
+            partial_prefix = "only common files of " if one.is_foreign else ""
+            description = partial_prefix + top_prefix + await self.of_bundle(one.bundle)
+            found[one.directory] = found.get(one.directory, "") + description
         return found
 
     async def refuse_unless_whole(self, bundles: Iterable[str]) -> None:

@@ -41,7 +41,8 @@ DOCKER_HOST: Final = f"unix://{SOCKET}"
 #: Where the engine pushes built images and layer caches to the agent.
 BUILD_REGISTRY: Final = "127.0.0.1:1008"
 
-#: Testcontainers assumes that published ports are on another host if it runs in a container.
+#: The default variables of steps with `docker: true`. The last two tell the Testcontainers library that published ports
+#: are on localhost. In a container, it would otherwise look for them on another host.
 _STEP_VARIABLES: Final = {
     "DOCKER_HOST": DOCKER_HOST,
     "TESTCONTAINERS_HOST_OVERRIDE": "localhost",
@@ -50,6 +51,7 @@ _STEP_VARIABLES: Final = {
 #: The name server of the engine's containers. `private_engine.sh` redirects this unused address to Docker's resolver,
 #: which they cannot reach on loopback.
 _RESOLVER: Final = "169.254.53.53"
+#: The garbage collection policy that limits the size of the layer cache.
 _CACHE_BOUND: Final = {"all": True, "reservedSpace": limits.LAYER_CACHE_SIZE, "maxUsedSpace": limits.LAYER_CACHE_SIZE}
 _CONFIGURATION: Final = {
     "hosts": [DOCKER_HOST, "unix:///var/run/docker.sock"],  # containers often mount the second one
@@ -57,7 +59,9 @@ _CONFIGURATION: Final = {
     "builder": {"gc": {"enabled": True, "policy": [_CACHE_BOUND]}},
     "log-level": "warn",
 }
+#: The script that steps run as their `docker` command.
 _CLIENT: Final = with_shell_variables(load_shell_program("runtimes/common/docker_client.sh"), pistage_shared=SHARED)
+#: The script that starts `dockerd`. It creates the file `ready` in `SHARED` once the engine works, or else `failed`.
 _SCRIPT: Final = with_shell_variables(
     load_shell_program("runtimes/common/private_engine.sh"),
     shared=SHARED,
@@ -68,6 +72,7 @@ _SCRIPT: Final = with_shell_variables(
     configuration=json.dumps(_CONFIGURATION),
     client=f"#!/bin/sh\n{_CLIENT}",
 )
+#: The engine's health check, which blocks until `_SCRIPT` has created one of those files.
 _WAIT: Final = f"until [ -e {SHARED}/ready ]; do [ ! -e {SHARED}/failed ] || exit 1; sleep 0.02; done"
 #: Removes what the steps have created, so that only layers remain in the layer cache.
 CLEAR: Final = (

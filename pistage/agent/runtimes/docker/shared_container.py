@@ -208,7 +208,8 @@ class SharedContainer:
 
     def _has_run_commands(self) -> bool:
         """Return whether the journal shows a command of this container, or its port forwarder."""
-        if self._notes.read(f"{_EXEC}ports-{self._context_id}") is not None:
+        forwarder_key = f"ports-{self._context_id}"  # the command that forwards local ports to the task's services
+        if self._notes.read(_EXEC + forwarder_key) is not None:
             return True
         return any(self._runs_here(key.removeprefix(_EXEC)) for key, _ in self._notes.notes(_EXEC))
 
@@ -222,7 +223,7 @@ class SharedContainer:
     async def _start_container(self, container: str) -> None:
         await self._install_supervisor(container, *self._archives)
         await retry_during_shortage(lambda: self._engine.start(container))
-        check_workspace_mount(self._notes)
+        check_workspace_mount(self._notes)  # raises if a restart has undone the mounts that the journal lists
 
     async def _install_supervisor(self, container: str, *others: bytes, is_ready: bool = False) -> None:
         """Unpack the supervisor and the archives `others` in the container.
@@ -245,9 +246,10 @@ class SharedContainer:
         status = inspected["State"]["Status"]
         if status in {"running", "paused"}:
             if self._notes.read(_SUPERVISOR + self._name) != supervisor.version():
-                # Another version of Pistage created the container, so replace its supervisor. Old versions had a shell
-                # as the main process, which does not write the marker file for "ready", so install that too.
-                await self._install_supervisor(inspected["Id"], is_ready=inspected["Path"] != supervisor.PATH)
+                # Another version of Pistage created the container, so replace its supervisor.
+                # In old versions, the main process was a shell, which never writes the marker file for "ready".
+                lacks_ready_marker = inspected["Path"] != supervisor.PATH
+                await self._install_supervisor(inspected["Id"], is_ready=lacks_ready_marker)
             return str(inspected["Id"])
         if self._may_start(status, is_replacement=bool(fresh)):
             await self._start_container(inspected["Id"])

@@ -114,11 +114,11 @@ class SandboxExecutor(ProcessExecutor):
     async def start_installer(
         self, words: Sequence[str], directory: Path, volumes: Sequence[tuple[Path, str, bool]]
     ) -> ChildProcess:
-        argv = self._wrapper(SandboxMounts(directory=directory, volumes=[*volumes, *self._bundle_mounts()]), words)
+        argv = self._wrapper(SandboxMounts(directory=directory, volumes=[*volumes, *self._ca_mounts()]), words)
         env = _ENVIRONMENT | dict(self.provisions.installer_env)
         return await ChildProcess.launch(ProcessSpec(argv=argv, env=env, directory=directory, depth=_DEPTH))
 
-    def _bundle_mounts(self) -> list[tuple[Path, str, bool]]:
+    def _ca_mounts(self) -> list[tuple[Path, str, bool]]:
         return [_read_only(self._ca_bundle, CA_BUNDLE)] if self.provisions.ca_bundle else []
 
     async def launch(self, directory: Path, context: Context, command: StepCommand) -> ChildProcess:
@@ -128,6 +128,7 @@ class SandboxExecutor(ProcessExecutor):
         variables = _variables_of(command)
         env = {"PATH": PATH} | {f"V{number}": value for number, value in enumerate(variables.values())}
         renaming = [supervisor.PATH, "rename", str(len(variables)), *variables, *argv_of(command)]
+        # A sandbox ends with its command. `FILTER_WAIT_ARGV` lets output filters, such as `tee`, finish first.
         words = [*FILTER_WAIT_ARGV, *_in_directory(command.workdir, renaming)]
         spec = ProcessSpec(
             argv=self._wrapper(self._mounts_of(directory, context, command), words),
@@ -148,7 +149,12 @@ class SandboxExecutor(ProcessExecutor):
         return ShellLauncher(pipes=pipes, env=_variables_of(command), workdir=".")
 
     def _mounts_of(self, directory: Path, context: Context, command: StepCommand) -> SandboxMounts:
-        """Return all mounts of a command's sandbox: the planned volumes, and the files that the agent provides."""
+        """Return all mounts of a command's sandbox: the planned volumes, and the files that the agent provides.
+
+        A step reports back through three writable places: $PISTAGE_SUMMARY, $PISTAGE_OUTPUTS and $PISTAGE_ENV.
+        `command.outputs` and `command.variables` are the host directories for the last two. `summary_of` and
+        `variables_of` hold the id of the step that the summary and the $PISTAGE_ENV directory belong to, or "".
+        """
         binds = [_read_only(source, target) for source, target in command.binds]
         binds.append(_read_only(supervisor.of_this_machine(), supervisor.PATH))
         if command.summary_of:
@@ -157,7 +163,7 @@ class SandboxExecutor(ProcessExecutor):
             binds.append(_writable(command.outputs, output_files.DIRECTORY))
         if command.variables is not None:
             binds.append(_writable(command.variables, output_files.variables_directory(command.variables_of)))
-        return SandboxMounts(directory=directory, volumes=[*self._mounts(context), *binds, *self._bundle_mounts()])
+        return SandboxMounts(directory=directory, volumes=[*self._planned_mounts(context), *binds, *self._ca_mounts()])
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
         env = {**command.env, output_files.VARIABLE: output_files.DIRECTORY}
@@ -174,7 +180,7 @@ class SandboxExecutor(ProcessExecutor):
         """Return the directories outside the workspace that a sandboxed step can write to: its /tmp and its writable
         volumes.
         """
-        mounts = self._mounts(self._assign.task.context_of(step))
+        mounts = self._planned_mounts(self._assign.task.context_of(step))
         volumes = [
             MappedDirectory(path=target.strip("/"), directory=source)
             for source, target, is_read_only in mounts
@@ -189,7 +195,7 @@ class SandboxExecutor(ProcessExecutor):
         paths = {name: f"{_SECRETS}/{name}" for name in command.secret_files}
         return replace(command, env={**command.env, **paths}, binds=(*command.binds, (directory, _SECRETS)))
 
-    def _mounts(self, context: Context) -> list[tuple[Path, str, bool]]:
+    def _planned_mounts(self, context: Context) -> list[tuple[Path, str, bool]]:
         """Return the mounts that the plan gives to `context`, and create the directories of its volumes."""
         numbers = {volume.name: number for number, volume in self._assign.numbered_volumes}
         mounts = []

@@ -35,7 +35,11 @@ class SupervisedContainer(SupervisorEndpoint):
 
     @abstractmethod
     async def launch(self, key: str, about: Sequence[object], before: bytes, gate: LaunchGate) -> SupervisorLink | None:
-        """Start a command with the `start_arguments` in `about`, and return the connection unless it has broken."""
+        """Start a command with the `start_arguments` in `about`, and return the connection unless it has broken.
+
+        `before` holds encoded requests for the supervisor to execute first, such as unpacking files. `gate` records
+        that the command may have started, after which cancelling the start is not enough to stop it.
+        """
 
     @abstractmethod
     async def signal(self, key: str, name: str) -> None: ...
@@ -45,7 +49,7 @@ class SupervisedContainer(SupervisorEndpoint):
         """Return the exit status of a command whose output has ended without a trailer, or raise `ExecutionError`."""
 
     async def finish(self, command: SupervisedCommand, sink: Sink) -> Exit:
-        """Read the command's output until it has a result, despite broken connections."""
+        """Read the command's output until it has a result. `persist` repeats the read if the connection breaks."""
         return await self.persist(lambda: command.read(sink))
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
@@ -55,7 +59,8 @@ class SupervisedContainer(SupervisorEndpoint):
         command. `link` is the connection that `launch` returned. If it is None, a new connection is opened.
         """
         with link or await self.connect() as opened:
-            await opened.write_in(order(SupervisorOrder.FOLLOW, key, *reader.offsets.values()))
+            offsets = reader.offsets.values()  # of stdout, then stderr
+            await opened.write_in(order(SupervisorOrder.FOLLOW, key, *offsets))
             while True:
                 found = await opened.next()
                 if found.kind is SupervisorAnswer.BEGUN:
@@ -94,8 +99,9 @@ class SupervisedCommand:
         launch: LaunchGate | None = None,
     ) -> None:
         """Execute the requests `before`, and start the command line `words` unless it was already started."""
-        about = start_arguments(words, env, key=self.key, nonce=self.nonce, workdir=workdir, stdin=stdin)
-        self._link = await self._supervised.launch(self.key, about, b"".join(before), launch or LaunchGate())
+        arguments = start_arguments(words, env, key=self.key, nonce=self.nonce, workdir=workdir, stdin=stdin)
+        gate = launch or LaunchGate()
+        self._link = await self._supervised.launch(self.key, arguments, b"".join(before), gate)
 
     def let_go(self) -> None:
         """Close the connection of the start, if the output will not be read at once. The command keeps running."""

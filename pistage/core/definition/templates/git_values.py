@@ -101,7 +101,9 @@ def git_fields_read_by(segments: Sequence[Segment], facts: Value) -> Value:
     read = {name: value for name, value in facts.items() if name in names_read}
     # Of a pull request, also drop the unread fields that an edit can change. All fields are kept if the template uses
     # the whole value, as `{{ .git.pull_request }}` does. A mere test, `{% if .git.pull_request %}`, does not count.
-    is_whole = paths.count((_PULL_REQUEST,)) > _count_tests_of_pull_request(segments, trees)
+    uses_without_field = paths.count((_PULL_REQUEST,))  # includes the mere tests
+    mere_tests = _count_tests_of_pull_request(segments, trees)
+    is_whole = uses_without_field > mere_tests
     pull = read.get(_PULL_REQUEST)
     if isinstance(pull, dict) and not is_whole:
         unread = {name for name in _CHANGING if (_PULL_REQUEST, name) not in paths}
@@ -197,7 +199,8 @@ def _values_of_pull(about: PullRequest, event: GitEvent) -> dict[str, Value]:
     labels: list[Value] = [] if is_push else [one.replace("\0", "") for one in about.labels]
     values |= {"is_draft": about.is_draft and not is_push, "labels": labels}
     # An unknown base commit is omitted, so that a template that reads it fails. If it were "", a step that runs
-    # `git diff` against it would find no change, and would pass without checking anything.
+    # `git diff` against it would find no change, and would pass without checking anything. The exception is a closed
+    # pull request, whose base commit is documented to be "".
     is_known = about.base_commit or event is GitEvent.PULL_REQUEST_CLOSED
     return values | {"base_commit": about.base_commit} if is_known else values
 

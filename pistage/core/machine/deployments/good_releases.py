@@ -1,8 +1,11 @@
 """Records whether the tests of a deployment have passed, which makes its release good.
 
-The result is the column `is_untested`. Two different things are called "kept" here. The state 'kept' means that a run
-relies on an earlier deployment without repeating it, so that its tests are a retest. The column `is_kept` means that
-the deployment is one of the latest successes, which are retained.
+A deployment's tests are later tasks of the same run, such as `smoke` after `deploy`. The column `tests` lists their
+positions, and is reset to NULL once the deployment has been replaced. The verdict is the column `is_untested`.
+
+Two different things are called "kept" here. The state 'kept' means that a run relies on an earlier deployment without
+repeating it, so that its tests are a retest. The column `is_kept` means that the deployment is one of the latest
+successes, which are retained.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ WHERE deployment.state = 'succeeded' AND run.state != 'succeeded' ORDER BY deplo
 def update(tx: Transaction, run_id: str) -> None:
     """Recompute `is_untested` for the deployments of a run whose tasks have changed."""
     rows = tx.db.execute(_WITH_TESTS, (run_id,)).fetchall()
-    if not rows or not has_pauses(tx.db):  # older masters, which have no pauses, do not track this either
+    # Masters track good releases only since the version that can pause environments, which `has_pauses` checks for.
+    if not rows or not has_pauses(tx.db):
         return
     for position, task, tests, is_retest, is_being_tested, *environment_key in rows:
         key = TaskKey(run_id, position, task)
@@ -61,14 +65,16 @@ def adopt(tx: Transaction) -> None:
 
     To bound the cost, only retained deployments have their tasks read. The others are untested if their run failed.
     """
-    for run_id, position, task, tests, is_retained, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
+    for run_id, position, task, stored_tests, is_retained, has_failed in tx.db.execute(_IN_DOUBT).fetchall():
         key = TaskKey(run_id, position, task)
         is_untested = has_failed
         if is_retained:
-            details.unpack(tx.db, run_id)
-            is_untested = not _have_passed(tx, key, deployment_tests.record(tx, key) or "")
-            # `record` has overwritten the column `tests`, so restore it.
-            tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (tests, *key.id))
+            details.unpack(tx.db, run_id)  # undoes history compaction, so that the run's tasks can be queried
+            # A replaced deployment no longer lists its tests, so find them again.
+            tests = deployment_tests.record(tx, key) or ""
+            is_untested = not _have_passed(tx, key, tests)
+            # `record` also wrote them to the column `tests`, which must stay NULL for a replaced deployment.
+            tx.db.execute("UPDATE deployment SET tests = ? WHERE run_id = ? AND position = ?", (stored_tests, *key.id))
         tx.db.execute(_SET, (is_untested, *key.id))
 
 

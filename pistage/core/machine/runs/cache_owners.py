@@ -9,6 +9,10 @@ A run shares no caches at all in two cases:
 
 - The run's pipeline file has become a registered action, or has ceased to be one, since the run was created.
 - When the run was created, the Git provider had not confirmed the identity of the run's repository.
+
+One comparison detects both. A new run stores the SHA-256 of its registered action, or NULL, in `run.identity`. If its
+repository is in doubt, it stores the repository's `standing` instead, a word that equals no SHA-256. The run shares
+caches only while `run.identity` equals what `_ACTION` currently selects.
 """
 
 from __future__ import annotations
@@ -41,27 +45,26 @@ IIF((SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= {
 """
 #: SQL expression that replaces a run's `identity` if the identity of its repository (?1) is in doubt.
 IDENTITY_IN_DOUBT: Final = "(SELECT standing FROM repository WHERE id = ?1 AND standing != 'same')"
-# The first ten columns are:
-# - the project, the pipeline, and whether the run is untrusted;
-# - `stranger`: the external contributor, or else a key that is unique to the run;
-# - the run's plan and the task's definition, both as JSON;
-# - the SHA-256 of the registered action that the run executes, if any;
-# - the command version that the cluster uses, the repository's id, and the ref.
-# The last four are the arguments of `_apart_by`:
-# - `unaccepted`: which actions that no admin has accepted influence the run's tasks.
-# - `approver`: who decided the task's approval.
-# - `gated_source`: the pipeline file, if the run has no repository and any of its tasks needs an approval.
-# - `doubted_run`: the run's id in the two cases in which it shares no caches, as the module's docstring lists them.
-_OWNER: Final = f"""
-SELECT run.project, {home_pipeline_sql()}, run.is_untrusted, COALESCE(run.stranger, 'run ' || run.id), run.plan,
-  {SPEC}, {_ACTION}, (SELECT value FROM meta WHERE key = 'command_version'), {home_repository_sql()},
-  COALESCE(run.git_ref, ''), {UNACCEPTED},
-  (SELECT decided_by FROM approval
-   WHERE approval.run_id = run.id AND approval.position = COALESCE(task.leg_of, task.position)),
-  IIF({home_repository_sql()} IS NULL AND EXISTS (
+# The external contributor who caused the run. A run without one gets a key that is unique to that run.
+_STRANGER_OR_RUN: Final = "COALESCE(run.stranger, 'run ' || run.id)"
+_COMMAND_VERSION: Final = "(SELECT value FROM meta WHERE key = 'command_version')"
+# The user who decided the approval of the task or, for a matrix job, of its matrix.
+_APPROVER: Final = """(SELECT decided_by FROM approval
+   WHERE approval.run_id = run.id AND approval.position = COALESCE(task.leg_of, task.position))"""
+# The pipeline file, if the run has no repository and any of its tasks or deployments needs an approval.
+_GATED_SOURCE: Final = f"""IIF({home_repository_sql()} IS NULL AND EXISTS (
     SELECT 1 FROM task AS one WHERE one.run_id = run.id AND instr(one.spec, '"approval":{{')
-    UNION ALL SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {APPROVERS} != '[]'), run.source, NULL),
-  IIF(run.identity IS {_ACTION}, NULL, run.id)
+    UNION ALL SELECT 1 FROM deployment WHERE deployment.run_id = run.id AND {APPROVERS} != '[]'), run.source, NULL)"""
+# The run's id if the run shares no caches at all, and otherwise NULL.
+_DOUBTED_RUN: Final = f"IIF(run.identity IS {_ACTION}, NULL, run.id)"
+# Selects the row that `cache_owner` unpacks. The last line of columns holds the arguments of `_apart_by`.
+# - The "home" pipeline and repository are the run's own or, for a remote run, those of the repository that was cloned.
+# - `SPEC` is the task's definition as JSON.
+# - `UNACCEPTED` tells which actions that no admin has accepted influence the run's tasks.
+_OWNER: Final = f"""
+SELECT run.project, {home_pipeline_sql()}, run.is_untrusted, {_STRANGER_OR_RUN}, run.plan,
+  {SPEC}, {_ACTION}, {_COMMAND_VERSION}, {home_repository_sql()}, COALESCE(run.git_ref, ''),
+  {UNACCEPTED}, {_APPROVER}, {_GATED_SOURCE}, {_DOUBTED_RUN}
 FROM task JOIN run ON run.id = task.run_id
 """
 #: Selects the row for `cache_owner`, given an attempt id.
@@ -107,6 +110,7 @@ def cache_owner(row: Sequence[Any]) -> CacheOwner:
     pins = (pin for pin in json.loads(plan)["pins"] if pin["name"] in actions_with_secrets)
     action = run_action or " ".join(pin["sha256"] for pin in pins if not pin["is_predefined"])
     if int(version) >= versions.GUARDED_CODE_SINCE:
+        # A trusted run has no external contributor, so `stranger` is then the key that is unique to the run.
         apart = _apart_by(task, *guards, run_key=stranger)
         if apart:
             action = APART + hashlib.sha256(json.dumps([action, apart]).encode()).hexdigest()

@@ -5,6 +5,9 @@ occurrence with the downstream runs that `after` triggers started. A "backfill" 
 
 An occurrence is a row of `time_result`, identified by its schedule's id and its scheduled time, `nominal`. Its interval
 runs from `since` to `nominal`, and never changes once it is stored. `since` is NULL if no interval was recorded.
+
+Two other modules must hear of changes. `schedule_followers` tracks each occurrence's downstream runs, its "followers".
+`waiting_tasks.wake` makes the leader check the tasks whose key `wait` refers to runs of the schedule.
 """
 
 from __future__ import annotations
@@ -22,12 +25,15 @@ from pistage.core.plans.scheduled_time import ScheduledTime
 from pistage.errors import Code, PistageError
 from pistage.value import replace
 
-_REPLACE: Final = "UPDATE time_result SET run_id = ?, state = ? WHERE schedule_id = ? AND nominal = ?"
-_COUNT: Final = "UPDATE schedule SET results = results + 1 WHERE id = ? RETURNING results"
+_REPLACE_RUN: Final = "UPDATE time_result SET run_id = ?, state = ? WHERE schedule_id = ? AND nominal = ?"
+_COUNT_NEW_RESULT: Final = "UPDATE schedule SET results = results + 1 WHERE id = ? RETURNING results"
 _INSERT: Final = "INSERT INTO time_result (run_id, state, schedule_id, nominal) VALUES (?, ?, ?, ?)"
 _OLDEST: Final = "SELECT nominal FROM time_result WHERE schedule_id = ? AND state != ? ORDER BY nominal LIMIT 1"
 # `forgotten_until` is the time up to which a schedule's results may have been deleted.
-_FORGOTTEN: Final = "UPDATE schedule SET results = results - 1, forgotten_until = MAX(forgotten_until, ?) WHERE id = ?"
+_COUNT_DELETED_RESULT: Final = (
+    "UPDATE schedule SET results = results - 1, forgotten_until = MAX(forgotten_until, ?) WHERE id = ?"
+)
+# Selects the schedule of a run, if the run belongs to a backfill.
 _OF_BACKFILL: Final = """
 SELECT json_extract(plan, '$.scheduled.schedule_id') FROM run WHERE id = ? AND is_backfill AND json_valid(plan)
 """
@@ -50,18 +56,20 @@ WHERE schedule_id = ?1 AND nominal = ?2 AND since IS NULL
 _FIRST_AFTER: Final = """
 SELECT nominal, since FROM time_result WHERE schedule_id = ? AND nominal > ? ORDER BY nominal LIMIT 1
 """
-_OF_TIME: Final = "SELECT state, since, run_id FROM time_result WHERE schedule_id = ? AND nominal = ?"
+_OCCURRENCE: Final = "SELECT state, since, run_id FROM time_result WHERE schedule_id = ? AND nominal = ?"
 # Copies each schedule's current cron expression and time zone to its occurrences.
 _PIN_EXPRESSION: Final = """
 UPDATE time_result SET (cron, timezone) = (
   SELECT json_extract(spec, '$.cron'), json_extract(spec, '$.timezone') FROM schedule
   WHERE id = schedule_id AND json_valid(spec))
 """
+# Selects each occurrence whose run still exists, with the `ScheduledTime` in that run's plan.
 _PLANNED: Final = """
 SELECT time_result.schedule_id, time_result.nominal, json_extract(plan, '$.scheduled')
 FROM time_result CROSS JOIN run ON run.id = run_id WHERE json_valid(plan) ORDER BY 1, 2
 """
-# The statements of `adopt_earlier`.
+# The statements of `adopt_earlier`. They start from the table `fire`, which lists only each schedule's latest
+# occurrences and whether they started a run.
 _ADOPT: Final = (
     # Start by marking every occurrence that had a run as removed.
     f"""
@@ -110,7 +118,7 @@ def reason_to_wait(tx: Transaction, time: ScheduledTime | None) -> str:
     if row := tx.db.execute(_UNFINISHED, (*key, time.is_backfill)).fetchone():
         name, number = row
         return f"{name}#{number} is for the same scheduled time, and has not ended"
-    if row := tx.db.execute(_OF_TIME, key).fetchone():
+    if row := tx.db.execute(_OCCURRENCE, key).fetchone():
         state, _since, earlier_run_id = row
         # An occurrence stays `running` until its downstream runs have ended too.
         if state == TimeState.RUNNING and _must_await_downstream(tx, time, earlier_run_id):
@@ -126,7 +134,7 @@ def reason_to_replan(tx: Transaction, time: ScheduledTime | None) -> str:
     """
     if time is None or not time.cron or time.nominal is None:
         return ""
-    if row := tx.db.execute(_OF_TIME, (time.schedule_id, time.nominal)).fetchone():
+    if row := tx.db.execute(_OCCURRENCE, (time.schedule_id, time.nominal)).fetchone():
         # The occurrence has run before. If that recorded an interval, the new run must have the same one.
         _, since, _ = row
         overlaps = since not in {None, time.since}
@@ -155,7 +163,7 @@ def note_run(tx: Transaction, run_id: str, plan: Plan, *, retry_of: str | None =
         return
     key = (time.schedule_id, time.nominal)
     waiting_tasks.wake(tx, time.schedule_id)
-    has_run_before = tx.db.execute(_REPLACE, (run_id, TimeState.RUNNING, *key)).rowcount > 0
+    has_run_before = tx.db.execute(_REPLACE_RUN, (run_id, TimeState.RUNNING, *key)).rowcount > 0
     if has_run_before:
         schedule_followers.clear(tx, key)
     else:
@@ -189,7 +197,7 @@ def _note_retry_of_older_run(tx: Transaction, run_id: str, retry_of: str) -> Non
 def _insert(tx: Transaction, run_id: str, key: schedule_followers.TimeKey) -> None:
     """Add the result of a new occurrence, and keep the number of results within the limit."""
     schedule_id, _ = key
-    for (count,) in tx.db.execute(_COUNT, (schedule_id,)).fetchall():  # no row if the schedule was deleted
+    for (count,) in tx.db.execute(_COUNT_NEW_RESULT, (schedule_id,)).fetchall():  # no row if the schedule was deleted
         tx.db.execute(_INSERT, (run_id, TimeState.RUNNING, *key))
         if count > limits.TIME_RESULTS_KEPT:
             _delete_oldest(tx, schedule_id)
@@ -204,7 +212,7 @@ def _delete_oldest(tx: Transaction, schedule_id: str) -> None:
     spared = TimeState.RUNNING if backfill_rows.has_intervals(tx.db) else ""
     for (oldest,) in tx.db.execute(_OLDEST, (schedule_id, spared)).fetchall():
         tx.db.execute("DELETE FROM time_result WHERE schedule_id = ? AND nominal = ?", (schedule_id, oldest))
-        tx.db.execute(_FORGOTTEN, (oldest, schedule_id))
+        tx.db.execute(_COUNT_DELETED_RESULT, (oldest, schedule_id))
         schedule_followers.clear(tx, (schedule_id, oldest))
 
 
@@ -224,13 +232,14 @@ def run_ended(tx: Transaction, run_id: str, state: State, afters: Sequence[tuple
     """
     if afters and not backfill_rows.has_intervals(tx.db):  # some master is too old to track downstream runs
         afters = ()
-    found = schedule_followers.note_end(tx, run_id, state, afters)
-    if found is None:  # the run has no occurrence, or its result was deleted; a backfill must still count its run
+    occurrence_and_result = schedule_followers.note_end(tx, run_id, state, afters)
+    if occurrence_and_result is None:
+        # The run has no occurrence, or its result was deleted. A backfill must still count its run.
         for (schedule_id,) in tx.db.execute(_OF_BACKFILL, (run_id,)).fetchall():
             if schedule_id:
                 _count_in_backfill(tx, schedule_id, run_id, state)
         return
-    (schedule_id, nominal), result = found
+    (schedule_id, nominal), result = occurrence_and_result
     waiting_tasks.wake(tx, schedule_id)
     if result != TimeState.RUNNING:
         ((scheduled_run,),) = tx.db.execute(_SET_STATE, (result, schedule_id, nominal)).fetchall()
@@ -241,7 +250,9 @@ def _count_in_backfill(tx: Transaction, schedule_id: str, run_id: str, result: s
     """Tell the schedule's backfill, if it has one, that the occurrence of the run `run_id` has ended with `result`."""
     if (record := backfill_rows.load(tx.db, schedule_id)) is None:
         return
-    if record.has_room:  # the backfill may be waiting for this occurrence, so have the leader read the schedule again
+    # A backfill that has room for another run may be waiting for this occurrence to end. Have the leader read the
+    # schedule again.
+    if record.has_room:
         tx.schedules += [schedule_id]
     if run_id in record.running:
         has_failed = result != TimeState.SUCCEEDED

@@ -90,6 +90,7 @@ class RemotePlanner:
         name = commit.git.remote.repository
         async with self._replica.reader.snapshot() as snapshot:
             repository = await repository_queries.named(snapshot, self._project, name)
+            # Remote runs of `shop` are named `remote/shop/…`, so a repository called `remote/shop` would clash.
             with_reserved_name = await repository_queries.named(snapshot, self._project, REMOTE_PREFIX + name)
         if repository is None:
             message = f"project {self._project} has no repository {name[:100]!r}"
@@ -121,6 +122,7 @@ class RemotePlanner:
         on_default_branch = replace(commit, git=replace(commit.git, branch=repository.default_branch))
         path_filter = PathFilter(self._replica, repository.id, tree)
         run = FileRun(run_id="", plan=plan, source="")  # the filter takes a run, but only its plan matters here
+        # `stands_for` lists the pull requests that a run also serves. A remote run serves none.
         filtered, reason = await path_filter.apply(run, on_default_branch, stands_for=())
         if isinstance(filtered, FileRun):
             return filtered.plan
@@ -149,7 +151,8 @@ def _all_unchanged(plan: Plan, file_fingerprint: Fingerprint | None, reason: str
     """Skip every task, because a push of this tree would start no run: `on.paths` skips the whole pipeline file.
 
     A fingerprint records why something can be skipped, including the earlier run that passed with the same files. Each
-    task that is skipped here gets a copy of the file's fingerprint, so that the task names that earlier run.
+    task that is skipped here gets a copy of the file's fingerprint, so that the task names that earlier run. The copy
+    omits `definitions`, because those are the digests of all the file's tasks.
     """
     assert file_fingerprint is not None, "a path filter skips a file only with its fingerprint"
     tasks = tuple(replace(task, skip_reason=task.skip_reason or reason) for task in plan.tasks)

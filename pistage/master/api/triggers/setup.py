@@ -40,6 +40,7 @@ async def set_up_triggers(
 ) -> TriggersSet | None:
     """Replace a pipeline's triggers with the ones in the submitted file. Returns None if the file declares none.
 
+    The triggers belong to `owner` and to `known_by`, the other users who created the request's API token.
     If `may_replace` is false and existing triggers would change, raises PistageError `conflict` with the `changes`.
     """
     lint = await planner.lint(submission, project)
@@ -95,6 +96,7 @@ def new_schedule(replica: Replica, name: str, schedule: Schedule, given: Mapping
     The parameters are the values submitted with the request (`given`). Values in the schedule's own definition take
     precedence.
     """
+    # `to_stored` returns two fields: `parameters` as plain JSON, and `written` with the exact spelling of numbers.
     stored = to_stored({**given, **schedule.parameters}, is_exact=_stores_exact_numbers(replica))
     return NewSchedule(id=wire.new_id(), name=name, schedule=replace(schedule, **stored))
 
@@ -130,6 +132,7 @@ async def _check(
     parameter_sets = [*of_schedules, submission.parameters] if lint.afters else of_schedules
     plans = []
     for parameters in parameter_sets:
+        # Triggers store their parameters unchanged. `keeps_parameters` makes secret ones require `from_secret`.
         planned, _ = await planner.plan(replace(submission, parameters=parameters, keeps_parameters=True), project)
         plans.append(planned.plan)
     warnings = [finding_view(finding) for finding in lint.findings]

@@ -5,6 +5,10 @@ in `leg_of`. A task is "late" if the leader must resolve something before it sta
 `late_state` then goes from "waiting" through "due" to "known". CROSS JOIN fixes the order of a join's tables.
 
 A "call" is a task that runs the tasks of another pipeline. Each called task has the call's position in `call_of`.
+
+The imported SQL expressions describe the current row of `task`. `SPEC` is its `spec` or, for a job whose `spec` is
+empty, that of its matrix. `WAIT` is the `wait` in that JSON. `POSITION_OF` finds a task's position from its name.
+`@reads_details` makes a function also work for a run whose rows history compaction has compressed.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ _OUTPUTS = "SELECT COUNT(*) AS count, COALESCE(SUM(LENGTH(outputs)), 0) AS size 
 # ?1 is the run, ?2 a task's name or NULL for all tasks, and ?3 the length above which a task's outputs are omitted.
 # `is_split` is true for a matrix whose late values are known and that has no `reason` to wait. Such a matrix is shown
 # as running, even if its state is pending. In the result, `leg_of` and `called_by` are not positions, but the names of
-# the task's matrix and call.
+# the task's matrix and call. `is_split` is unrelated to the key `split`, which divides files among jobs.
 _TO_SHOW = f"""
 SELECT task.run_id, task.position, name, state, reason, needs, queue_timeout_ms, cancel_reason, cleanup_until,
   kept_from, reuse_state, unplaced_at, started_at, finished_at, {SPEC} AS spec, task_values.late,
@@ -101,8 +105,8 @@ task JOIN attempt ON (attempt.run_id, attempt.position) = {ORIGINAL_TASK}
 #: SQL expression: the name of the agent of `attempt`. For a retired agent, it comes from the remaining credential.
 AGENT_NAME: Final = "COALESCE(agent.name, (SELECT MAX(name) FROM agent_credential WHERE agent_id = attempt.agent_id))"
 #: Selects the attempts of a run's tasks, in order. A task with `wait` can repeat a check at an interval, and exits with
-#: the code `NOT_YET` while its condition is not met. For such an attempt, `is_not_yet` holds the interval in seconds,
-#: which counts as true. For any other attempt, it is 0 or NULL.
+#: the code `NOT_YET` while its condition is not met. `is_not_yet` marks such attempts. Read it only with `bool`:
+#: it is the interval in seconds for these attempts, and 0 or NULL for all others.
 ATTEMPTS: Final = f"""
 SELECT attempt.id, task.position, attempt.number, attempt.agent_id, attempt.fence,
   {AGENT_NAME} AS agent_name, attempt.is_returned,

@@ -21,7 +21,7 @@ class ClusterAnswer(TypedDict, total=False):
     last_term: int
     applied_index: int
     digest: str
-    command_version: int
+    command_version: int  # the version of the Raft commands, which decides which features are available
     version: str
     loop_lag_ms: int
     cluster_keys: list[str]  # fingerprints of the cluster keys that decrypt secrets
@@ -152,7 +152,7 @@ class Agent(TypedDict, total=False):
     # Only for an agent that runs a single task: `fresh` until it is assigned the task, then `spent`.
     once: NotRequired[str | None]
     drain_until: str | None  # when the agent's running tasks will be stopped
-    epoch: int
+    epoch: int  # grows whenever the agent restarts, or returns after it was lost
     version: str
     runtimes: list[str]
     languages: list[str]  # script languages that the agent runs without an image
@@ -248,7 +248,7 @@ class Queue(TypedDict, total=False):
     name: str
     priority: int
     limit: int | None
-    placing: str
+    placing: str  # the strategy for choosing agents, such as `spread`
     allows_untrusted: bool  # pipeline files of external contributors may use this queue
     is_set: bool  # the queue was configured explicitly
     running: int
@@ -280,7 +280,7 @@ class BrowserSession(TypedDict, total=False):
     expires_at: str | None
     needs_login: bool
     kind: NotRequired[str | None]
-    credential: NotRequired[str]
+    credential: NotRequired[str]  # for display: "token 1f2e…", "session 9a8b…", "cluster token" or "none"
     is_operator: NotRequired[bool]
     project: NotRequired[str]
     projects: NotRequired[list[ProjectRole]]

@@ -1,4 +1,7 @@
-"""API response types for pipeline files, plans and actions."""
+"""API response types for pipeline files, plans and actions.
+
+For a version of an action, `is_accepted` means that an administrator has registered or accepted that version.
+"""
 
 from __future__ import annotations
 

@@ -32,7 +32,8 @@ from pistage.wire.packing import pack_value, pack_with_bytes, unpack_value
 from pistage.wire.secrets import RegistryLogin
 
 PROTOCOL: Final = 2
-#: The request header that names a master which an agent cannot reach. While it leads, followers relay the session.
+#: In this request header, an agent names a master that it cannot reach. If that master is the leader, a follower relays
+#: the agent's session to it.
 RELAY_HEADER: Final = "Pistage-Relay"
 #: The reason that an agent gives for declining work while its runtime is opening without errors.
 STARTING: Final = "the agent is starting"
@@ -166,7 +167,7 @@ class Welcome(Tagged, tag="welcome"):
 
     protocol: int = PROTOCOL
     cluster_id: str
-    epoch: int
+    epoch: int  # grows whenever the agent restarts or returns after it was lost, which invalidates older assignments
     heartbeat_s: float
     lease_s: float
     codecs: tuple[int, ...] = (0,)  # the codecs that the agent may use for frames; see `wire.codecs`
@@ -549,7 +550,7 @@ def _is_step_id(text: str) -> bool:
     """Return whether `text` is a decimal number without leading zeros that can identify a step or a service."""
     if not (text.isascii() and text.isdigit()) or text[0] == "0":
         return False
-    if len(text) > len(str(limits.PLAN_STEPS_MAX)):
+    if len(text) > len(str(limits.PLAN_STEPS_MAX)):  # checked first, because `int` raises for a very long number
         return False
     return int(text) <= limits.PLAN_STEPS_MAX + limits.SERVICES_MAX
 

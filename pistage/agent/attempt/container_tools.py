@@ -6,9 +6,9 @@ a conda environment. It is cached as one bundle of files, under a cache key that
 Most tools get an environment of their own, but a library such as numpy must join Python's environment. A tool's facts
 (`ToolFacts`) say which case applies. The facts are learned by installing the tool alone, and are then cached.
 
-Facts are "plain" if they all have their default values. Plain facts usually need no cache entry, because an environment
-with a single tool has one `files_hash` if the tool's facts are plain, and another if they are not. A cache hit for the
-first of these hashes therefore proves that the facts are plain.
+Facts are "plain" if they all have their default values. Plain facts usually need no cache entry of their own, because
+the `files_hash` of a single tool's environment includes a flag `is_plain`. `_look_up` first tries the hash with this
+flag set. If that environment is cached, the facts are known to be plain.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ class ProvidedTools(Frozen):
 
 
 class ContainerTools:
-    """Provides the tools of one container, in which no step may have run. `directory` keeps the installer."""
+    """Provides the tools of one container, in which no step may have run. `directory` keeps the installer.
+
+    `self._tools` is not a set of tools, but the `ToolInstallation` that writes files and installs in the container.
+    """
 
     def __init__(
         self, tools: ToolInstallation, executor: Executor, caches: ToolCaches, *, directory: Path, has_secrets: bool
@@ -76,15 +79,16 @@ class ContainerTools:
         failed = {tools: error for tools, error in errors.items() if error}
         # `layout` maps each set to its `places`, which map each of its tools to an environment.
         layout = lay_out([tools for tools in sets if tools not in failed], self._facts)
-        links = links_of(layout, self._facts)
+        links = links_of(layout, self._facts)  # symbolic links, such as from a tool's directory to its programs
         environments = list(dict.fromkeys(one for places in layout.values() for one in places.values()))
-        await self._keep_only(environments)
+        await self._store_new_facts(environments)
+        await self._remove_all_but(environments)
         await self._tools.write({}, links)  # no files, only the links
 
         outcomes: dict[ToolSet, ProvidedTools | ExecutionError] = {}
         for tools, error in failed.items():
-            former = await self._restore_former(tools, error)
-            outcomes[tools] = error if former is None else former
+            fallback = await self._restore_legacy_environment(tools, error)
+            outcomes[tools] = error if fallback is None else fallback
 
         await self._provide_environments(environments)
         await self._link_libraries(layout.values())
@@ -132,8 +136,8 @@ class ContainerTools:
             if not facts.is_plain:
                 del self._bundles[alone]  # it is cached under another `files_hash`
 
-    async def _keep_only(self, environments: Collection[ToolEnvironment]) -> None:
-        """Cache the newly learned facts, and remove the installed environments that are not among `environments`.
+    async def _store_new_facts(self, environments: Collection[ToolEnvironment]) -> None:
+        """Cache the newly learned facts. `environments` are those that will be kept.
 
         Plain facts are not cached if the tool's own environment is kept, because its `files_hash` will record them.
         """
@@ -141,6 +145,9 @@ class ContainerTools:
             (tool,) = alone.tools
             if not self._facts[tool].is_plain or alone not in environments:
                 await self._caches.store_facts(self._facts_hash_of(tool), self._facts[tool])
+
+    async def _remove_all_but(self, environments: Collection[ToolEnvironment]) -> None:
+        """Remove the environments that were installed only to learn facts."""
         await self._tools.remove([one.prefix for one in self._installed if one not in environments])
         self._installed.intersection_update(environments)
 
@@ -179,7 +186,7 @@ class ContainerTools:
         self._installed.add(environment)
         return packages
 
-    async def _restore_former(self, tools: ToolSet, error: ExecutionError) -> ProvidedTools | None:
+    async def _restore_legacy_environment(self, tools: ToolSet, error: ExecutionError) -> ProvidedTools | None:
         """Use the environment that Pistage 0.6 has cached for a whole set, if the channel is unreachable."""
         if error.failure is not FailureClass.PULL:
             return None

@@ -57,7 +57,11 @@ class _Cache(Frozen, kw_only=False):
 
 
 class StoredLayers:
-    """The layer caches of one attempt's builds. `remark` receives warnings for the user."""
+    """The layer caches of one attempt's builds. `remark` receives warnings for the user.
+
+    `images.blobs.open(bundle)` opens a stored bundle and returns its labels. `images.about` has the attempt's id and
+    fencing token, which identify the attempt in requests and events.
+    """
 
     def __init__(
         self,
@@ -82,7 +86,8 @@ class StoredLayers:
             self._save(step, await self._choose_cache(step, options))
         cache = self._cache_of(step)
         tag = short_hash(step.id)
-        flags = ["--no-cache"] if self._assign.task.renews_layers or cache.failed_try else []
+        is_fresh_run = self._assign.task.renews_layers  # set by `--fresh`
+        flags = ["--no-cache"] if is_fresh_run or cache.failed_try else []
         if cache.salt:
             flags += [f"--add-host={cache.salt}.invalid:127.0.0.2", f"--build-arg=BUILDKIT_CACHE_MOUNT_NS={cache.salt}"]
         self._registry.tags.setdefault(tag, "")  # the registry records a manifest only for a tag that is listed
@@ -126,7 +131,7 @@ class StoredLayers:
             if cache.image:
                 earlier = await read_documents(blobs.read, cache.image)
                 if is_same_image(earlier, built):
-                    self._save(step, cache)
+                    self._save(step, cache)  # put back the last image, which was cleared above
                     return earlier
             for content in built.values():
                 await blobs.put(content)
@@ -183,7 +188,11 @@ class StoredLayers:
         return _Cache(salt=short_hash(self._assign.attempt_id, step.id))
 
     async def _find(self, step: Step, options: BuildOptions) -> _Cache | None:
-        """Return the cache that a build uses, or None if it must not reuse any layer."""
+        """Return the cache that a build uses, or None if it must not reuse any layer.
+
+        The masters keep the layers if they support that (`stores_layers`), unless the build names an image in the
+        user's own registry for them (`cache_image`). Wherever the layers are, a build with secrets needs a salt.
+        """
         if not options.uses_cache:
             return None
         is_kept_by_masters = self._assign.stores_layers and not options.cache_image
@@ -203,7 +212,8 @@ class StoredLayers:
             with self._warning("restored"):
                 labels = await self._images.blobs.open(found.bundle)
         generation = labels.get("generation", self._assign.run_id)
-        files_hash = found.files_hash if self._assign.layer_cache else ""
+        may_store_caches = bool(self._assign.layer_cache)  # the masters leave it empty if the run may only read caches
+        files_hash = found.files_hash if may_store_caches else ""
         cache = _Cache(
             salt=short_hash(found.secrets, generation),
             files_hash=files_hash,

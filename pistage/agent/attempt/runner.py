@@ -86,6 +86,9 @@ class Runner:
       comes from `evict`. A stop interrupts the code inside `self._stops.scope()` with StoppedError. That error can be
       ignored, because the stop is remembered and later decides the result in `_result_of_steps`.
     - The `fence` is the attempt's fencing token, a number by which the masters recognize outdated attempts.
+    - The journal entry is "inherited" if an earlier agent process created it.
+    - `self._parts` has one helper for each feature, such as `files`, `services` and the test `reports`. With `split`,
+      a job's "share" is the part of the test files that it runs.
     """
 
     is_abandoned = False  # the masters have discarded the attempt
@@ -279,6 +282,7 @@ class Runner:
         self._executor.provisions = self._parts.defaults.provisions()
         if self.finished is None:
             try:
+                # After a restart, the agent must still have the passwords that the steps got, so that it can mask them.
                 self._parts.defaults.check_passwords()
                 self._parts.added_masks.restore()
                 await self._open_secrets()
@@ -303,7 +307,7 @@ class Runner:
             result = await self._stop_services(result)
         # Each call that returns `result` may turn it into a failure.
         with self._phases.timed(Phase.UPLOADS):
-            result = await self._parts.share.checked(result)  # the "share" is this job's test files, with `split`
+            result = await self._parts.share.checked(result)  # fails if the steps created test files that no job runs
             result, outputs = await self._parts.outputs.with_values(result)
             reports = await self._parts.reports.summary(result)
             result = self._parts.reports.checked(result)
@@ -311,6 +315,7 @@ class Runner:
         if self._must_remove_before_report(result, have_steps_failed=have_steps_failed):
             with self._phases.timed(Phase.CLEANUP):
                 await self._remove()
+        # A success that the test reports contradict is not reused. `observed` has the inputs that `reuse` compares.
         is_reusable = result.state is State.SUCCEEDED and not self._parts.reports.contradictions
         finished = Finished(
             at=now_ms(),
@@ -366,7 +371,8 @@ class Runner:
         """Fetch the attempt's secrets from the masters, and fail the attempt if they cannot be fetched.
 
         If an earlier agent process had already started steps, a failed fetch raises ExecutionError instead. The logs of
-        those steps cannot be masked without the secrets.
+        those steps cannot be masked without the secrets. `outlasts_outage` therefore makes the fetch keep retrying
+        during an outage of the Git provider.
         """
         if not self._secrets.is_needed:
             return
@@ -476,7 +482,7 @@ class Runner:
 
     async def _execute(self) -> Result:
         """Wait for capacity, then prepare the task and run its steps within the task's timeout."""
-        self._steps.resume_stop()
+        self._steps.resume_stop()  # restores a stop that an earlier agent process saved in the journal
         self._allow_requeue_if_refused()
         if self._assign.shows_pulls:
             await self._begin_reporting_pulls()
@@ -549,7 +555,8 @@ class Runner:
         can_be_caused_by_disk = result.failure in {FailureClass.FAILURE, FailureClass.PULL, FailureClass.LOST}
         if self._free_more is None or not can_be_caused_by_disk:
             return result
-        if not hints.is_disk_full(self._steps.unlabelled(result)):
+        without_step_name = self._steps.unlabelled(result)
+        if not hints.is_disk_full(without_step_name):
             return result
         is_reported_by_step = result.failure is FailureClass.FAILURE and bool(result.exit_code)
         has_evicted = await self._free_more(self._began_ns, is_reported_by_step)
@@ -674,7 +681,8 @@ class Runner:
         """Set up everything that the steps need: containers, mounts, files, services and the private engine."""
         if self._assign.task.only_publishes:  # `publish` steps need neither a container nor a workspace
             return
-        # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers.
+        # If an earlier agent process has stopped the attempt, its cleanup steps still need the containers. With
+        # `cases`, the scope gets the same extra time after a stop as a step with those `when` conditions.
         cases = _CLEANUP if self._steps.has_begun(self._assign.task.body) else NO_CASES
         try:
             async with self._stops.scope(cases=cases):

@@ -109,7 +109,7 @@ class QueuedGap(Mutable, kw_only=False):
         return self.offset + self.length
 
     def cut(self, count: int) -> None:
-        """Shorten this range of missing log output by removing its first `count` bytes."""
+        """Move the start of this range of missing output by `count` bytes. A negative `count` extends the range."""
         self.offset += count
         self.length -= count
 
@@ -121,7 +121,11 @@ class OutputStream:
     be checked again after every other method call.
 
     Once the log reaches the master's size limit, further output is collected in the buffer `tail`. `trim_tail` discards
-    the older bytes in that buffer, and `end_tail` queues the remaining bytes for sending.
+    the older bytes in that buffer, and `end_tail` queues the remaining bytes for sending. `held_back` counts the bytes
+    in `tail`, and `held` those in the other two queues.
+
+    A stream can end in three ways. `is_ended` means that the step prints no more. `is_hopeless` means that the master
+    has rejected the stream, which fails the step. `is_over` means that the master has no room even for the tail.
     """
 
     def __init__(self, key: StreamKey, *, is_new: bool, kept: tuple[int, int] = (0, 0)) -> None:
@@ -212,7 +216,8 @@ class OutputStream:
             is_earlier = _is_large(last.length)
         else:
             is_earlier = True
-            # The first frame after a pause is sent at once, so that output of a slow command is seen immediately.
+            # The delay counts from the previous message, so after a pause it has passed and the output is sent at once.
+            # A chunk of the tail is not sent yet. Its `due` only limits how long further writes share its timestamp.
             delay_start = now if self.is_full else min(now, self._sent_at)
             due = delay_start + limits.FRAME_DELAY_S
             queue.append(QueuedChunk(offset, at, due, pieces=[data], length=len(data)))
@@ -226,7 +231,11 @@ class OutputStream:
         """Return whether `length` more bytes may join the chunk `last`, and thereby share its timestamp."""
         if last.length + length > limits.FRAME_BYTES_MAX:
             return False
-        return self.tail is None or now < last.due or last.length < _TAIL_CHUNK_BYTES_MIN
+        if self.tail is None:
+            return True
+        # A chunk stays in the tail for long, so later output gets its own timestamp, unless the chunk is still small.
+        is_recent = now < last.due
+        return is_recent or last.length < _TAIL_CHUNK_BYTES_MIN
 
     def add_gap(self, offset: int, reason: GapReason, *, at: int) -> None:
         """Queue a marker that an unknown amount of output is missing from the log at `offset`, which must be its

@@ -1,4 +1,8 @@
-"""Request bodies for adding Git providers and repositories."""
+"""Request bodies for adding Git providers and repositories.
+
+A branch is "suspended" when it is deleted, is renamed or loses its protection. It then has no access to restricted
+secrets, environments and tokens, so that nobody gains that access by reusing its name. To "renew" it ends this state.
+"""
 
 from __future__ import annotations
 
@@ -96,14 +100,15 @@ class RepositoryBody(Body):
     password: Hidden[Annotated[OneLine, Meta(max_length=4 * limits.KIB)]] = ""
     authority: _Authority = ""
     poll_s: Annotated[float, Meta(ge=1, le=86_400)] | None = None
-    forks: Literal["approve", "run", "ignore"] | None = None
+    forks: Literal["approve", "run", "ignore"] | None = None  # how to handle pull requests from forks
     untrusted_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     untrusted_authors: Annotated[list[_Login], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     token_write: list[str] | None = None  # the permissions with which provider tokens may write, such as `contents`
+    # Patterns that limit `token_write` to the matching branches and tags.
     token_branches: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     token_tags: Annotated[list[str], Meta(max_length=limits.FILTER_PATTERNS_MAX)] | None = None
     reuse_merged: bool | None = None  # let the default branch accept results of merged pull requests
-    waive_second_approval: bool | None = None  # accept one approver even if a starter is unknown
+    waive_second_approval: bool | None = None  # accept one approver even if it is unknown who started a run
     comments: bool | None = None  # keep one comment with the results on each pull request
     move: bool = False  # change the URL of the existing repository with this name
 

@@ -2,6 +2,9 @@
 
 A notification is created in the same transaction as the event that causes it, so none can be lost. Each is a row of
 `delivery`. For missed occurrences of a schedule, the column `run_id` holds the id of the schedule.
+
+All masters must store the same rows, so a feature is used only once `command_version` shows that all of them have it.
+For example, `CHATS_SINCE` is the version that added notifications about fixed pipelines and missed occurrences.
 """
 
 from __future__ import annotations
@@ -216,7 +219,9 @@ def run_ended(tx: Transaction, run_id: str) -> None:
     """Create the notifications for a finished run. Call this once, in the transaction that finishes the run."""
     if tx.db.execute(_IS_PARTIAL, (run_id,)).fetchone():  # a run of only some tasks does not reflect its pipeline
         return
-    is_fixed = command_version(tx.db) >= versions.CHATS_SINCE and last_results.note_result(tx.db, run_id)
+    is_fixed = False  # whether this run has fixed a failing pipeline
+    if command_version(tx.db) >= versions.CHATS_SINCE:
+        is_fixed = last_results.note_result(tx.db, run_id)  # also stores the result, for comparison with the next run
     run = _run(tx, run_id)
     _create(tx, replace(run, occasions=run.occasions | {NoticeEvent.FIXED}) if is_fixed else run)
 
@@ -243,11 +248,13 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
     no_notification = (0, "")
     previous_at, text = tx.db.execute(_LAST_MISSED, (schedule_id,)).fetchone() or no_notification
     previous: MissedTimes | None = codec.from_json_or_none(MissedTimes, text)
+
     occasions: frozenset[str] = frozenset({NoticeEvent.MISSED})
     knows_stalls = command_version(tx.db) >= versions.STALLED_SCHEDULES_SINCE
     if knows_stalls and tx.db.execute(_IS_STALLED, (schedule_id,)).fetchone()[0]:
         missed = replace(missed, is_stalled=True)
         occasions = occasions | {State.FAILED}
+
     if previous is not None and previous_at == tx.at:  # created by the same command and not sent yet, so extend it
         both = _extended(previous, missed)
         tx.db.execute(_EXTEND_MISSED, (codec.to_json(MissedTimes, both), schedule_id, previous_at))
@@ -260,6 +267,7 @@ def times_missed(tx: Transaction, schedule_id: str, missed: MissedTimes) -> None
             if not is_newly_stalled:
                 return
             occasions -= {NoticeEvent.MISSED}
+
     project, owner, repository_id = tx.db.execute(_SCHEDULE, (schedule_id,)).fetchone()
     about = {"project": project, "pipeline": missed.pipeline, "owner": owner, "repository_id": repository_id}
     _create(tx, _Subject(id=schedule_id, **about, occasions=occasions, notifies=missed.notify, missed=missed))
@@ -395,7 +403,7 @@ def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
     if receiver is not None:
         (owner,) = tx.db.execute(_RECEIVER_OWNER, (about.project, receiver)).fetchone()
         reason = owners.stop_reason(tx, about.project, owner, owners.DependentKind.RECEIVER, receiver)
-        return f"its receiver has stopped: {reason}" if reason else reason
+        return f"its receiver has stopped: {reason}" if reason else ""
     # The address is in the pipeline file. Only a file outside any repository depends on the user who submitted it.
     if about.repository_id is not None:
         return ""
@@ -407,7 +415,8 @@ def _stop_reason(tx: Transaction, about: _Subject, receiver: str | None) -> str:
 
 def _give_up_excess(tx: Transaction) -> None:
     excess = tx.db.execute(_OLDEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
-    # While the cluster has legacy masters, the oldest notifications are dropped regardless of their project.
+    # `has_allow_list` tests for the command version that also gave each project a fair share of the cluster's limits.
+    # While some master is older, the oldest notifications are dropped regardless of their project.
     if excess and has_allow_list(tx.db):
         excess = tx.db.execute(_OLDEST_OF_FULLEST, (limits.NOTICES_WAITING_MAX,)).fetchall()
     for run_id, position in excess:

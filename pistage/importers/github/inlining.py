@@ -70,10 +70,12 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
         raise NotConvertedError("only composite actions are converted: write its commands as run")
     # Reject any other key.
     as_mapping(step, "name", "id", "if", "env", "uses", "with", "timeout-minutes", "continue-on-error")
-    body = node_of({"steps": runs.get("steps") or [], "outputs": as_mapping(action.get("outputs"))}, step)
-    body = inlined_job(body, lambda one, its_name: composite_steps(conversion, [*chain, path], one, its_name))
+
+    # Inline nested actions first. The result then refers only to this action's own inputs, which `resolve` fills in.
+    written = node_of({"steps": runs.get("steps") or [], "outputs": as_mapping(action.get("outputs"))}, step)
+    flattened = inlined_job(written, lambda one, its_name: composite_steps(conversion, [*chain, path], one, its_name))
     given = _input_values(action, step)
-    action_text = _searchable_text(body)
+    action_text = _searchable_text(flattened)
     _refuse_changed_variables(step, action_text)
     location = posixpath.normpath(f"${{{{ github.workspace }}}}/{directory}")
 
@@ -87,11 +89,11 @@ def composite_steps(conversion: Conversion, chain: Sequence[str], step: MapNode,
             return f"${{{{ steps.{name}-{rest} }}}}"
         return None
 
-    body = as_mapping(substituted(body, resolve, at=step))
-    inner = [as_mapping(one) for one in as_items(body.get("steps"))]
+    resolved = as_mapping(substituted(flattened, resolve, at=step))
+    inner = [as_mapping(one) for one in as_items(resolved.get("steps"))]
     _check_calling_step(step, inner, conversion)
     env = {"GITHUB_ACTION_PATH": location} if "GITHUB_ACTION_PATH" in action_text else {}
-    declared = as_mapping(body.get("outputs")).entries
+    declared = as_mapping(resolved.get("outputs")).entries
     outputs = {key: output_of(step, as_text(as_mapping(one).get("value"))) for key, one in declared.items()}
     return [_with_caller_keys(step, name, one, env) for one in inner], outputs
 
@@ -119,6 +121,10 @@ def _refuse_changed_variables(step: MapNode, action_text: str) -> None:
 
 
 def _check_calling_step(step: MapNode, inner: Sequence[MapNode], conversion: Conversion) -> None:
+    """Check whether the keys of the calling `step` keep their meaning when they are copied to each `inner` step.
+
+    A serious difference raises `NotConvertedError`. A minor one becomes a remark for the user (`conversion.change`).
+    """
     may_fail = as_text(step.get("continue-on-error")) not in {"", "false"}
     if len(inner) > 1 and (may_fail or has_status_function(as_text(step.get("if")))):
         raise NotConvertedError("its steps would continue after one of them has failed: write them as one script")
@@ -129,19 +135,24 @@ def _check_calling_step(step: MapNode, inner: Sequence[MapNode], conversion: Con
         conversion.change(step, f"{uses}: 'timeout-minutes' applies to each of its steps")
 
 
-def _with_caller_keys(caller: MapNode, name: str, step: MapNode, env: Mapping[str, str]) -> MapNode:
-    """Give a step of a composite action the keys of the calling step."""
+def _with_caller_keys(caller: MapNode, caller_name: str, step: MapNode, script_env: Mapping[str, str]) -> MapNode:
+    """Give a step of a composite action the keys of the calling step. The step's own keys and variables win.
+
+    `script_env` has further variables, which only a step with `run` gets.
+    """
     if PROBLEM in step.entries:
         return step
     keys: dict[str, Any] = {"working-directory": "."} if step.get("run") else {}  # the job's `defaults` do not apply
     keys |= caller.without("name", "id", "uses", "with").entries | step.entries
     if own := as_text(step.get("id")):
-        keys["id"] = f"{name}-{own}"
+        keys["id"] = f"{caller_name}-{own}"
     if caller.get("if") and step.get("if"):
         keys["if"] = " && ".join(_condition_of(one) for one in (caller, step))
-    shared = {**as_mapping(caller.get("env")).entries, **(env if step.get("run") else {})}
-    if shared:
-        keys["env"] = shared | as_mapping(step.get("env")).entries
+    inherited_env: dict[str, Node | str] = {**as_mapping(caller.get("env")).entries}
+    if step.get("run"):
+        inherited_env.update(script_env)
+    if inherited_env:
+        keys["env"] = inherited_env | as_mapping(step.get("env")).entries
     return node_of(keys, caller)
 
 
@@ -165,13 +176,14 @@ def with_outcomes(job: MapNode, shell: str) -> MapNode:
     steps = list(as_items(job.get("steps")))
     values = dict[str, str]()
     for at, step in enumerate(steps):
-        keys = {key: one.text for key, one in getattr(step, "entries", {}).items() if isinstance(one, ScalarNode)}
+        entries = getattr(step, "entries", {})  # a malformed step may not be a mapping
+        keys = {key: one.text for key, one in entries.items() if isinstance(one, ScalarNode)}
         name = keys.get("id", "").lower()
-        read = [one for one in _outcome_references(name, keys) if one in source]
-        if read and _can_record_outcome(keys, shell):
+        used_references = [one for one in _outcome_references(name, keys) if one in source]
+        if used_references and _can_record_outcome(keys, shell):
             run = _recording_outcome(keys["run"], name)
             steps[at] = node_of({"name": name} | as_mapping(step).entries | {"run": run}, step)
-            values |= dict.fromkeys(read, f"${{{{ steps.{name}.outputs.step_outcome || 'skipped' }}}}")
+            values |= dict.fromkeys(used_references, f"${{{{ steps.{name}.outputs.step_outcome || 'skipped' }}}}")
     if not values:
         return job
     job = replace(job, entries=job.entries | {"steps": ListNode(items=tuple(steps))})

@@ -53,20 +53,23 @@ async def load_scheduled_submission(
 ) -> Submission:
     """Load what a schedule runs: its pipeline file or action, with its parameters.
 
+    `refresh` polls the schedule's repository first, if it has one, so that the run gets the latest commit.
     Raises PistageError `not_found` if the schedule does not exist, or `conflict` if it may not run.
     """
     row, schedule = await load_schedule(replica, project, name)
     if refusal := await refusal_of_schedule(replica, row["id"], refresh):
         raise PistageError(Code.CONFLICT, refusal)
-    parameters = from_stored(schedule.parameters, schedule.written)
+    parameters = from_stored(schedule.parameters, schedule.written)  # `written` keeps spellings such as 3.10
     async with replica.reader.single() as snapshot:
         commit = await schedule_queries.commit_of(snapshot, row["id"])
         if stopped := await dependent_queries.stop_reason_of_schedule(snapshot, row):
             raise PistageError(Code.CONFLICT, f"the schedule has stopped: {stopped}")
     if commit is not None:
         return scheduled_submission(commit, parameters)
+    # A schedule from a repository's file has a commit as long as it exists, so it was deleted after `row` was read.
     if row["file"] is not None:
         raise PistageError(Code.NOT_FOUND, f"the schedule {name[:100]!r} was removed just now")
+    # The schedule's owner has set the parameters, so they may reference stored secrets (`names_secrets`).
     return Submission(row["source"], row["action"], parameters, row["start_node"], is_stored=True, names_secrets=True)
 
 
@@ -83,7 +86,8 @@ def requested_time(row: Row, schedule: Schedule, at: str | None) -> ScheduledTim
     """Determine which date a manually started run of a schedule is for (its logical date).
 
     `at` is the past time that the user requested, or None for the current time. Raises PistageError `invalid` unless
-    `at` is a past time at which the schedule was to run.
+    `at` is a past time at which the schedule was to run. This uses only the schedule's current settings, whereas
+    `load_requested_time` also reads its stored history.
     """
     if at is None:
         return days.logical_time(schedule, wire.now_ms())
@@ -126,7 +130,9 @@ def _period_named(timeline: Timeline, schedule: Schedule, text: str, day: date) 
         exact = next(timeline.periods(day - _DRIFT, day + _DRIFT, after=at - 1, until=at), None)
         if exact:
             return exact
-        day = timeline.recurrence.date_of(days.parse_scheduled_time(schedule, text))
+        # No period has this time. If the current settings still name it, fall back to the date that it belongs to.
+        nominal = days.parse_scheduled_time(schedule, text)
+        day = timeline.recurrence.date_of(nominal)
     found = list(islice(timeline.periods(day, day), 2))  # two are enough to tell that the date is ambiguous
     if len(found) == 1:
         return found[0]

@@ -4,7 +4,8 @@ An agent resolves the image names as it would for the task. Any agent that could
 tag, but only the agent that produced the result can check its local images.
 
 `source` is the database row of the attempt that produced the earlier result. Its `images` column maps each image name
-to a "pin": the registry digest or local image id that the name resolved to then.
+to a "pin": the registry digest or local image id that the name resolved to then. Its `info` column is the `AgentInfo`
+of the attempt's agent, or None if that agent has been removed.
 """
 
 from __future__ import annotations
@@ -81,7 +82,10 @@ class ImageCheck:
 
         Returns a description of the change or possible change, or "" if there is none.
         """
-        must_check = bool(names) and (await self._can_be_asked(source) or self._is_personal)
+        must_check = False
+        if names:
+            can_be_asked = await self._wait_for_agent(source)
+            must_check = can_be_asked or self._is_personal
         if not must_check:  # there are no images, or they are assumed to be unchanged
             return ""
         asked = wire.AskImages(question="", names=tuple(names), policies=policies or {})  # `_ask` sets the question id
@@ -106,7 +110,7 @@ class ImageCheck:
         `tags` maps each image name to the digest that it had in the earlier attempt.
         """
         unknown = f"no agent could resolve the tag of the image {min(tags)}, which may have changed"
-        await self._can_be_asked(source)  # after an election, this waits for the agents to connect
+        await self._wait_for_agent(source)  # even if it stays away, another agent can resolve the tags
         # In a task that needs approval, registry credentials from the pipeline file may be used only by the approved
         # code. Only a real attempt can prove that, so the tags cannot be resolved here.
         if self._lookups is None or (task.approval and any(task.credentials())):
@@ -133,7 +137,7 @@ class ImageCheck:
         are_all_resolved = tags.keys() <= answer.ids.keys()
         return "" if are_all_resolved else unknown
 
-    async def _can_be_asked(self, source: Row) -> bool:
+    async def _wait_for_agent(self, source: Row) -> bool:
         """Return whether the agent of the earlier attempt is connected, and supports questions about images.
 
         Just after this master became the leader, this first waits a moment for the agent to connect.

@@ -1,6 +1,6 @@
 """Reads a container's output from the container engine's log, and marks where output may be lost.
 
-Output is lost in an engine outage ("absence" in identifiers). An engine that stops loses what it had read from the
+Output is lost in an engine outage, also called an "absence". An engine that stops loses what it had read from the
 container but not yet logged: an incomplete line and the most recent output. The engine's log and the data that an
 attached client received are both prefixes of the real output, so the longer of the two is used. A gap is recorded
 before the output that is logged after the engine restarts. Message timestamps show which output came before the outage.
@@ -54,14 +54,14 @@ class _Absence(Frozen, kw_only=False):
     """An engine outage: when it started (UTC nanoseconds on the agent's clock), and the output received until then."""
 
     at_ns: int
-    heard: Mapping[int, ReceivedOutput]
+    heard: Mapping[int, ReceivedOutput]  # what the attached agent had received, by stream number
 
 
 class _Walk(Mutable, kw_only=False):
     """The read position of one stream (stdout or stderr) in the container's log."""
 
     stream: int
-    mender: LineReassembler
+    mender: LineReassembler  # turns log messages back into the original output
     offset: int = 0  # offset of the next output, from the command's start
     crossed: int = 0  # number of outages passed so far
 
@@ -80,8 +80,8 @@ class ContainerLog(Mutable, kw_only=False):
     engine: Engine
     container: str
     notebook: AttemptNotes
-    key: str
-    loses_newlines: bool
+    key: str  # distinguishes this log's outages from those of other logs in the journal
+    loses_newlines: bool  # the engine drops some newlines, which `LineReassembler` restores
     outlives_engine: bool
     tears_lines: bool = False
     _absences: list[_Absence] = field(default_factory=list)
@@ -159,8 +159,11 @@ class ContainerLog(Mutable, kw_only=False):
             return False
         if await self._ends_after(finished_s + _LOG_GRACE_S):
             return True
-        closed_s = finished_s + OUTPUT_GRACE_S
-        return could_block and await self._ends_after(closed_s) and await self._had_full_buffer(closed_s)
+        if not could_block:
+            return False
+        # The engine closes the container's pipes shortly after the exit. Output that is stuck in them is then lost.
+        pipes_closed_s = finished_s + OUTPUT_GRACE_S
+        return await self._ends_after(pipes_closed_s) and await self._had_full_buffer(pipes_closed_s)
 
     async def may_have_been_blocked(self, finished_s: float) -> bool:
         """Return whether output may be lost because an attached client stopped reading. Call this after `complete`.
@@ -207,7 +210,8 @@ class ContainerLog(Mutable, kw_only=False):
         """Copy the log's complete lines to `sink`. The last line counts as complete if two reads agree on it."""
         if await self._has_more():
             await self._read(sink, is_following=False, is_polling=True)
-        if self._unconfirmed != self._last:
+        is_last_line_withheld = self._unconfirmed != self._last  # `_confirmed` has seen it, but not yet yielded it
+        if is_last_line_withheld:
             await asyncio.sleep(_SETTLE_S)
             await self._read(sink, is_following=False, is_polling=True)
 

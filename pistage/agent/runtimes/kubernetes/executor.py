@@ -3,7 +3,8 @@
 The pod has one container for each service, and one for each "context". A context is a container in which steps run,
 and its id is the container's name. The agent starts commands through the supervisor, a small program in each container.
 
-The attempt's notes in the agent's journal let a restarted agent continue with the same pod.
+The attempt's notes in the agent's journal (`notebook`) let a restarted agent continue with the same pod. The notes are
+"inherited" if an earlier agent process began them. `site` is the Kubernetes namespace in which the agent creates pods.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ _POD: Final = "pod:running"  # journal key for the list [the pod's uid, lease du
 _CHANNEL: Final = "pod:channel"
 _STARTED: Final = "exec:"  # journal key prefix that marks a command as started
 _BUNDLE: Final = "ca-bundle:"  # journal key prefix that marks a container as having the CA bundle
-_COMPLAINTS_S: Final = 30.0
+_COMPLAINTS_S: Final = 30.0  # the time limit for finding out which services have failed
 
 
 class KubernetesExecutor:
@@ -147,11 +148,13 @@ class KubernetesExecutor:
     async def wait_for_place(self, tell: ReportWaiting | None) -> bool:
         """Create the attempt's pod, and wait until all its containers run.
 
-        Return True, so that the task's timeout starts only now, or False if the pod was already running.
+        Return True, so that the task's timeout starts only now, or False if the pod was already running. `tell`
+        receives problems that block the pod, while `pulls.tell` receives ordinary progress messages.
         """
         if self._running is not None:
             return False
-        if not self._notes.is_inherited:  # otherwise an older agent may have created the pod before the restart
+        # Every pod that this version creates has the channel. After a restart, the pod may be from an older version.
+        if not self._notes.is_inherited:
             self._notes.write(_CHANNEL, True)
         specs.refuse_unless_possible(self._assign, self._namespace.settings)
         refuse_scratch_names(self._namespace.settings, self._assign.task)
@@ -159,7 +162,7 @@ class KubernetesExecutor:
             await run_concurrently(*(self._tags.pin(name, auth) for name, auth in self._tags.used_images().items()))
         with self.pulls.time_pull_or_start(Phase.CONTAINER):
             state = await self._placement.place(
-                tell, self.pulls.tell, self._pinned_task(), self.pulls.time_pull_or_start
+                tell, tell_progress=self.pulls.tell, task=self._pinned_task(), timed=self.pulls.time_pull_or_start
             )
         # For the tags that were not resolved in advance, record the digests that the node has pulled.
         for one in self._containers.values():
@@ -178,7 +181,8 @@ class KubernetesExecutor:
         """
 
         def pinned(one: Container) -> Container:
-            pull = None if built_digest(one.image) else self._tags.policies.get(one.image)
+            is_built_by_run = built_digest(one.image)
+            pull = None if is_built_by_run else self._tags.policies.get(one.image)
             return replace(one, image=self._tags.pin_of(one.image) or one.image, pull=pull)
 
         task = self._assign.task
@@ -198,6 +202,7 @@ class KubernetesExecutor:
         return PodEngine(self._pod(), self._containers[ENGINE], self._images, self._notes, provisions=self.provisions)
 
     def gateway(self) -> AttemptGateway:
+        """Create the attempt's gateway. `unrunnable` says why no container can start from an unpushed image, if so."""
         assert self._store is not None, "the runtime provides it"
         return AttemptGateway(
             self._store,
@@ -318,6 +323,7 @@ class KubernetesExecutor:
 
         The files are accessed through the first step's container, which lives as long as the pod.
         """
+        # Wait until the leftover processes of finished steps are killed, since they could still change the files.
         kills = [one for one in self._kills if one]
         if kills:
             await asyncio.wait(kills)

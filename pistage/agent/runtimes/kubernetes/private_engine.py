@@ -52,15 +52,15 @@ class PodEngine(PodService):
     ) -> None:
         assert container.context is not None, "the engine is one of the task's containers"
         super().__init__(pod, container, as_service(container.context), images, notebook)
-        self._files = bundle_orders(provisions)
+        self._ca_bundle_requests = bundle_orders(provisions)  # make the supervisor write the agent's CA bundle, if any
 
     async def image(self) -> ImageConfiguration:
         """Return an empty configuration, because the engine's command and user do not come from its image."""
         return ImageConfiguration(digest="")
 
     async def launch(self, words: Sequence[str]) -> None:
-        if self._files:
-            await self._supervisor.carry_out(*self._files)
+        if self._ca_bundle_requests:
+            await self._supervisor.carry_out(*self._ca_bundle_requests)
         await super().launch(words)
 
 
@@ -83,12 +83,15 @@ class EngineLink:
 
         async def connect() -> EngineLink:
             link = await pod.open(ENGINE)
-            # From here on, the connection carries the input and output of the shell script.
-            await link.kept_after(link.turn_into("feed", "/dev/stdin", "/bin/sh", "-c", script, PROGRAM, *words))
+            # The supervisor's subcommand `feed FILE COMMAND…` executes COMMAND with FILE as its input.
+            subcommand = ("feed", "/dev/stdin", "/bin/sh", "-c", script, PROGRAM, *words)
+            # After `turn_into`, the connection carries the script's input and output instead of supervisor requests.
+            # `kept_after` closes the connection if that fails.
+            await link.kept_after(link.turn_into(*subcommand))
             return cls(pod, link, is_tunnel=is_tunnel)
 
         await pod.refuse_if_ending()
-        return await PodSupervisor(pod, ENGINE).persist(connect)
+        return await PodSupervisor(pod, ENGINE).persist(connect)  # calls it again if the connection breaks
 
     async def write(self, data: bytes) -> None:
         with suppress(KubernetesGoneError):  # `read` reports it
@@ -103,7 +106,7 @@ class EngineLink:
         with suppress(KubernetesGoneError):
             while not self._has_ended:
                 stream, data = await self._link.read_out()
-                if stream != STDOUT:
+                if stream != STDOUT:  # the script discards its stderr, so anything else means that it has failed
                     break
                 if not self._is_tunnel:
                     self._has_ended = _END_MARK in data

@@ -8,6 +8,7 @@
 
 On each path, `more` holds the keys of the request that come from options, such as `with` and `only`. `ref` collects
 the options `--branch`, `--tag` and `--commit`. `choice.run` is the earlier run that `--like` reproduces, if any.
+`--like` implies `--fresh`, because a reused result would reproduce nothing.
 """
 
 from __future__ import annotations
@@ -152,13 +153,14 @@ def run_verb(
             start = partial(run_remotely, files, more, repository=repository)
         else:
             top, _file = tree
+            # The run is local, so suggested commands, such as `pistage watch`, must bypass a configured server.
             follow = replace(follow, server_hint=" (with --server '')" if config.settings.server else "")
             start = partial(_run_tree, top, files, more, must_ask=bool(event or like) and not is_confirmed)
         # `follow.report` is set for JSON or YAML output. Without a target, several files may run, so that is a list.
         return _as_list(start, follow, fmt) if target is None and follow.report else signals.run(start(follow))
     assert target is not None, "without a target, tree_of returns a tree or raises"
     body = pipeline_files.submission(target, parameters={}, start_node=None) | more
-    again = _at_once(target, pairs, with_files, start_node, mounts)
+    again = _at_once(target, pairs, with_files, start_node, mounts)  # the same command line with --now
     is_now = any((is_now, is_untrusted, is_fresh, hold_s, only))  # these options cannot be stored with a trigger
     return signals.run(_run(config, target, body, follow, is_now=is_now, again=again, fmt=fmt))
 
@@ -262,6 +264,7 @@ async def _run(
     """
     open_paths = [one["source"] for one in body.get("mounts", ())]
     run_now_hint = _run_now_hint(target, again)
+    # `may_found` allows creating a local cluster if there is none yet. Steps may mount the `open_paths`.
     async with connect(
         config, needs_agent=True, may_found=True, runtime=follow.runtime, open_paths=open_paths
     ) as connection:
@@ -270,7 +273,7 @@ async def _run(
             with pipeline_files.naming_file_in_errors(target):
                 if connection.is_embedded and not is_now:
                     _refuse_triggers(target, body, again)
-                connection.meanwhile(_load_screen)
+                connection.meanwhile(_load_screen)  # import the display's modules during the next request
                 client = connection.client
                 result = await (client.submit_run(body) if is_now else _submit(client, body, run_now_hint))
         except PistageError as refusal:
@@ -336,7 +339,7 @@ async def _submit(client: Client, body: dict[str, Any], again: str) -> Run | Tri
     existing triggers.
 
     On a terminal, the user must confirm the replacement in two cases: the request sets parameters, or the existing
-    triggers belong to another user. Return None if the user declines.
+    triggers belong to another user. Return None if the user declines. `again` is the result of `_run_now_hint`.
     """
     if not terminal.is_interactive():
         return await client.submit(body)

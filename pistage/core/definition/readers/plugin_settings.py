@@ -68,9 +68,10 @@ def plugin_settings(
             secrets |= _secret(report, place, rendered)
         if variable in secret_names:  # the whole setting is one secret
             continue
-        value = _packed_value_of(rest)
-        is_known = True
+        value = _value_without_rendering(rest)  # replaced below if there are templates to render
+        is_known = True  # false after an error in a template, or if its value cannot be computed yet
         if has_templates:
+            # The templates may use runtime expressions (`LATE`) and secrets.
             value, is_known = renderer.value(rest, scope, report, SpecialValues.LATE | SpecialValues.SECRET)
         try:
             if is_known:
@@ -102,14 +103,16 @@ def _without_secrets(node: Node, place: str, named: dict[str, Node]) -> Node:
             return node
 
 
-def _secret(report: DocumentReport, variable: str, node: Node) -> dict[str, StepSecret]:
-    secret = secret_field(report, variable, node)
-    if secret is not None and secret.is_file and INSIDE in variable:
+def _secret(report: DocumentReport, place: str, node: Node) -> dict[str, StepSecret]:
+    """Read one `from_secret`. Return it under `place`, its key from `_without_secrets`, or {} if it is unreadable."""
+    secret = secret_field(report, place, node)
+    is_nested = INSIDE in place
+    if secret is not None and secret.is_file and is_nested:
         report.error(node, "bad-secret", "a secret inside a list or a mapping cannot be a file", "remove 'as'")
-    return {} if secret is None else {variable: secret}
+    return {} if secret is None else {place: secret}
 
 
-def _packed_value_of(node: Node) -> Value:
+def _value_without_rendering(node: Node) -> Value:
     """Convert the node of a plugin setting in a JSON pipeline file to a plain value.
 
     The caller has already processed the node's templates. A list or mapping may contain templates that must wait for
@@ -128,4 +131,6 @@ def _text(value: Value, fuel: Fuel, *, has_secrets: bool) -> str:
     """
     if has_secrets or isinstance(value, SecretText):
         return text_of(value, fuel)
-    return as_setting(value) if isinstance(value, RuntimeString) else setting_of(value, fuel)
+    if isinstance(value, RuntimeString):
+        return as_setting(value)  # marks it, so that `setting_of` formats its result during the run
+    return setting_of(value, fuel)

@@ -9,7 +9,8 @@ When an attempt ends, `end` gives its task the first of these outcomes that appl
 5. It is retried, if it has retries left for this class of failure. `counted` holds its failures by class.
 6. It finishes with the attempt's result.
 
-A cancelled task is never queued again. A "gang" is a group of tasks that must share one agent.
+A cancelled task is never queued again. A "gang" is a group of tasks that must share one agent. After a task changes,
+`states.settle` queues or skips the tasks that depend on it, and updates the run's state.
 """
 
 from __future__ import annotations
@@ -284,29 +285,38 @@ def end(
     timings.note_end(tx, timing_columns, at or tx.at)
     if row.unplaced_at is not None:
         tx.db.execute(_NOTE_PLACE, (False, tx.at, attempt_id))  # it no longer waits for capacity
-    if has_reuse and not (is_returned or provider_wait_ms):
+    # A failed attempt invalidates the task's reusable results, unless the task itself is not to blame.
+    is_blameless = is_returned or bool(provider_wait_ms)
+    if has_reuse and not is_blameless:
         task_results.note_attempt(tx, key, result.state, observed)
     _close(tx, attempt_id, result, at or tx.at)
-    counted: dict[str, int] = json.loads(row.failures)
+    counted: dict[str, int] = json.loads(row.failures)  # the number of failed attempts, by failure class
+
     if _fail_if_volumes_lost(tx, key, row, result):
-        return
+        return  # outcome 1
+
     if is_returned and _take_back(tx, key, counted, cancel_reason, attempt_id=attempt_id, result=result):
-        if cancel_reason is None:  # the task is queued again
-            return
+        if cancel_reason is None:
+            return  # outcome 2: `_take_back` has queued the task again
         result = Result(state=State.CANCELLED, reason=cancel_reason)
+
     if cancel_reason is None and probes.wait_again(tx, key, result):
-        return
-    wait = _provider_wait_of(tx, key, attempt_id, provider_wait_ms, cancel_reason)
+        return  # outcome 3
+
+    provider_wait = _provider_wait_of(tx, key, attempt_id, provider_wait_ms, cancel_reason)
     timeout_reason: Reason | None = None
-    if wait is not None:
-        deadline, tries = wait
+    if provider_wait is not None:
+        deadline, tries = provider_wait
         if tx.at < deadline:
             _wait_for_provider(tx, key, counted, deadline, tries, attempt_id=attempt_id, result=result)
-            return
+            return  # outcome 4
+        # The provider stayed down until the deadline, so the task fails without a retry.
         cause = _reason_of(tx, key, attempt_id, result)
         timeout_reason = ReasonCode.PROVIDER_TIMEOUT.of(timeout_s=provider_wait_ms / 1000, cause=cause)
     elif _retry_if_allowed(tx, key, counted, cancel_reason, attempt_id=attempt_id, result=result):
-        return
+        return  # outcome 5
+
+    # Outcome 6: the task finishes.
     _keep_outputs(tx, key, outputs)
     _note_result(tx, key, result.state, observed, has_reuse=has_reuse, has_commit=row.git_event is not None)
     reason = timeout_reason or _reason_of(tx, key, attempt_id, result, cancel_reason, problem=problem)
@@ -554,7 +564,7 @@ def _queue_again(
     """
     check_transition(str(key), State.RUNNING, State.QUEUED)
     (number,) = tx.db.execute("SELECT attempts FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
-    cause = _reason_of(tx, key, attempt_id, result) or Reason.load("")
+    cause = _reason_of(tx, key, attempt_id, result) or Reason.load("")  # a `Reason` with an empty message
     reason = ReasonCode.RETRYING.of(attempt=number, cause=cause)
     if until is not None:
         reason = ReasonCode.WAITS_FOR_PROVIDER.of(until=waits.time_text(until), cause=cause)
@@ -608,6 +618,7 @@ def _seek_room_for_gang(tx: Transaction, key: TaskKey, gang: str, memory_bytes: 
             demand = demands.from_json(text)
         except PistageError:  # a corrupt row is never scheduled, and must not affect other tasks
             continue
+        # `demand.whole` is the minimum total capacity that the task's agent must have.
         if memory_bytes > (demand.whole.memory_bytes or 0):
             wider = demands.to_json(replace(demand, whole=replace(demand.whole, memory_bytes=memory_bytes)))
             row = (wider, key.run_id, position)

@@ -59,6 +59,8 @@ class EventHandlers(ClientHandlers, kw_only=False):
             async with self.replica.reader.snapshot() as snapshot:
                 is_over = await run_queries.is_over(snapshot, run_id)
                 items = await _events_after(snapshot, run_id, after, _EVENTS_AT_ONCE)
+            # A visitor (a caller without a role in a public project) sees only the fields that the filter `RUN_EVENT`
+            # allows. The router applies that filter to the JSON response above, but a stream must do so itself.
             visible = anonymous_fields.RUN_EVENT(items) if self.callers.is_visitor(request) else items
             for item in visible:
                 await sender.event(str(item["id"]), item["kind"], json.dumps(item, ensure_ascii=False))
@@ -79,7 +81,8 @@ async def _events_after(snapshot: Snapshot, run_id: str, after: int, count: int)
 
 def _fields(event: Row) -> Any:
     """Return an event's stored fields in the wording that users see. A reason becomes a sentence and a `cause`."""
-    fields = displayed_fields(json.loads(event["fields"]), "notes", "unknown_starter")
+    keys_with_messages = ("notes", "unknown_starter")
+    fields = displayed_fields(json.loads(event["fields"]), *keys_with_messages)
     if reason := fields.get("reason"):
         fields |= {"reason": sentence_of(reason), "cause": cause_of(reason)}
     return fields

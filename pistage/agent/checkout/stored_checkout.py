@@ -50,6 +50,7 @@ class StoredCheckout(Frozen, kw_only=False):
         if not (name := self.assign.stores_checkout_as):
             return
         attempt: dict[str, Any] = {"attempt_id": self.assign.attempt_id, "fence": self.assign.fence}
+        # A restore ignores modification times, so all are 0. `is_open` would make the files writable by all users.
         entries = await run_in_thread(partial(files.entries, at_s=0, is_open=False))
         try:
             # Use at most a quarter of the task's timeout, so that the steps have enough time left.
@@ -57,6 +58,7 @@ class StoredCheckout(Frozen, kw_only=False):
                 await self.transfers.announce(
                     UploadRequest(**attempt, size=files.size, files=len(entries), artifact=name)
                 )
+                # Cutting the upload into blocks by path makes later versions of the files cheaper to upload.
                 sent = await self.transfers.send(_Reader(files), entries, is_cut_by_path=True)
         except (ExecutionError, TimeoutError) as error:
             reason = error.reason if isinstance(error, ExecutionError) else "the upload timed out"
@@ -79,9 +81,10 @@ class StoredCheckout(Frozen, kw_only=False):
             return False
         directory = files.scratch / "stored"
         directory.mkdir()
+        # `names` and `home` are paths as a step sees them. No step sees this directory, so they are placeholders.
         tree = DirectoryTree([MappedDirectory(directory=directory)], names=(), home="/")
         try:
-            await self.transfers.put(self.assign.stored_checkout, tree)
+            await self.transfers.put(self.assign.stored_checkout, tree)  # downloads the artifact into `tree`
         except ExecutionError as error:
             files.remarks.append(f"the stored checkout is unavailable, so Git was used: {error.reason}")
             return False

@@ -288,9 +288,11 @@ class Masker:
         return self._masked(b"", is_last=True)
 
     def _masked(self, data: bytes, *, is_last: bool) -> bytes:
-        masked, self._held = self.masks.scan(self._held + data if self._held else data, is_last=is_last)
-        # If a color sequence interrupts a secret, the scan above withholds the secret's start until that sequence
-        # arrives. The start and the escape byte are therefore always in the same `masked` chunk.
+        text = (self._held + data) if self._held else data
+        masked, self._held = self.masks.scan(text, is_last=is_last)
+        # Output without an escape byte can skip the second scan. That is safe even if a chunk ends with the start of a
+        # secret and the next begins with a color sequence: `scan` withholds the start, and releases it together with
+        # the escape byte.
         if self._held_coloured or b"\x1b" in masked:
             masked, self._held_coloured = self.masks.scan_coloured(self._held_coloured + masked, is_last=is_last)
         return masked

@@ -5,6 +5,12 @@ submodules on an agent. Most files are read in place. Nothing is written to the 
 
 The upload is a list of files ("entries"), whose concatenated contents are cut into blocks. A later upload sends only
 the blocks that have changed. A "listing" maps each path in a repository to a row with its Git mode and object id.
+
+The working tree and each of its submodules is a `PackedRepository`, with these fields among others:
+
+- `listing` describes the working files, as if all changes were committed.
+- `committed` has the rows in which HEAD differs from `listing`, so that the agent can restore HEAD's tree.
+- `described` is the repository's entry in the manifest. Its `prefix` is empty, or a submodule's path and a slash.
 """
 
 from __future__ import annotations
@@ -134,6 +140,7 @@ class PackedTree:
                 entries.append(BundleEntry(path=place, kind=FileKind.LINK, mode=0o777, target=os.fsdecode(target)))
             else:  # a submodule
                 entries.append(BundleEntry(path=place, kind=FileKind.DIRECTORY, mode=0o755))
+            # A working file may have the same name as an internal entry, such as `LISTING`. Their sizes then add up.
             self.sizes[prefix + path] = self.sizes.get(prefix + path, 0) + entries[-1].size
         return entries
 

@@ -22,7 +22,8 @@ ENVIRONMENT_NAMES: Final = "write a name without spaces, such as production or r
 PREVIEWS: Final = "review/"
 #: The scope of an environment that all repositories of its project share.
 SHARED: Final = ""
-#: The scope of an environment that no repository has used yet. It is not a valid repository name.
+#: The scope of an environment that no repository has used yet, for example one that was created by a run that a user
+#: submitted without a repository. It is not a valid repository name.
 SUBMITTED: Final = "(submitted)"
 
 
@@ -45,16 +46,16 @@ class DeploymentState(StrEnum):
 
 
 class PauseKind(StrEnum):
-    """Why an environment is paused."""
+    """Why an environment is paused, which holds its deployments back."""
 
-    FREEZE = auto()
-    RESTORE = auto()
-    ROLLBACK = auto()
-    LOST = auto()
+    FREEZE = auto()  # an admin has frozen it
+    RESTORE = auto()  # the cluster was restored from a backup
+    ROLLBACK = auto()  # it was rolled back
+    LOST = auto()  # a deployment's attempt was lost, and may still be changing the environment
 
     @property
     def needs_admin(self) -> bool:
-        """Return whether ending or passing this pause needs the admin role instead of the runner role."""
+        """Return whether only an admin, and not a runner, may end this pause or let one deployment through it."""
         return self in {PauseKind.FREEZE, PauseKind.RESTORE}
 
 

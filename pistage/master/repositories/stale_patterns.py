@@ -5,7 +5,10 @@ means that a directory has moved. A task that discovers its tests would then pas
 `paths` would be skipped from then on.
 
 A "pass" is the record of a task's latest success. `key` names the pipeline key that has the patterns: `paths`,
-`on.paths` or `reuse.paths`. A pattern is "empty" if it matches no file.
+`on.paths` or `reuse.paths`. A pattern is "empty" if it matches no file. `checked_patterns` selects the patterns that
+can be stale at all: it leaves out `!` exclusions, and a `**` that no exclusion follows.
+
+`on.paths` belongs to the pipeline file and not to a task, so it uses the placeholder `WHOLE_FILE` as its task's name.
 """
 
 from __future__ import annotations
@@ -185,6 +188,7 @@ def failure_for(key: str, task: str, stale: Sequence[str], last: LastPass) -> st
         return ""
     names = shortened(", ".join(f"'{one}'" for one in stale), 300)
     verb = "selects" if len(stale) == 1 else "select"
+    # A pass without a ref ran in a local working tree, whose files may have differed from those of its commit.
     when = f" at {last.commit[:7]}" if last.ref else ""
     whose = "the task" if last.task == task else "another task"
     return (

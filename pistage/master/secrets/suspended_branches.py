@@ -39,9 +39,12 @@ async def refuse_if_suspended(
     """Raise PistageError `forbidden` if `what` is suspended for a run, or `unavailable` if that may end by itself.
 
     `what` describes the secret, identity or environment for the error message. `branches` are the branch patterns of
-    the access rule that grants it, such as `main` or `release/*`. `remedy` replaces the command that the hint suggests.
+    the access rule that grants it, such as `main` or `release/*`. If `what` is a secret, pass its name as `secret`,
+    because some suspensions block only secrets. `remedy` is a shell command that the hint suggests instead of
+    `pistage repo renew`.
     """
     for one in await suspension_queries.blocking_suspensions(snapshot, run["run_id"], secret):
+        # A rule that is restricted to branches relies on their protection, even if it matches them by a wildcard.
         if one["lacks_protection"] and branches:
             raise _refusal(run, one, what)
         is_whole_repository = not one["branch"]
@@ -87,6 +90,7 @@ def _is_awaited(run: Row, suspension: Row) -> bool:
 
 
 def _refusal(run: Row, suspension: Row, what: str, command: str = "", secret: str = "") -> PistageError:
+    """Build the error for a suspension. It suggests the shell `command`, which defaults to `pistage repo renew`."""
     why = displayed(suspension["reason"])
     if suspension["renewed_at"] is not None:
         reason = f"{what} was suspended, since {why}, and this commit is older than its renewal"

@@ -1,4 +1,4 @@
-"""Runs a service's command through the channel, like a step, instead of as its container's main process.
+"""Runs a service's command like a step, in a running container, instead of as that container's main process.
 
 Pistage's step supervisor launches the command, so the container engine never stores the service's secrets.
 """
@@ -31,7 +31,7 @@ def needs_supervisor(service: Service, image: Mapping[str, Any]) -> bool:
 
 
 class ExecService(SupervisedService):
-    """A service, such as a test database, that is started through the channel of its container.
+    """A service, such as a test database, that is started like a step in its container, `shared`.
 
     The container's main process is Pistage's step supervisor. The class also implements `RunningCommand`. Callers must
     read the service's output through this object, because the object detects the service's exit only from that output.
@@ -43,7 +43,9 @@ class ExecService(SupervisedService):
         super().__init__(service, name, notebook)
         self.container = name
         self._shared = shared
-        self._image = read_configuration(json.dumps({"config": image.get("Config")}).encode(), "")
+        # The engine's `Config` has the same fields as `config` in a registry's configuration blob, so reuse its parser.
+        configuration_blob = json.dumps({"config": image.get("Config")}).encode()
+        self._image = read_configuration(configuration_blob, digest="")
         self._process: RunningCommand | None = None
         self._exit: Exit | None = None
         self._tail = OutputTail()
@@ -52,14 +54,22 @@ class ExecService(SupervisedService):
         return self._image
 
     async def launch(self, words: Sequence[str]) -> None:
+        """Start the service's main command, whose complete command line is `words`."""
         command = replace(self.command, entrypoint=tuple(words), command=(), workdir=self._image.workdir or "/")
         self._process = await self._shared.start(command)
 
     async def found(self) -> RunningCommand:
+        """Return a handle to the service's command, which has already been launched.
+
+        After a restart of the agent, this object has no process yet. `SharedContainer.start` then recognizes the
+        command by its key, and reattaches to it instead of starting it again.
+        """
         self._process = self._process or await self._shared.start(self.command)
         return self
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
+        """Run the health check `words` under the unique `key`, send its output to `said`, and return its exit code."""
+        # The check gets the paths of the service's secret files, instead of copies of its own.
         env = {**self.command.env, **secret_paths(self.command)}
         command = replace(self.command, key=key, entrypoint=tuple(words), command=(), env=env, secret_files={})
         process = await self._shared.start(replace(command, workdir=self._image.workdir or "/"))
@@ -71,6 +81,7 @@ class ExecService(SupervisedService):
             return error.exit_code  # the check could not start, for example because the service uses all its memory
 
     async def look(self) -> tuple[Exit | None, bytes]:
+        """Return the service's exit status, which is None while it is running, and the end of its output."""
         return self._exit, self._tail.text
 
     async def ended(self, sink: Sink) -> Exit:

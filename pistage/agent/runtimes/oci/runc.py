@@ -27,7 +27,7 @@ from pistage.core.plans.plan import FailureClass
 from pistage.value import Frozen, field
 
 _LISTENER: Final = 3  # file descriptor of the listening socket, as in keep.c
-_ERRORS: Final = "errors"
+_ERRORS: Final = "errors"  # the file in a container's bundle directory that receives runc's stderr
 #: runc and crun give a container's state file different names, so the name shows which of them created the container.
 _MAKERS: Final = {"state.json": "runc", "status": "crun"}
 _STOP_S: Final = 5.0
@@ -93,6 +93,9 @@ class Runc(Frozen):
         Only the program that created a container, runc or crun, can read its state. If that program was uninstalled,
         this method sends SIGTERM to the program's still running process, which then ends the container. Repeat the call
         until the container is gone.
+
+        If that process is gone too, nothing can stop the container. Its state is then simply removed, unless the caller
+        knows that the container `is_running`, which is an error.
         """
         state = self.state / name
         maker = next((program for file, program in _MAKERS.items() if (state / file).exists()), None)
@@ -166,7 +169,8 @@ def _words_of(mount: DirectoryMount) -> list[str]:
     """Return the arguments that make the container launcher (BIND in launch.c) create one bind mount.
 
     The arguments include the device and inode of the source that the agent checked, so that no other file can be
-    mounted instead. Return an empty list if `mount` has no open file descriptor.
+    mounted instead. A mount has a `descriptor` only if a task might replace its source after the check. Any other mount
+    needs no arguments, because runc mounts it by its path.
     """
     if mount.descriptor is None:
         return []

@@ -25,7 +25,9 @@ SELECT name, state, attempts, wait_until, wait_version FROM task
 WHERE run_id = ? AND position = ? AND wait_due_at <= ? AND finished_at IS NULL
 """
 _OVERDUE_RUNS: Final = f"{waits.RUN_DEADLINES} AND deadline <= ? ORDER BY deadline, id LIMIT ?"
+# Stores the schedules whose new results make the task due at once, so that the leader need not poll.
 _WATCH: Final = "UPDATE task SET wait_schedules = ? WHERE run_id = ? AND position = ?"
+# Stores the awaited runs as JSON, which templates can read as `.needs.TASK.runs`.
 _KEEP_RUNS: Final = "UPDATE task_values SET awaited = ? WHERE run_id = ? AND position = ?"
 # Also returns the number of the task's containers, which is 0 for a task without steps.
 _CLEAR_REASON: Final = f"""
@@ -55,7 +57,7 @@ def _advance(tx: Transaction, due: DueWait, now: int) -> bool:
     key = TaskKey(due.run_id, due.position, name)
     if due.runs is not None:  # a wait for other runs
         if version == due.version:
-            waits.set_due(tx, key, until)
+            waits.set_due(tx, key, until)  # only a new result makes it due before its deadline (see `_WATCH`)
             _apply_runs(tx, key, due.runs, until, now)
         else:  # an awaited result has changed since the leader read it, so the leader must check again
             waits.set_due(tx, key, _AT_ONCE)
@@ -100,6 +102,7 @@ def _apply_runs(tx: Transaction, key: TaskKey, runs: AwaitedRuns, until: int, no
 
 def _causes(runs: AwaitedRuns) -> list[Reason]:
     """Return one reason for each awaited run that is still missing. An empty list means that the wait is over."""
+    # Some missing runs will not happen unless a person starts them. Their reason also names the schedule to run.
     reruns = {name: {"schedule": schedule} for name, schedule in runs.reruns}
     return [
         ReasonCode.RUN_MISSING.of(pipeline=name, time=time, state=state, **reruns.get(name, {}))
@@ -115,7 +118,7 @@ def _release(tx: Transaction, key: TaskKey, *, due_at: int | None) -> None:
         states.queue_now(tx, key)
     else:
         states.end_task(tx, key, State.PENDING, State.SUCCEEDED, "")
-        task_results.note_pass(tx, key)
+        task_results.note_pass(tx, key)  # records the success, as the baseline for detecting stale file patterns
 
 
 def _fail(tx: Transaction, key: TaskKey, old: State, reason: Reason) -> None:

@@ -1,6 +1,10 @@
 """Starts and cancels backfills, which run a schedule for past dates.
 
 A backfill's progress (its cursor) is saved in the same transaction that creates its next run.
+
+A backfill `has_room` if it is running, has dates left, and has fewer unfinished runs than it may run in parallel. Its
+`known_by` lists the users who could have started it in its owner's name, because they created the token that was used.
+They must keep their role, just like the owner.
 """
 
 from __future__ import annotations
@@ -106,6 +110,7 @@ def _run(tx: Transaction, record: Backfill, one: c.Fire, draft: Draft, origin: O
     time = draft.plan.scheduled or ScheduledTime(at="")
     moved = replace(record, cursor=one.nominal, last_at=time.at, running=(*record.running, one.run_id))
     started = record.started + 1
+    # `total` was counted at the start. It can be exceeded if the backfill selects dates by their results, which change.
     backfill_rows.save(tx, replace(moved, started=started, total=max(record.total, started)))
     make_runs(tx, replace(origin, timezone=time.timezone, known_by=record.known_by), [(one.run_id, draft)])
     initiators.note_schedule(tx, one.run_id, origin.trigger.name)

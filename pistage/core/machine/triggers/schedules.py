@@ -56,10 +56,10 @@ class _Stored(NamedTuple):
     is_enabled: int
     paused_reason: str
     owner: str
-    known_by: str | None
-    spec: str
-    action: str | None
-    start_node: str | None
+    known_by: str | None  # as JSON, the users who created the token with which `owner` stored the schedule
+    spec: str  # the `Schedule` as JSON
+    action: str | None  # the registered action to run, if the schedule stores no pipeline source
+    start_node: str | None  # the task to start at, as with `--from`
     sha256: str  # of the pipeline's source
 
 
@@ -138,7 +138,7 @@ def put(
     """
     rows = tx.db.execute(_OF_DEFINITION, (command.project, command.definition))
     stored_by_name = {name: _Stored(*columns) for name, *columns in rows}
-    _refuse_too_many(tx, command, stored_by_name.keys())
+    _check_count_and_names(tx, command, stored_by_name.keys())
     sha256 = hashlib.sha256(command.source.encode()).hexdigest()
     names = [new.name for new in command.schedules]
     for name, stored in stored_by_name.items():
@@ -204,6 +204,7 @@ def _update(tx: Transaction, command: c.PutSchedules, new: c.NewSchedule, stored
         command.start_node,
         sha256,
     )
+    # Whoever stores a schedule becomes its owner. All callers without a user account count as the same owner.
     is_taken_over = owners.is_takeover(tx, stored.owner, command.owner) or stored.known_by != known_by
     has_same_times = _times_of(stored.spec) == _times_of(spec)
     if not has_same_times:
@@ -255,10 +256,10 @@ def _times_of(spec: str) -> tuple[str, str] | None:
     return None if schedule is None else (schedule.cron, schedule.timezone)
 
 
-def _refuse_too_many(tx: Transaction, command: c.PutSchedules, known: Collection[str]) -> None:
+def _check_count_and_names(tx: Transaction, command: c.PutSchedules, stored_names: Collection[str]) -> None:
     """Reject schedules that exceed the limit, repeat a name, or take the name of another pipeline's schedule."""
     names = {new.name for new in command.schedules}
-    _LIMIT.refuse_unless_room(tx, command.project, most=limits.SCHEDULES_MAX, more=len(names) - len(known))
+    _LIMIT.refuse_unless_room(tx, command.project, most=limits.SCHEDULES_MAX, more=len(names) - len(stored_names))
     if len(names) < len(command.schedules):
         raise PistageError(Code.INVALID, "two of these schedules have one name", hint="give each a name of its own")
     for new in command.schedules:
@@ -345,7 +346,7 @@ def fire(tx: Transaction, command: c.FireSchedules) -> dict[str, object]:
         elif one.after != known.decided_until or one.nominal <= one.after:
             verdicts.append("another leader decided meanwhile")
         elif reason := schedule_results.reason_to_replan(tx, one.scheduled):
-            verdicts.append(reason)
+            verdicts.append(reason)  # another run has covered a part of the planned data interval meanwhile
         else:
             verdicts.append("")
             _decide(tx, known, one, drafts, sources)
@@ -359,7 +360,7 @@ def own_group(name: str, overlap: Overlap) -> Concurrency:
 
 
 class _Known(Frozen, kw_only=False):
-    """A stored schedule, as selected by `_KNOWN`."""
+    """The columns of a stored schedule that are needed to process its occurrences, as selected by `_KNOWN`."""
 
     id: str
     project: str
@@ -397,6 +398,7 @@ def _decide(tx: Transaction, known: _Known, one: c.Fire, drafts: Sequence[Draft]
         (earlier_run_id,) = made_before
         result = _FireResult(_RAN, earlier_run_id, "it ran before its time, when a clock was ahead")
     elif one.plan is not None:
+        # If the owner has lost access, create a run that fails at once, which makes the problem visible.
         draft = owners.refused(tx, drafts[one.plan], stop_reason) if stop_reason else drafts[one.plan]
         result = _create_run(tx, known, schedule, one, draft=draft, source=sources[one.plan], dependent=dependent)
     else:
@@ -492,7 +494,10 @@ def _in_own_group(draft: Draft, known: _Known, schedule: Schedule) -> Draft:
 
 
 def _refuse_if_too_many_wait(tx: Transaction, known: _Known, draft: Draft) -> None:
-    space = untrusted.group_namespace(known.project, None, repository_id_of(tx.db, known.project, draft.plan.git))
+    """Raise PistageError `conflict` if too many runs already wait in the concurrency group of `draft`."""
+    repository_id = repository_id_of(tx.db, known.project, draft.plan.git)
+    # Group names have a prefix for their project and repository. A scheduled run has no external contributor.
+    space = untrusted.group_namespace(known.project, stranger=None, repository_id=repository_id)
     (waiting,) = tx.db.execute(_WAITING, (concurrency.stored_group(space, draft.concurrency),)).fetchone()
     if waiting >= limits.SCHEDULE_QUEUED_MAX:
         raise PistageError(Code.CONFLICT, f"{waiting} runs wait for each other already")

@@ -31,8 +31,8 @@ _EXPECTED = '{"age_s": seconds or null, "bytes_max": bytes or null, "runs_max": 
 class RetentionHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/retention, and the routes that pin, unpin and delete runs."""
 
-    retention: OutputRetention
-    cleanup: Cleanup
+    retention: OutputRetention  # deletes old logs in the background
+    cleanup: Cleanup  # removes old runs from the state, according to the `history_*` limits
     why_waiting: runs.WhyWaiting
 
     @Route("GET", "/api/v1/retention", Permission.VIEWER, By.READ, answers={200: PageOf(Retention)})
@@ -69,6 +69,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             settings = await retention_queries.retention_settings(snapshot)
             current_bounds = settings.of((project, name))
+        # The two `history_*` limits keep their current values if the body omits them. Other keys get their defaults.
         command = PutRetention(
             project=project, name=name, retention=sent.bounds(current_bounds), create_key=create_key_of(request)
         )
@@ -78,7 +79,7 @@ class RetentionHandlers(ClientHandlers, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             kept = await retention_queries.usage(snapshot, (project, name))
             shown = _view(await retention_queries.retention_settings(snapshot), (project, name), kept)
-        warnings = await unknown_pipelines(self.replica, {name} - {ALL_PIPELINES}, project, "name")
+        warnings = await unknown_pipelines(self.replica, {name} - {ALL_PIPELINES}, project, path="name")
         if warnings:
             return http.answer(shown | {"warnings": warnings})
         return http.answer(shown)

@@ -38,16 +38,18 @@ async def output_sources(snapshot: Snapshot, run_id: str, task: str | None = Non
     return [*retried, run_id]
 
 
-# The earlier runs that supplied tasks. `decided` is the Raft log index of the first reuse, or NULL for a run whose
-# tasks were only carried over by a retry.
+# Selects the earlier runs that supplied tasks to a run. `task_key` has the leader's decisions for tasks with `reuse`,
+# and `decided` is a decision's Raft log index. The minimum is therefore the first reuse of the earlier run's results.
+# It is NULL if that run's tasks were only carried over by a retry, which needs no decision.
 _SOURCES: Final = """
 SELECT kept_from, MIN(task_key.decided) AS decided FROM task LEFT JOIN task_key USING (run_id, position)
 WHERE run_id = ? AND kept_from IS NOT NULL GROUP BY kept_from ORDER BY decided, kept_from
 """
 # Selects the position of the task named ?2 in the run ?1, but only if that task has finished.
 _IF_FINISHED: Final = "SELECT position FROM task WHERE run_id = ?1 AND name = ?2 AND finished_at IS NOT NULL"
-# ?1 is the run's id, and ?2 a task's name or NULL. A row is selected if the run has finished. It is also selected if
-# the task has finished and one of these has reused a result (`reuse_state = 'hit'`):
+# Answers whether `output_sources` adds the runs with reused results. ?1 is the run's id, and ?2 a task's name or NULL.
+# A row is selected if the run has finished. It is also selected if the task has finished and has logs in such a run,
+# because one of these has reused a result (`reuse_state = 'hit'`):
 # - the task itself or, if it calls another pipeline, one of the called tasks (`WITH_MEMBERS` gives their positions);
 # - one of the task's matrix jobs, whose `leg_of` is the task's position.
 _ENDED: Final = f"""
@@ -121,7 +123,7 @@ async def ended_steps(snapshot: Snapshot, run_id: str) -> list[Row]:
     Each row is (attempt id, step id, stdout bytes, missing stdout bytes, stderr bytes, missing stderr bytes, finish
     time).
     """
-    return await snapshot.rows(_ENDS, (run_id,))
+    return await snapshot.rows(_FINISHED_STEPS, (run_id,))
 
 
 @reads_details
@@ -133,7 +135,7 @@ async def kept_tasks(snapshot: Snapshot, run_id: str, kept_from: str) -> list[Ro
     return await snapshot.rows(_KEPT_TASKS, (run_id, kept_from))
 
 
-_ENDS: Final = """
+_FINISHED_STEPS: Final = """
 SELECT step.attempt_id, step.id, step.stdout_bytes, COALESCE(step.stdout_missing, 0), step.stderr_bytes,
   COALESCE(step.stderr_missing, 0), step.finished_at
 FROM run JOIN attempt ON attempt.run_id = run.id JOIN step ON step.attempt_id = attempt.id
@@ -161,7 +163,8 @@ async def runs_to_search(
 ) -> list[Row]:
     """Return the newest runs with logs that were active between `since` and `until`, with ids below `before`.
 
-    A filter that is None matches everything.
+    A filter that is None matches everything. `hides_remote` leaves out the runs of a user's uploaded working tree
+    (`pistage run --remote`).
     """
     requested = {"project": project, "state": state, "name": name}
     filters = {column: value for column, value in requested.items() if value is not None}

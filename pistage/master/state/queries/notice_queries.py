@@ -141,6 +141,7 @@ def _receiver(row: Row) -> Receiver:
         return replace(receiver, body=notify.body or receiver.body) if notify is not None else receiver
     if notify is None or not notify.url:
         raise PistageError(Code.INTERNAL, "it has no notification channel or URL")
+    # The URL decides the format, such as Slack's. With `is_new=False`, an ambiguous URL gets plain JSON.
     return Receiver(url=notify.url, body=notify.body, format=format_at(notify.url, is_new=False))
 
 
@@ -181,7 +182,7 @@ ORDER BY state IN ('succeeded', 'skipped'), position LIMIT ?
 
 @reads_details
 async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent:
-    """Build the content of the notification that a run has ended."""
+    """Build the content of the notification that a run has ended, which becomes `Notice.told`."""
     run = await snapshot.row(_RUN, (run_id,))
     if run is None:
         raise PistageError(Code.INTERNAL, "its run does not exist")
@@ -191,12 +192,12 @@ async def _told(snapshot: Snapshot, run_id: str, delivery: Row) -> NoticeContent
     view: dict[str, Any] = {key: run[key] for key in ("id", "project", "name", "number", "owner", "state", "retry_of")}
     reason = _reason_of(run)
     view["actor"] = await actor_queries.actor_of(snapshot, run_id)
-    if run["retry_of"]:
+    if run["retry_of"]:  # the id of the run that this run retries, or None
         view["retried_by"] = await actor_queries.login_of(
             snapshot, run["project"], run["repository"] or "", run["owner"]
         )
     else:
-        view["retried_by"] = run["retry_of"]  # empty, because the run is no retry
+        view["retried_by"] = run["retry_of"]  # not a retry, so both fields are empty
     view |= {
         "reason": _printable(reason, limits.REASON_CHARS_MAX),
         "problems": _printable(await _problems_text(snapshot, run_id), limits.REASON_CHARS_MAX),
@@ -235,6 +236,7 @@ def _task_view(row: Row) -> dict[str, Any]:
 
 
 async def _problems_text(snapshot: Snapshot, run_id: str) -> str:
+    """Summarize a run's failed tests and tasks, and each report that contradicts the success of its task."""
     counts = await problem_queries.failure_counts(snapshot, run_id)
     failed = failures_text(counts.tests, counts.test_names, counts.tasks, counts.task_names)
     parts = [f"failed: {failed}"] if failed else []

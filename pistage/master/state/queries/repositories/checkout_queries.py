@@ -26,6 +26,12 @@ _DEPLOYMENTS: Final = """
 attempt JOIN task USING (run_id, position) CROSS JOIN deployment ON deployment.run_id = task.run_id
 CROSS JOIN repository ON repository.id = deployment.repository_id
 """
+# A condition on `_DEPLOYMENTS`: the attempt's task is the deploying task, or one of its matrix jobs (`leg_of`).
+_IS_DEPLOYING_TASK: Final = "deployment.position = COALESCE(leg_of, task.position)"
+# A condition on `_DEPLOYMENTS`: the attempt's task is a test or a co-located task (`gang`), and the deploying task has
+# not stored the artifact ?2.
+_NEEDS_OWN_CHECKOUT: Final = f"""({IS_TEST} OR gang IS NOT NULL) AND NOT EXISTS (
+  SELECT 1 FROM artifact WHERE (run_id, position, name) = (task.run_id, deployment.position, ?2))"""
 # A rollback repeats the deploying task, its tests, and the tasks that share volumes or networks with them. Those other
 # tasks can use the deploying task's checkout. The deploying task never uses theirs, since their agents may be less
 # trusted.
@@ -33,22 +39,22 @@ CROSS JOIN repository ON repository.id = deployment.repository_id
 # The query has a row if the attempt ?1 must store its checkout as the artifact ?2. All of this must hold:
 #
 # - The run has a deployment that neither retires its environment nor is in the state `kept`.
-# - The attempt belongs to the deploying task, or to one of its matrix jobs (`leg_of`). Or it belongs to a test or a
-#   co-located task (`gang`), and the deploying task has not stored that artifact.
-# - The run is trusted, and is not itself a rollback.
+# - The attempt's task is the deploying task, or needs a checkout of its own.
+# - The run is not itself a rollback.
+# - The run is trusted.
 # - All masters support the command version ?3.
 #
 # The unary `+` only keeps SQLite from using an index on that column.
 _IS_TO_STORE: Final = f"""
 SELECT 1 FROM {_DEPLOYMENTS} WHERE attempt.id = ?1 AND NOT is_retirement AND +deployment.state != 'kept'
-AND (deployment.position = COALESCE(leg_of, task.position) OR ({IS_TEST} OR gang IS NOT NULL) AND NOT EXISTS (
-  SELECT 1 FROM artifact WHERE (run_id, position, name) = (task.run_id, deployment.position, ?2)))
+AND ({_IS_DEPLOYING_TASK} OR {_NEEDS_OWN_CHECKOUT})
 AND NOT EXISTS (SELECT 1 FROM deployment WHERE run_id = task.run_id AND is_rollback)
 AND (SELECT is_untrusted IS NULL FROM run WHERE id = task.run_id)
 AND (SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'command_version') >= ?3
 """
 # Selects the stored checkout for an attempt of a rollback. ?1 is the attempt, and ?2 the artifact's name. The artifact
-# may come from the attempt's own task or from the deploying task. The `ORDER BY` prefers the attempt's own task.
+# names the task that stored it in `task_name`. That may be the attempt's own task, which the `ORDER BY` prefers, or the
+# deploying task.
 _STORED: Final = f"""
 SELECT bundle FROM {_DEPLOYMENTS} CROSS JOIN artifact ON artifact.run_id = task.run_id AND artifact.name = ?2
 WHERE attempt.id = ?1 AND is_rollback AND task_name IN (task.name, deployment.task)

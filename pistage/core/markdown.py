@@ -1,7 +1,8 @@
 """Parses untrusted Markdown into a tree of harmless elements, and writes such a tree as inert Markdown.
 
-The tree has only the elements of `_TAGS`, code and links. The console builds DOM nodes from it, and the terminal and
-pull request comments show it as Markdown again. Nothing passes the source text on to another parser.
+The tree has only the elements of `_TAGS`, and `pre`, `code`, `a`, `br` and `hr`. The console builds DOM nodes from it,
+and the terminal and pull request comments show it as Markdown again. Nothing passes the source text on to another
+parser.
 """
 
 from __future__ import annotations
@@ -54,7 +55,12 @@ _IN_TEXT: Final = re.compile(
 )
 #: An invisible character that keeps providers and bots from recognizing a mention, a reference or a command.
 _JOINER: Final = "\u2060"
-#: The start of a mention or a reference, as in `@alice`, `#12`, `!34` or `GH-5`. In `##12`, only the last `#` matches.
+#: The start of a mention or a reference. The alternatives are, in order:
+#: - `@`, as in `@alice`.
+#: - A sign directly before other text, as in `#12`, or GitLab's `!34`, `~label`, `%milestone`, `&epic` and `$snippet`.
+#:   In `##12`, only the last `#` matches.
+#: - Such a sign at the end of the text, because the next node may continue it.
+#: - `GH-`, as in `GH-5`.
 _REFERENCE: Final = re.compile(r"(@|[#!~%&$](?=\S)(?![#!~%&$])|[#!~%&$]$|GH-)", re.IGNORECASE)
 #: Matches a path such as `/issues/12`. A link to an issue is a reference too, which providers record in that issue.
 _ISSUE_URL: Final = re.compile(r"/(issues|pulls?|merge_requests|work_items|epics|discussions)(/+\+?\d)", re.IGNORECASE)
@@ -184,7 +190,7 @@ class _TreeBuilder:
                 yield MarkdownElement(tag="pre", children=[content.removesuffix("\n")], language=language)
             case "code_inline":
                 yield MarkdownElement(tag="code", children=[content])
-            case "softbreak" | "hardbreak" | "hr":
+            case "softbreak" | "hardbreak" | "hr":  # both kinds of break have the tag `br`
                 yield MarkdownElement(tag=token.tag, children=[])
             case "image":
                 yield self._link(str(token.attrs["src"]), content.replace("\n", " ") or "image")
@@ -272,7 +278,7 @@ def _block(element: MarkdownElement) -> str:  # noqa: PLR0911 - one branch per e
 def _paragraph(nodes: Sequence[MarkdownNode]) -> str:
     """Write a paragraph in which no line can start another block, or a command such as `/merge`."""
     lines = filter(None, map(str.strip, _inline(nodes).split("\n")))
-    escaped = (_STARTS_BLOCK.sub(r"\1\\", line) for line in lines)
+    escaped = (_STARTS_BLOCK.sub(r"\1\\", line) for line in lines)  # puts a backslash after the match
     inert = (_JOINER + line if line.startswith("/") else line for line in escaped)
     return "  \n".join(inert)  # two trailing spaces are a hard line break
 

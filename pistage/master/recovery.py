@@ -5,6 +5,9 @@ here gets a new id, because a voter that came back without its data could vote t
 
 Each copy of the state database has a number, its "generation", and the Raft log records which one is current. The
 callback `progress(phase, done, total)` reports long work. `done` and `total` are 0 if the amount is unknown.
+
+The step logs are in the directory `OUTPUT`. It also records the "promised term": the Raft term below which this master
+rejects replicated logs. A new cluster must start above that term.
 """
 
 from __future__ import annotations
@@ -78,6 +81,8 @@ class RestoreChoices(Frozen):
 
     `is_trial` marks a test restore. If `is_replacing` is set, the data of an existing master in the directory is moved
     aside.
+
+    `cancels_unfinished` cancels every unfinished run. Otherwise only those that cannot safely continue are cancelled.
 
     `skipped_numbers` is how many run numbers to skip, so that new runs do not reuse the numbers of runs that were
     created after the snapshot. If it is None, the amount is estimated.
@@ -275,6 +280,7 @@ def restore(
             progress("upgrading the state", 0, 0)
             machine.create_tables(db)
             fill(db)
+            # Keep schedules and pushes that have run since the backup from running again, and end old logins.
             restores.avoid_repeats(db, wire.now_ms())
         term = promised_term(MasterPath.OUTPUT.within(data_dir))
         identity, base = _found_new_group(fresh, url, term=term, choices=choices)
@@ -282,6 +288,7 @@ def restore(
         aside = _set_aside(data_dir, MasterPath.BEFORE_RESTORE)
         restoring.rename(states)
         RaftLog.create(MasterPath.RAFT_LOG.within(data_dir), identity, base, term=base.term)
+        # The journal only serves to resume an interrupted restore.
         shutil.rmtree(MasterPath.RESTORE_JOURNAL.within(data_dir), ignore_errors=True)
     except (OSError, sqlite3.OperationalError) as error:
         raise PistageError(

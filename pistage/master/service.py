@@ -8,6 +8,11 @@ work and few of the leader's services. The `_…Parts` dictionaries are groups o
 
 `running(...)` runs coroutines as background tasks until its context exits.
 
+`replica` is this master's Raft node with its copy of the state. `replica.command_version` is the newest format of Raft
+commands that the cluster may use. Features are switched on by it, so that older masters can still follow the log.
+
+A "personal" master is one that `pistage run` or `pistage dev` starts. Only such a master takes local working trees.
+
 Two callbacks go to many components. `directory.is_lone` tells whether a project is the only one, and so may use the
 whole of a shared limit. `clock.earliest_ms` is a lower bound on the time, for irreversible decisions such as deletions.
 """
@@ -295,9 +300,9 @@ class Master:
 
         # Create the other components, and start their background tasks.
         context = self.context = self._context(stack, replica, peers)
-        await context.secrets.refuse_foreign_key()
+        await context.secrets.refuse_foreign_key()  # raises if the cluster keys cannot decrypt the stored secrets
         if certificates is not None:
-            certificates.last_keys.remember()
+            certificates.last_keys.remember()  # for `refuse_others` at the next start
         await _start_basic_services(stack, context)
         is_trial = context.audit.is_trial = await _is_trial(replica)
         if not is_trial:
@@ -488,7 +493,7 @@ class Master:
         sessions.on_change(dispatcher.wake)
         secrets = self._secret_store(replica, peers)
         credentials = Credentials(replica, secrets)
-        given_values = SecretInputStore(replica, secrets)
+        given_values = SecretInputStore(replica, secrets)  # secret values that come with a run or a pipeline file
         access = self._access_parts(replica, peers, clock)
         directory = access["directory"]
         planner = _planner(settings, replica, given_values, directory, is_personal=self._takes_working_trees)
@@ -624,7 +629,7 @@ def _planner(
         lambda: replica.reader.path,
         languages_of(settings),
         settings.default_image,
-        may_share=lambda: replica.command_version > versions.FIRST,
+        may_share=lambda: replica.command_version > versions.FIRST,  # a plan may store parameters once per task
         given=given_values,
         takes_working_trees=is_personal,
         knows_approvals=lambda: replica.command_version >= versions.APPROVALS_SINCE,
@@ -670,7 +675,10 @@ def _identity_provider_of(settings: MasterConfig, *, has_token: bool) -> Identit
 
 
 def _with_sso(stack: AsyncExitStack, context: ApiContext, provider: IdentityProvider | None) -> ApiContext:
-    """Add single sign-on: the `provider` from the settings, or else the login that is stored with a Git provider."""
+    """Add single sign-on: the `provider` from the settings, or else the login that is stored with a Git provider.
+
+    The result is a shallow copy of `context`, so it has the same components, including those that already run.
+    """
     public_url = context.settings.public_url
     if provider is not None:
         stack.push_async_callback(provider.close)
@@ -679,7 +687,7 @@ def _with_sso(stack: AsyncExitStack, context: ApiContext, provider: IdentityProv
         stored = StoredSso(context.replica, context.remotes, public_url)
         stack.push_async_callback(stored.close)
         return replace(context, stored_sso=stored)
-    return replace(context, identity_provider=None)
+    return replace(context, identity_provider=None)  # no single sign-on
 
 
 async def _start_basic_services(stack: AsyncExitStack, context: ApiContext) -> None:
@@ -721,7 +729,10 @@ async def _leading_when_elected(context: ApiContext, work: list[_Work], *, is_tr
 
 
 async def _lead(context: ApiContext, work: list[_Work]) -> None:
-    """Run the leader's services in each term as leader. They restart if the Raft log's time must be corrected."""
+    """Run the leader's services in each term as leader.
+
+    They restart if a wrong clock has put the Raft log's newest timestamp in the future, which `correct_log` resets.
+    """
     replica = context.replica
     settings = context.settings
     history_of = context.watcher.history_of
@@ -733,7 +744,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
         async with replica.reader.single() as snapshot:  # the previous leader's clock may have been ahead
             wire.continue_ids_after(await newest_id(snapshot, wire.now_ms()))
         try:
-            await context.members.found_cluster()
+            await context.members.found_cluster()  # gives the cluster an id, unless it has one
         except PistageError as refusal:
             log.info("term=%d this master could not start the leader's services: %s", replica.term, refusal)
             continue
@@ -757,6 +768,7 @@ async def _lead(context: ApiContext, work: list[_Work]) -> None:
             context.watcher.lead(),
             ForgeMonitor(replica, context.remotes).serve(),
             HookUpkeep(context.hook_setup).serve(),
+            # `wire_routes` creates the handlers with the components of `context`.
             PatternFollower(wire_routes(RepositorySetupHandlers, context), context.audit).serve(),
             context.resolver.serve(),
             *(serve() for serve in work),

@@ -26,7 +26,11 @@ if TYPE_CHECKING:
 
 
 class NodeState:
-    """The mutable state of a Raft node. See `Node` for the constructor's arguments."""
+    """The mutable state of a Raft node. See `Node` for the constructor's arguments.
+
+    The node does no I/O. For each event, its subclass `Node` applies the Raft rules, which queue actions here. It then
+    calls `_finish`, and returns those actions to the "driver", the code that executes them.
+    """
 
     def __init__(
         self,
@@ -58,6 +62,7 @@ class NodeState:
         self.applying = applied  # the last index passed to the driver for applying
         self.digests = Digests(self.settings.digests_kept)
         self.digests.restart_at(applied, digest)
+        # Tracks the disk writes that the driver has yet to confirm, and the last durable log index (`stable_index`).
         self.writes = Writes(self.log.last_index)
         self.now = 0  # ticks since the start
         # The tick of the last message from a leader. It starts one election timeout in the past: no leader was heard.
@@ -65,7 +70,7 @@ class NodeState:
         self.election_tick = 0  # the tick at which the election timer expires
         self.votes: set[str] = set()
         self.campaign_seq = 0  # `seq` of the write that persists this node's own vote
-        self.is_transfer_campaign = False
+        self.is_transfer_campaign = False  # unused
         self.leadership: Leadership | None = None  # leader-only state
         self.forwarded = ForwardedReads()
         self.fetching: str | None = None  # the node from which a snapshot is being fetched
@@ -185,7 +190,8 @@ class NodeState:
     def halt(self, reason: str, *, is_state_damaged: bool = False) -> None:
         """Stop the Raft node permanently with a `Fatal` action.
 
-        Any other actions produced by the current event are discarded.
+        Any other actions produced by the current event are discarded. `is_state_damaged` tells the driver that this
+        node's state is corrupt, and must not be used after a restart.
         """
         self._fatal = self._fatal or a.Fatal(reason=reason, is_state_damaged=is_state_damaged)
 

@@ -77,7 +77,11 @@ class TransferError(GitError):
 
 
 class LfsError(UnreachableError):
-    """LFS objects could not be downloaded. `needed` is the SHA-256 and size of one of them."""
+    """LFS objects could not be downloaded.
+
+    `needed` is the SHA-256 and size of one of them. The caller asks the server for that object, to tell whether the
+    failure is a temporary outage.
+    """
 
     def __init__(self, message: str, needed: tuple[str, int] | None) -> None:
         super().__init__(Code.UNAVAILABLE, message)
@@ -129,7 +133,8 @@ class Mirror:
 
         On failure it is left empty.
 
-        The copy uses hard links, which is safe because Git never modifies a file in place.
+        The copy uses hard links, which is safe because Git never modifies a file in place. It omits LFS objects and
+        the index, which fetching commits does not need.
         """
         draft = self.directory / "draft"
         await self.empty()
@@ -211,7 +216,7 @@ class Mirror:
             found = await history_of(self.git, commit, depth, shallow_commits, (REMOTE_BRANCHES, TAGS))
         except GitError:
             return None
-        return None if found.is_short else found
+        return None if found.is_short else found  # `is_short`: the mirror is too shallow for `depth`
 
     async def _fetch(self, remote: GitRemote, depth: int, *refs: str) -> None:
         wants_full_history = depth == _FULL_HISTORY
@@ -296,17 +301,19 @@ class Mirror:
     async def fetch_lfs(self, remote: GitRemote, commit: str, needed: tuple[str, int] | None = None) -> None:
         """Fetch the LFS objects of a commit. They always come from `remote`; `.lfsconfig` is ignored.
 
-        Raises LfsError, which names the object `needed`.
+        Raises LfsError on failure. `needed` is only passed on to that error.
         """
         url = remote.lfs_url
         settings = {"remote.origin.url": remote.url, "lfs.url": url, "lfs.transfer.maxretries": "2"}
         # The LFS server may assign a download its own Authorization header, and proxies reject a request that has two.
-        # So the credentials are not added to every request. A credential helper supplies them when Git asks.
+        # `run_git` adds that header to all requests below the URL of its `remote`, so it gets `batch`, which covers
+        # only the request that lists the downloads. For other requests, a credential helper answers when Git asks.
         if remote.password:
             server = "/".join(url.split("/")[:3])  # such as "https://example.com"
             settings[f"credential.{server}.helper"] = _LOGIN_HELPER
         login = {"LFS_USERNAME": remote.username, "LFS_PASSWORD": remote.password}
         try:
+            # The empty filters override any configured ones, so that all objects are fetched.
             words = ("lfs", "fetch", "--include=", "--exclude=", "origin", commit)
             batch = replace(remote, url=f"{url}/objects/batch")
             await self._download(*words, remote=batch, settings=settings, variables=login)

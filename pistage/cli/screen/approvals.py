@@ -29,7 +29,8 @@ def explained_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
     if approval and explanation:
         yield f"{explanation['who']} {explanation['why']}"
         yield from (f"hint: {one['hint']}" for one in explanation["remedies"])
-        # The explanation already covers an unknown starter, so keep `approval_lines` from adding a "starter:" line.
+        # `unknown_starter` is a message that says why it is unknown who started the run. The explanation already covers
+        # that, so keep `approval_lines` from repeating it.
         approval = {**approval, "unknown_starter": ""}
     yield from approval_lines(approval)
 
@@ -45,14 +46,19 @@ def approval_lines(approval: Mapping[str, Any] | None) -> Iterator[str]:
     if first := approval.get("first_approver"):
         yield terminal.one_line(f"first approved by {actor_name(first)}")
     if approval["state"] == "waiting":
-        # The time elapsed since a deadline in the future is negative.
-        left_s = -(stdio.elapsed_s({"started_at": approval["until"]}) or 0.0)
-        yield terminal.one_line(f"to continue, within {stdio.duration(max(0.0, left_s))}: {approval['command']}")
+        left_s = _seconds_until(approval["until"])
+        yield terminal.one_line(f"to continue, within {stdio.duration(left_s)}: {approval['command']}")
     elif approval["decided_by"]:
         user = actor_name(approval["decided_by"])
         yield verdict(approval["state"], f"{user} at {approval['decided_at']}", approval["comment"])
     for name, text in approval["inputs"].items():
         yield terminal.one_line(f"with {name} = {text}")
+
+
+def _seconds_until(deadline: str | None) -> float:
+    """Return the time left until an RFC 3339 timestamp, or 0 if it has passed or is absent."""
+    overdue_s = stdio.elapsed_s({"started_at": deadline}) or 0.0  # negative before the deadline
+    return max(0.0, -overdue_s)
 
 
 def change_lines(changes: Mapping[str, Any]) -> Iterator[str]:

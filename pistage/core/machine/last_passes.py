@@ -10,6 +10,13 @@ A row of `last_pass` is identified by its repository, ref, project, pipeline, ta
 - The task "" stands for a filter on the whole file (`paths` under `on`).
 - A run of a local working tree has "" as its repository and ref, and the run's name as its pipeline.
 
+The records are built from two other tables:
+
+- `task_result` has the results that let later runs skip a task. Its column `key` is unrelated to the key above. It is
+  '' in the row for a `paths` filter, which is written when a run is created. Otherwise it is a reuse key, the digest of
+  a task's inputs.
+- `task_key` has a row for each task with `reuse` in a run. Its `patterns` are those of `reuse.paths` that match files.
+
 In the SQL, `planned` is the task as the pipeline file declares it. For a matrix job, that is the matrix task, whose
 position is in the job's column `leg_of`. For any other task, it is the task itself. Plain `?` parameters are always the
 run id and the position of the task that has passed.
@@ -29,8 +36,10 @@ ANY_REF: Final = "*"
 #: SQL expression: the name under which the passes of a task with `reuse` are recorded. Matrix jobs normally share the
 #: name of their matrix. If the patterns contain a template (`{{`), they differ between jobs, so each job uses its own.
 REUSE_NAME: Final = "IIF(instr(json_extract(planned.spec, '$.reuse.paths'), '{{'), task.name, planned.name)"
-# The template for recording a pass, unless a later run has one. `{task}`, `{commit}` and `{patterns}` are SQL
-# expressions, and `{source}` is a FROM clause with its conditions.
+# The template for recording a pass. `{task}`, `{commit}` and `{patterns}` are SQL expressions, and `{source}` is a FROM
+# clause with its conditions.
+# - SELECT takes the repository, ref and pipeline from the run. The `IIF`s handle a run without a repository.
+# - ON CONFLICT replaces an existing record only if that is from an older run. Run ids sort by time.
 _RECORD: Final = """
 INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
 SELECT run.project, COALESCE(run.repository_id, ''), IIF(run.repository_id IS NULL, '', run.git_ref),
@@ -40,20 +49,25 @@ ON CONFLICT (repository_id, ref, project, pipeline, task, key) DO UPDATE
 SET run_id = excluded.run_id, commit_id = excluded.commit_id, patterns = excluded.patterns
 WHERE excluded.run_id > last_pass.run_id
 """
+# The start of a FROM clause: a `task`, its `run`, and its `planned` task.
 _TASK: Final = """
 task JOIN run ON run.id = task.run_id
 JOIN task AS planned ON planned.run_id = task.run_id AND planned.position = COALESCE(task.leg_of, task.position)
 """
 # Whether the run's branch, tag or pull request still exists. The table `head` has the latest commit of each.
 _HAS_HEAD: Final = "EXISTS (SELECT 1 FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref)"
-# A retry of an older commit must not replace the record of a newer one.
+# Whether the run's ref exists, and the run is either no retry or is for the ref's latest commit. A retry of an older
+# commit must not replace the record of a newer one.
 _IS_LATEST: Final = f"""
 {_HAS_HEAD} AND (run.retry_of IS NULL OR run.git_commit = (
   SELECT commit_id FROM head WHERE head.repository_id = run.repository_id AND head.ref = run.git_ref))
 """
-# Records a pass for a task with `paths`. This is limited to runs of pushes and pull requests, because `paths` is not
-# checked for other runs. The patterns are those that matched files in the run's commit, which the task's fingerprint in
-# the plan lists as `selecting`. The join with `task_result` finds the filters of the task and of the whole file.
+# Records a pass for each `paths` filter that applies to a task.
+# - `patterns`: the plan describes each filter in its list `fingerprints`. There, `selecting` has the patterns that
+#   match files in the run's commit.
+# - The JOIN yields the `task_result` rows for `paths` (key '') of the run's ref and file. It takes at most two: that of
+#   the task itself, and that of the whole file (task '').
+# - WHERE admits only runs of pushes and pull requests, because `paths` is not checked for other runs.
 _FOR_PATHS: Final = _RECORD.format(
     key="paths",
     task="result.task",
@@ -65,8 +79,10 @@ ON (result.repository_id, result.ref, result.file, result.key) = (run.repository
 AND result.task IN (planned.name, '')
 WHERE task.run_id = ? AND task.position = ? AND run.git_event IN ('push', 'pull_request') AND {_IS_LATEST}""",
 )
-# Records a pass for a task with `reuse`, except in a manual or remote run. A run without a repository is recorded only
-# if the task has patterns.
+# Records a pass for a task with `reuse`.
+# - The JOIN yields a row only for such a task.
+# - WHERE excludes manual runs, and remote runs, which are untrusted runs of a user's working tree.
+# - A run without a repository is recorded only if the task has patterns. Any other run must satisfy `_IS_LATEST`.
 _FOR_REUSE: Final = _RECORD.format(
     key="reuse.paths",
     task=REUSE_NAME,
@@ -77,6 +93,9 @@ WHERE task.run_id = ? AND task.position = ? AND run.git_event != 'manual' AND NO
 AND IIF(run.repository_id IS NULL, task_key.patterns != '[]', {_IS_LATEST})""",
 )
 # Copies the records that a trusted run has just written to the pseudo-ref `ANY_REF`.
+# - The JOIN finds the records under each name that the two statements above can use for the task.
+# - WHERE keeps those that this run wrote. `is_untrusted` is NULL for a trusted run.
+# - ON CONFLICT is the same as in `_RECORD`.
 _FOR_ANY_REF: Final = f"""
 INSERT INTO last_pass (project, repository_id, ref, pipeline, task, key, run_id, commit_id, patterns)
 SELECT pass.project, pass.repository_id, '{ANY_REF}', pass.pipeline, pass.task, pass.key, run.id, pass.commit_id,
@@ -95,6 +114,7 @@ WHERE excluded.run_id > last_pass.run_id
 # - The jobs of the matrix `test` have names that start with "test:". These are exactly the names between "test:" and
 #   "test;", because `;` is the next character after `:`.
 # - `LIMIT -1 OFFSET n` selects all rows after the first n.
+# - `CROSS JOIN` is an ordinary join that makes SQLite read `task` and `run` first.
 _OLDEST_JOBS: Final = f"""
 DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) IN (
   SELECT pass.repository_id, pass.ref, pass.project, pass.pipeline, pass.task, pass.key
@@ -105,8 +125,11 @@ DELETE FROM last_pass WHERE (repository_id, ref, project, pipeline, task, key) I
   AND pass.task > task.name || ':' AND pass.task < task.name || ';'
   ORDER BY pass.run_id DESC, pass.task, pass.key LIMIT -1 OFFSET {2 * limits.LEGS_MAX})
 """
-# For the upgrade: the successful results that earlier releases stored. `{}` completes the condition on the result's
-# key, which is '' for `paths`.
+# For the upgrade: a `{source}` for `_RECORD`, with the successful results that earlier releases stored.
+# - The LEFT JOINs add the result's task, if it has one, and that task's matrix, if it is a matrix job.
+# - WHERE keeps the results of a repository that are stored under their run's own ref. The task must have succeeded, or
+#   the run if there is no task.
+# - `{}` becomes `= ''` to select the results for `paths`, or `!= ''` for those of `reuse`.
 _FROM_RESULTS: Final = """
 task_result AS result JOIN run ON run.id = result.run_id
 LEFT JOIN task ON task.run_id = result.run_id AND task.position = result.position
@@ -125,7 +148,8 @@ _ADOPT: Final = tuple(
     )
     for key, condition in (("paths", "= ''"), ("reuse.paths", "!= ''"))
 )
-# For the upgrade: marks the tasks that have not finished yet, so that their results will not be stored for reuse.
+# For the upgrade: keeps the results of unfinished tasks from being stored for reuse. `files` is a digest that a task's
+# agent must confirm, and no digest equals 'incomplete'.
 _UNFINISHED_LEAVE_NO_RESULT: Final = """
 UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
   SELECT run_id, position FROM task WHERE state IN ('pending', 'queued', 'running'))
@@ -133,10 +157,9 @@ UPDATE task_key SET files = 'incomplete' WHERE (run_id, position) IN (
 
 
 def record(tx: Transaction, task: TaskKey) -> None:
-    """Record that a task has just passed, as the baseline for detecting outdated file patterns.
+    """Record that a task has just passed, as the baseline for detecting stale file patterns.
 
-    A file pattern of the task is outdated if it matched files in the baseline run and later matches none. Reusing an
-    earlier result counts as passing. Only tasks that run on a commit or in a local run are recorded.
+    Reusing an earlier result counts as passing. Only tasks that run on a commit or in a local run are recorded.
     """
     recorded = tx.db.execute(_FOR_PATHS, task.id).rowcount
     recorded += tx.db.execute(_FOR_REUSE, task.id).rowcount

@@ -3,7 +3,8 @@
 A task that reuses a result only refers to the task that originally ran, its "source", so no files are copied. A retried
 run refers to the tasks that it keeps in the same way.
 
-A task is identified by its run's id and its position in that run.
+A task is identified by its run's id and its position in that run. Its reuse key is a digest of its inputs, and results
+are looked up by that key. A decision may also have a `failure`, with which the task fails instead of running.
 """
 
 from __future__ import annotations
@@ -24,6 +25,13 @@ from pistage.core.reasons import ReasonCode
 _DUE: Final = """
 SELECT name, leg_of FROM task WHERE run_id = ? AND position = ? AND state = 'pending' AND reuse_state = 'due'
 """
+# Stores a task's reuse key, with these details:
+# - `files`: the digest of the task's files in a local working tree, which its agent must confirm.
+# - `decided`: the Raft log index of this decision.
+# - `images`: the ids of the images with which the task passed. None are known yet.
+# - `inputs`: a digest of each input, so that a later run can report which one changed.
+# - `files_key`: a digest of only the task's name and checkout, by which a failure finds the results to invalidate.
+# - `patterns`: the patterns of `reuse.paths` that match files.
 _KEEP_KEY: Final = """
 INSERT INTO task_key (run_id, position, key, files, decided, reason, images, inputs, files_key, patterns)
 VALUES (?, ?, ?, ?, ?, ?, '{}', ?, ?, ?)
@@ -67,8 +75,9 @@ def decide(tx: Transaction, command: c.DecideReuse) -> dict[str, object]:
         tx.db.execute(_MISS, task.id)
         if decision.failure:
             states.end_task(tx, task, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=decision.failure))
-        elif leg_of is None:  # a matrix queues its jobs when the run is settled
+        elif leg_of is None:  # a matrix job is queued by `settle` below
             states.queue_task(tx, task)
+    # `settle` queues or skips the tasks that depend on the changed ones, and updates the run's own state.
     for run_id in changed:
         positions = [decision.position for decision in command.decisions if decision.run_id == run_id]
         states.settle(tx, run_id, positions)
@@ -83,6 +92,7 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
     parameters = {"run_id": task.run_id, "position": task.position, "at": tx.at}
     if decision.is_merged:  # the result comes from a merged pull request, so the default branch may adopt it
         task_results.accept_merged(tx, task.run_id, decision.key, decision.source_id)
+    # `REUSABLE` lists the unexpired results with this key that the run may read. Find the leader's choice among them.
     for source_id, source_position, title in tx.db.execute(REUSABLE, (task.run_id, decision.key, tx.at)).fetchall():
         if source_id != decision.source_id:
             continue
@@ -96,7 +106,7 @@ def _take_result(tx: Transaction, task: TaskKey, decision: c.ReuseDecision) -> b
         attempts.add_notes(tx, task.run_id, notes)
         tx.record(task.run_id, "task_reused", task=task.name, run=source_id, notes=list(notes))
         states.end_task(tx, task, State.PENDING, State.SUCCEEDED, ReasonCode.REUSED.of(run=title))
-        task_results.note_pass(tx, task)
+        task_results.note_pass(tx, task)  # records the task's latest success, for detecting stale file patterns
         return True
     return False
 

@@ -27,10 +27,13 @@ class SharedParameters(Mutable, kw_only=False):
     """Reduces a plan's size by storing the parameters that a task's steps inherit once, not in every step.
 
     A task has only one such shared set of parameters: the first inherited set that exceeds a size threshold.
+
+    The planner passes each step of a task to `kept`, which returns the form of the step that the plan keeps. It then
+    checks `size` and `spread_bytes` against its size limits.
     """
 
     parameters: tuple[Parameter, ...] = ()
-    size: int = 0
+    size: int = 0  # size of `parameters` in the plan
     spread_bytes: int = 0  # total size in the message to the agent, where each step has a copy
     _sent: int = 0  # size of one copy of `parameters` in that message
     _known: dict[str, Parameter] = field(default_factory=dict)  # `parameters` by name; empty until a set is shared
@@ -39,7 +42,7 @@ class SharedParameters(Mutable, kw_only=False):
         """Return the step without the parameters that are stored once for its whole task, to shrink the plan.
 
         `around` holds the parameters that the step inherits. The step is returned unchanged unless `around` is the set
-        of parameters that the task stores.
+        of parameters that the task stores. That must be the very same tuple, because the contents are not compared.
         """
         if not self._has_shared_set():
             self._share_if_large(around)
@@ -72,7 +75,8 @@ def with_shared_parameters(task: Task, *, has_origins: bool = False) -> Task:
     """Return the task with its shared parameters copied into its steps.
 
     A plan may store these parameters only once per task to save space, but agents expect them in every step.
-    The copies keep their `origin` only with `has_origins`.
+    A parameter's `origin` says where its value came from, such as "given to the run". The copies keep it only with
+    `has_origins`.
     """
     if not task.parameters:
         return task

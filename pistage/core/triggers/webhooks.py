@@ -69,7 +69,7 @@ def parse_webhook(
         }
         patterns = _parse_changes(report, changes)
         window_ms = _parse_window(report, window_s)
-    except StopError:
+    except StopError:  # `report` raises this at its limit of errors
         raise lint_report.refusal() from None
     if lint_report.errors:
         raise lint_report.refusal()
@@ -125,9 +125,7 @@ def skips_as_deletion(webhook: Webhook, payload: bytes) -> bool:
     """Return whether to skip a push because it deletes a branch or tag, and the webhook does not handle deletions."""
     if _NO_COMMIT not in payload:
         return False
-    # A webhook handles deletions if its `when` tests `deleted` or `after`, or if an input reads `deleted`.
-    expressions = [*webhook.when, *(text for text in webhook.inputs.values() if "deleted" in text)]
-    if any(parse_expression(text).path in {("deleted",), ("after",)} for text in expressions):
+    if _handles_deletions(webhook):
         return False
     try:
         return _DELETION.fullmatch(prune(payload, [("after",)])) is not None
@@ -169,6 +167,7 @@ def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:
     """
     lint_report = LintReport()
     report = lint_report.for_document()
+    # `written` is added when a webhook is saved. It has the same parameters, with numbers spelled as given (3.10).
     values = from_stored(webhook.parameters, webhook.written)
     for name, text in webhook.inputs.items():
         found = find(parse_expression(text), payload)
@@ -188,6 +187,14 @@ def inputs_from(webhook: Webhook, payload: Mapping[str, Any]) -> dict[str, Any]:
     return values
 
 
+def _handles_deletions(webhook: Webhook) -> bool:
+    """Return whether a webhook's `when` tests the payload's `deleted` or `after`, or an input reads `deleted`."""
+    # An input that reads `after` only asks for the pushed commit, so it does not count.
+    inputs_on_deletion = [text for text in webhook.inputs.values() if "deleted" in text]
+    expressions = [*webhook.when, *inputs_on_deletion]
+    return any(parse_expression(text).path in {("deleted",), ("after",)} for text in expressions)
+
+
 def _check_size(
     report: DocumentReport,
     inputs: Mapping[str, str],
@@ -195,6 +202,7 @@ def _check_size(
     conditions: Mapping[str, Mapping[str, Any]],
     events: Sequence[str],
 ) -> None:
+    """Report settings that are too many or too large, and values that cannot be stored for later runs."""
     for label, entries in {"inputs": inputs, "with": parameters, **conditions}.items():
         count = len(entries)
         if count > limits.INPUTS_MAX:

@@ -20,7 +20,10 @@ from pistage.importers.conversion import CALLED, Conversion, NotConvertedError, 
 _DIGITS: Final = "[0-9]+"
 #: A character or a class of characters that `?` makes optional.
 _OPTIONAL: Final = re.compile(r"(\[[^]]*\]|[^*?+])\?")
-#: A path pattern that may select workflow files. `name` is the pattern for their names.
+#: A path pattern that may select workflow files. `name` is the pattern for their names. There are three forms:
+#: - `.github/**` has no `name`.
+#: - `.github/workflows/ci.yml` has the name `ci.yml`.
+#: - `.github/**/*.yml` has the name `**/*.yml`.
 _WORKFLOWS: Final = re.compile(r"(?P<sign>!?)\.github/(?:\*\*|(?:workflows/|(?=\*\*/))(?P<name>.+))")
 _WILDCARDS_MAX: Final = 4  # each `?` or `**` within a name doubles the number of patterns
 _LARGEST_SIZE: Final = (999, 0)  # sorts after every result of `_size`
@@ -38,23 +41,30 @@ def patterns_in(filters: MapNode, key: str, conversion: Conversion) -> list[str]
         written = [moved for one in written for moved in _with_new_paths(one, conversion)]
     patterns: list[str] = []
     for is_excluded, group in groupby(written, lambda one: one.startswith("!")):
-        sign, opposite = ("!", "") if is_excluded else ("", "!")
+        sign, opposite_sign = ("!", "") if is_excluded else ("", "!")
         found = [(one, _exceptions(one, key)) for text in group for one in _variants(text.removeprefix("!"))]
         # An exception would also override the patterns of earlier groups, so only the first group gets exceptions.
         is_first_group = not patterns
         for one, exceptions in sorted(found, key=_order_in_group):
-            glob = one.replace(_DIGITS, "[0-9]*").replace("]**", "]*").replace("\\+", "[+]")
+            glob = _glob_of(one)
             patterns.append(sign + glob)
-            lacks_exceptions = exceptions is None  # they are unknown
             if exceptions and is_first_group:
-                patterns += [opposite + other for other in exceptions]
-            elif exceptions:
-                lacks_exceptions = True
+                patterns += [opposite_sign + other for other in exceptions]
+            # Tell the user if the result matches more than the original.
+            are_exceptions_unknown = exceptions is None
+            are_exceptions_omitted = bool(exceptions) and not is_first_group
             is_directory = key == "paths" and _is_probably_directory(one, conversion)
-            if lacks_exceptions or is_directory:
+            if are_exceptions_unknown or are_exceptions_omitted or is_directory:
                 effect = "also matches the files below a directory" if key == "paths" else f"became '{shortened(glob)}'"
                 conversion.change(filters, f"the pattern '{shortened(one)}' {effect}, so it can match more names")
     return patterns
+
+
+def _glob_of(pattern: str) -> str:
+    """Rewrite the `+` signs of a pattern from `_variants` in glob syntax."""
+    glob = pattern.replace(_DIGITS, "[0-9]*")  # one digit and then anything; the exceptions reject non-digits
+    glob = glob.replace("]**", "]*")  # the new `*` must not form a `**` with a `*` that follows it
+    return glob.replace("\\+", "[+]")  # a literal plus sign
 
 
 def _order_in_group(found: _WithExceptions) -> tuple[int, int]:
@@ -86,7 +96,7 @@ def _with_new_paths(pattern: str, conversion: Conversion) -> list[str]:
     if is_called:
         stem = name.rpartition(".")[0]
         names += [f"{CALLED}/{stem}.yaml", f"{CALLED}/{stem}-[0-9]*.yaml"]
-    if "*" in name and "**" not in name:
+    if "*" in name and "**" not in name:  # `*.yaml` may mean called workflows too; `**` already covers subdirectories
         names.append(f"{CALLED}/{name}")
     return [pattern, *(f"{found['sign']}.pistage/{one}" for one in names)]
 
@@ -97,7 +107,7 @@ def _variants(pattern: str) -> list[str]:
     `ab?` gives `a` and `ab`, and `v**` gives `v*` and `v*/**`. Raise NotConvertedError if there would be too many
     variants, or for a `?` or `+` that a glob cannot express.
     """
-    pattern = pattern.replace(f"{_DIGITS}*", "[0-9]*")
+    pattern = pattern.replace(f"{_DIGITS}*", "[0-9]*")  # the `*` matches further digits, so the `+` is redundant
     is_long = pattern.count("?") + len(re.findall(r"[^/]\*\*", pattern)) > _WILDCARDS_MAX
     without_supported = _OPTIONAL.sub("", pattern.replace(_DIGITS, "*").replace("\\+", ""))
     if is_long or re.search(r"[?+]", without_supported):
@@ -105,7 +115,8 @@ def _variants(pattern: str) -> list[str]:
     variants = []
     for text in _expand_optional_characters(pattern):
         variants += _expand_double_stars(text)
-    possible = [one for one in variants if ".." not in one]  # no Git ref has two dots in a row
+    # No Git ref has two dots in a row, so drop such variants. If all have them, keep them, or the pattern would vanish.
+    possible = [one for one in variants if ".." not in one]
     return possible or variants
 
 
@@ -129,7 +140,10 @@ def _expand_double_stars(pattern: str) -> list[str]:
 
 
 def _exceptions(pattern: str, key: str) -> Sequence[str] | None:
-    """Return globs for the names that the converted pattern matches and the original does not, or None if unknown."""
+    """Return globs for the names that the converted pattern matches and the original does not.
+
+    The list is empty if no exceptions are needed. The result is None if correct exceptions cannot be worked out.
+    """
     if _DIGITS not in pattern:
         # On GitHub, `docs/*` matches no files in subdirectories. The glob does, so it gets the exception `docs/*/*`.
         is_shallow = key == "paths" and pattern.endswith("*") and "**" not in pattern
@@ -144,4 +158,5 @@ def _exceptions(pattern: str, key: str) -> Sequence[str] | None:
 
 def _size(pattern: str) -> tuple[int, int]:
     """Return the depth of a pattern, and its length without digits."""
-    return pattern.count("/"), len(re.sub(r"\[[\d-]*\]\+?|\d", "", pattern))
+    without_digits = re.sub(r"\[[\d-]*\]\+?|\d", "", pattern)  # `v1.[0-9]+` becomes `v.`
+    return pattern.count("/"), len(without_digits)

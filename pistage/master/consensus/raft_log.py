@@ -8,6 +8,11 @@ starting from that of the base, so a missing or reordered entry is detected too.
 
 The *generation* is the number of the directory under `state/` that belongs to this log. It increases whenever the state
 is replaced.
+
+`PageChecksums` keeps a checksum of each database page in `raft.db-sums`, so all SQLite checkpoints go through it.
+
+Old entries may contain plaintext secrets that have since been redacted from the state. A *secure erase* overwrites such
+entries when they are removed, because SQLite may otherwise leave their bytes in the file.
 """
 
 from __future__ import annotations
@@ -56,8 +61,7 @@ CREATE TABLE IF NOT EXISTS entries (
   crc INTEGER NOT NULL -- of the previous entry's crc, and of all of this one
 );
 """
-# `PageChecksums` requires a progress number for each checkpoint, which it also calls a "mark". This log passes a dummy
-# value, because it counts its writes in the separate file `raft.mark`.
+# A dummy for the progress number that `PageChecksums` takes with each checkpoint. It is unrelated to `raft.mark`.
 _NO_MARK = 0
 _PAGES_FILLED = 4_000  # pages to fill with zeros between checkpoints
 # Checkpoint when SQLite's write-ahead log reaches about this size. A frequently changed page is copied only once per
@@ -103,7 +107,8 @@ class RaftLog:
                 hint="start the version that wrote it, or a later one",
             ) from None
         self._mark_fd = os.open(self._mark_path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o640)
-        self.forgotten_to = 0  # entries up to this index must be securely erased when they are removed
+        # Entries up to this index may contain redacted secrets, and need a secure erase. `log_retention` sets it.
+        self.forgotten_to = 0
         # The table `zeros` exists only while a secure erase is unfinished. See `_begin_secure_erase`.
         zeros_table = self._db.execute("SELECT 1 FROM sqlite_master WHERE name = 'zeros'").fetchone()
         self._must_erase_free_pages = zeros_table is not None
@@ -269,7 +274,7 @@ class RaftLog:
         if write.hard_state is not None:
             db.execute("UPDATE node SET term = ?, vote = ?", (write.hard_state.term, write.hard_state.vote))
         if write.install is not None:  # a snapshot replaces the whole log
-            self._begin_secure_erase()  # the installed state may require these entries to be erased
+            self._begin_secure_erase()  # the snapshot may have redacted secrets that these entries still contain
             db.execute("DELETE FROM entries")
             self._set_base(write.install, crc=0)  # the chain of CRCs starts anew
             self.last_index = write.install.index

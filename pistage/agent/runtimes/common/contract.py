@@ -3,6 +3,8 @@
 A runtime, such as Docker, creates one `Executor` for each attempt, which is one execution of a task. The executor
 starts the commands of the task's steps, and returns a `RunningCommand` for each. A `Context` describes one container
 in which steps run. The journal is the agent's record on disk, from which it resumes attempts after a restart.
+
+The step supervisor is a small static program of Pistage that runs alongside the steps in a container.
 """
 
 from __future__ import annotations
@@ -29,8 +31,8 @@ from pistage.wire.secrets import RegistryLogin
 SETS_BIND_PATHS = "`pistage dev --bind-paths DIR`, or PISTAGE_BIND_PATHS without a server"
 #: The path at which steps, services and package installers find the agent's CA bundle.
 CA_BUNDLE = "/pistage/ca-bundle.pem"
-#: A placeholder secret. It marks a step or service that gets a password from the agent's own settings, so the agent
-#: never requests this secret from the masters.
+#: A placeholder secret. It marks a step or service that gets a password from the step defaults in the agent's own
+#: settings. The agent never requests this secret from the masters.
 AGENT_PASSWORD = StepSecret(name="step_defaults", variable="")
 STDOUT = 1
 STDERR = 2
@@ -149,10 +151,12 @@ class StepCommand(Frozen, not_compared="launch"):
     variables_of: str = ""  # id of the step whose directory is PISTAGE_ENV, or ""
     variables: Path | None = None  # sandbox only: the directory mounted as PISTAGE_ENV
     summary_of: str = ""  # id of the step whose file is PISTAGE_SUMMARY, or ""
-    # Arguments to put before the command line. They apply only in containers that run Pistage's step supervisor.
+    # A program, with its arguments, that runs the command: `WRAPPER… COMMAND…`. It applies only in containers that run
+    # the step supervisor.
     wrapper: tuple[str, ...] = ()
-    # The shell may read `script` from a file in memory, through descriptor 9, which it normally closes before the
-    # script runs. If this flag is set, the descriptor stays open, so that the script can use that file itself.
+    # A runtime may pass `script` to /bin/sh as a file in memory, on descriptor 9. This flag keeps that descriptor open.
+    # A script that starts another shell, such as Bash, can then reuse the file for that shell's code, instead of
+    # writing the code to disk.
     reuses_script_file: bool = False
     launch: LaunchGate = field(default_factory=LaunchGate)
 
@@ -192,7 +196,7 @@ class RuntimeOffer(Frozen):
     capacity: Capacity | None = None
     machine: MachineSize | None = None
     labels: Mapping[str, str] = field(default_factory=dict)
-    refuses: tuple[Trait, ...] = ()
+    refuses: tuple[Trait, ...] = ()  # the capabilities that this runtime cannot give a task, such as bind mounts
     lease_s: int = 0
 
 
@@ -364,7 +368,7 @@ class Executor(Protocol):
 
         A step exports a variable by writing a file to its $PISTAGE_ENV directory. The limits and errors are the same as
         for the `outputs` method. The agent calls this method only if the task's steps export variables
-        (`hands_on_variables`).
+        (`Task.hands_on_variables`).
         """
 
     async def summary(self, step: Step, bytes_max: int) -> bytes:
@@ -466,7 +470,8 @@ class ToolsHost(Protocol):
     async def tools_directory(self, context: Context) -> Path | None:
         """Create the directory, and return it if it is on this machine. Call this after `prepare`.
 
-        The container gets the directory only if the caller then writes the journal key `TOOLS_MOUNT + context.id`.
+        The container gets the directory only if the caller then writes the journal key
+        `volumes.TOOLS_MOUNT + context.id`.
         """
 
     async def image_id(self, context: Context) -> str:

@@ -5,6 +5,9 @@ the agent uploads the image to the scratch registry.
 
 Each built image has an owner, which is a digest of the project and of whether the run is trusted. Each owner has its
 own repository, and a pod gets the login only for its owner's repository. A task cannot name such a repository directly.
+
+A built image is named `pistage-build:` followed by its owner and its digest, both in hex. `built_owner` and
+`built_digest` extract the two. Images whose owner is empty share the repository `local-images`.
 """
 
 from __future__ import annotations
@@ -48,9 +51,11 @@ class ScratchImages:
         self.tags = tags
 
     async def find_exportable(self, name: str) -> str:
+        """Return "" instead of an image id, which means that `export` cannot provide the image."""
         return ""
 
     def export(self, name: str, image_id: str) -> NoReturn:
+        """Raise RegistryError, because only the nodes have the image."""
         raise RegistryError("it is on a node")
 
     async def adopt(self, name: str, image: ImageContents, tags: Sequence[str]) -> None:
@@ -58,6 +63,8 @@ class ScratchImages:
 
         The image may hold secrets, so this raises ExecutionError if the registry can be read without a login. That is
         tested with a harmless blob before the push, and with the image itself after the push.
+
+        `image` and `tags` are unused here. The digest in `name` is enough to find the image among the agent's files.
         """
         reference = parse_reference(scratch_repository(self._settings, name))
         auth = scratch_login(self._settings)

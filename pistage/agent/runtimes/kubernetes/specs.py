@@ -6,6 +6,13 @@ appear in no pod spec, and it cannot set any other field. Only the container of 
 A pod has up to three layers of settings, and later ones win: Pistage's defaults, the administrator's pod template, and
 the fields that Pistage needs. The template's only container, the "model", is the base of every container.
 
+Process 1 of each container is `PROGRAM hold`. `PROGRAM` is the step supervisor, a small static program through which
+the agent runs commands. Its `hold` mode, which is unrelated to debugging, enforces the pod's lease: it stops all
+commands at the deadline in the lease file, which the agent keeps extending.
+
+Admission control may assign a pod's `IDS`, which the agent learns from a dry run. In this module, `assigned` has those
+values, and `ids` has the ones that the manifest must set itself.
+
 Volumes are named `KIND-OWNER`. For example, `workspace-all` is shared, `output-s0` belongs to the first service's
 container, and `claim-0` is the first claim that the task mounts. A task's "own" claims are those that the agent creates
 for its run. Their names start with `pistage-`, which the names of external claims may not. A "seeder" is an init
@@ -285,12 +292,17 @@ def pod_of(
     task = assign.task
     claims = claims_of(assign, owner.agent_id)
     architecture = architecture_of(settings, template)
-    base = merged(merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}}), template)
+
+    # The first two layers: Pistage's defaults and the template. Its container and volumes are merged separately.
+    defaults = merged(_DEFAULTS, {"spec": {"nodeSelector": {_ARCH: architecture}}})
+    base = merged(defaults, template)
     if own_claims(assign, owner.agent_id):
         base = merged(_for_own_claims(assign, settings, ids), base)
     spec = dict(base["spec"])
     (model,) = spec.pop("containers", None) or [{}]
     template_volumes = {one["name"]: one for one in spec.pop("volumes", ())}
+
+    # The third layer, `ours`: the task's containers and their volumes.
     containers = containers_of(task, settings)
     # The Nth entry of `claims` becomes the pod's volume `claim-N`.
     volume_names = list(claims.keys())
@@ -426,6 +438,7 @@ def _seeder(container: Manifest, own_volumes: set[str]) -> Manifest | None:
         return None
     mounts = [one for one in container["volumeMounts"] if one["name"] == "pistage-program"]
     shared = ("image", "imagePullPolicy", "resources", "securityContext", "terminationMessagePolicy")
+    # The seeder mounts each volume below `SEEDED` instead of at its own path, where it would hide the image's files.
     command = [PROGRAM, "seed"]
     for name, path in targets:
         command += [path, f"{SEEDED}/{name}"]
@@ -513,17 +526,17 @@ def _mounts(container: PodContainer, task: Task, claimed: Sequence[str]) -> Iter
     yield {"name": "pistage-program", "mountPath": PROGRAM.rpartition("/")[0], "readOnly": True}
     yield {"name": "pistage-lease", "mountPath": _LEASE}
     yield {"name": f"output-{own}", "mountPath": SPOOLS}
-    yield {"name": f"shm-{own}", "mountPath": SECRETS}
-    yield {"name": f"files-{own}", "mountPath": programs.ROOT}
+    yield {"name": f"shm-{own}", "mountPath": SECRETS}  # /dev/shm, which also holds the secret files
+    yield {"name": f"files-{own}", "mountPath": programs.ROOT}  # /pistage
     if container.context is not None:  # it runs steps, so it gets a workspace unless it mounts a volume there
         if all(mount.target != WORKSPACE for mount in container.context.mounts):
             yield {"name": "workspace-all" if task.shares_workspace else f"workspace-{own}", "mountPath": WORKSPACE}
     elif workspace_target(task, container.asked):  # a service that may read the shared workspace
         yield {"name": "workspace-all", "mountPath": SERVICE_WORKSPACE, "readOnly": True}
     if own == ENGINE:
-        yield {"name": "dockerdata-engine", "mountPath": DATA}
+        yield {"name": "dockerdata-engine", "mountPath": DATA}  # /var/lib/docker
     if own == ENGINE or (container.context is not None and reaches_engine(task, container.context)):
-        yield {"name": "files-socket", "mountPath": SHARED, "readOnly": own != ENGINE}
+        yield {"name": "files-socket", "mountPath": SHARED, "readOnly": own != ENGINE}  # the engine's socket and client
     for mount in container.asked.mounts:
         yield {
             "name": f"claim-{claimed.index(mount.source)}",

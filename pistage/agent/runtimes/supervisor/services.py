@@ -68,6 +68,8 @@ class SupervisedService(ABC):
     async def found(self) -> RunningCommand:
         """Return a handle to the service's already started command, even if it was started before the agent
         restarted.
+
+        Only `start` calls this, and only with `follow`. A subclass that is started that way must override it.
         """
         raise NotImplementedError
 
@@ -82,20 +84,24 @@ class SupervisedService(ABC):
     async def start(self, command: StepCommand | None = None, follow: FollowService | None = None) -> None:
         """Start the service and wait until it is ready. See `Executor.start_service`."""
         if command is not None:
-            self.command = replace(command, env={**command.env, **check_environment(self._service)})
-        was_ready = self._notes.read(self._ready_key)
-        if not was_ready:
-            image = await self.image()
-            await self.launch(container_argv(self.command, image.entrypoint, image.command))
+            health_check_env = check_environment(self._service)  # a variable that holds the health check's command
+            self.command = replace(command, env={**command.env, **health_check_env})
+        if self._notes.read(self._ready_key):  # the service was ready before the agent restarted
+            await self._follow_log(follow)
+            return
+        image = await self.image()
+        await self.launch(container_argv(self.command, image.entrypoint, image.command))
+        await self._follow_log(follow)
+        await self._wait_until_ready(image)
+        self._notes.write(self._ready_key, True)
+
+    async def _follow_log(self, follow: FollowService | None) -> None:
         if follow is not None:
             follow(await self.found())
-        if not was_ready:
-            await self._wait_until_ready(image)
-            self._notes.write(self._ready_key, True)
 
     async def _wait_until_ready(self, image: ImageConfiguration) -> None:
         check = health_check_of(self._service)
-        if check is None and image.health:
+        if check is None and image.health:  # the pipeline has no check, so use the image's own HEALTHCHECK
             check = own_check(image.health.interval_s, image.health.retries)
         try:
             async with asyncio.timeout(limits.SERVICE_READY_TIMEOUT_S):

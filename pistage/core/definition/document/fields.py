@@ -2,6 +2,9 @@
 
 Each function returns None after an error. It also returns None, without an error, for a value that is still unknown
 because its template needs a missing parameter.
+
+`label` is the name of a value in messages, such as "concurrency.limit". A `Level` is a kind of mapping, such as a task
+or a step, with the keys that it accepts. `level.what` is its name in messages.
 """
 
 from __future__ import annotations
@@ -271,12 +274,15 @@ def check_keys(report: DocumentReport, node: MapNode, level: Level) -> None:
     - A slip becomes a warning if the key's value is null.
     - A warning becomes a slip if the value contains commands, which would silently not run.
     - A top-level key that contains events is always a slip.
+
+    Finally, `check_values` reports keys that are indented too far, and so have become part of a valid key's value.
     """
     found = unknown_keys_in(node, level)
     for key in found[: limits.FINDINGS_MAX]:
         _report_unknown_key(report, node, key, level)
     if len(found) > limits.FINDINGS_MAX:  # the remaining keys are unchecked and might contain commands
         message = f"{level.what} has more than {limits.FINDINGS_MAX} unknown keys"
+        # The empty `effect` keeps a warning from ending in "; it is ignored".
         report.slip(node, "unknown-key", message, "start the names of custom keys with 'x-'", effect="")
     check_values(report, node, level)
 
@@ -313,11 +319,13 @@ def with_canonical_keys(report: DocumentReport, node: MapNode, spellings: Iterab
 def _report_unknown_key(report: DocumentReport, node: MapNode, key: str, level: Level) -> None:
     """Report one unknown key of the mapping `node`, with the severity that `check_keys` describes."""
     value = node.entries[key]
+    # `homes` says where each key belongs, such as "a task or a step", for the message about a misplaced key.
     explanation = explain_unknown_key(key, level, _summary_of(value), report.lint_report.homes)
     # Ignoring a key with a null value changes nothing, unless the value is part of the key, as in `{run:make}`.
     is_harmless = explanation.severity == "slip" and node.get(key) is None and not explanation.holds_value
     severity = "warning" if is_harmless else explanation.severity
     unrecognized = f"the key '{shortened(key)}' is not recognized in {level.what}"
+    # `work` is a key inside the value that must not be ignored: a command such as `run`, or a guard such as `when`.
     work = find_work(report, node.keys[key], value) if severity == "warning" else None
     if work:
         hint = "correct its indentation or its name; to keep it as a note, start its name with 'x-'"

@@ -61,7 +61,7 @@ _FILES: Final = (
     # A line such as `test: build`, followed by a line that is indented with a tab.
     ("a Makefile", re.compile(r"(?m)^[\w./%$(){} -]+:(?!//)[^\n]*\n\t\S"), "run it in a step: run: make test"),
 )
-#: Matches the top-level keys of a pipeline file.
+#: Matches the top-level keys of a pipeline file. `LEAF` has those of a file that consists of a single step.
 _OF_DEFINITION: Final = re.compile(rf"(?m)^[\"']?(?:{'|'.join(sorted(DEFINITION.keys | LEAF.keys))})[\"']?[ \t]*:")
 
 
@@ -133,7 +133,7 @@ def tool_of(root: MapNode) -> OtherTool | None:
     """Return the tool that a YAML file was written for, or None if it is a Pistage pipeline file or has no jobs to
     port.
     """
-    # A Pistage file has one of four forms. Rule them out first.
+    # A Pistage file has one of four forms: a single step, pipeline JSON, or tasks under `uses` or under `tasks`.
     if _is_single_step(root) or _is_pipeline_json(root) or "uses" in root.entries or _has_pistage_tasks(root):
         return None
     if jobs_at_the_top(root) is not None:
@@ -151,6 +151,7 @@ def _is_single_step(root: MapNode) -> bool:
 
 
 def _is_pipeline_json(root: MapNode) -> bool:
+    """Return whether the file is in "pipeline JSON", a second format of Pistage (docs/reference/pipeline-syntax.md)."""
     return "pipelineTasks" in root.entries or isinstance(root.get("pipeline"), ListNode)
 
 
@@ -206,7 +207,7 @@ def jobs_at_the_top(root: MapNode) -> MapNode | None:
     """
     jobs = {}
     for key, node in root.entries.items():
-        may_name_job = key not in GITLAB_SETTINGS and not re.match(NOTE, key)
+        may_name_job = key not in GITLAB_SETTINGS and not re.match(NOTE, key)  # `NOTE` matches `x-…` and `$schema`
         if may_name_job and isinstance(node, MapNode):
             jobs[key] = node
     has_gitlab_job = any(map(_is_gitlab_job, jobs.values()))

@@ -1,7 +1,12 @@
 """Helpers for writing porting rules.
 
 A porting rule handles one key of another CI tool's file: it reports how the key must change for Pistage, and returns
-the replacement.
+the replacement. The replacements form a draft of the pipeline file, which is checked but never run.
+
+For example, a rule for `dir` may call `key.is_called("workdir", hint, key.value)`. That reports "'dir' is called
+'workdir' here", and returns `{"workdir": key.value}`.
+
+`ON_MAIN` and `IN_REPOSITORY` are shared pieces of hints.
 """
 
 from __future__ import annotations
@@ -33,8 +38,10 @@ _CODE: Final = "unknown-key"
 class ForeignKey(Frozen, kw_only=False):
     """A key in another tool's file, as passed to a porting rule.
 
-    `at` is the node of the key itself, and `owner` is the mapping that contains it. Despite their names, `is_called`,
-    `changes` and `is_condition` are not tests: each reports an error, and returns the entries that replace the key.
+    `at` is the node of the key itself, and `owner` is the mapping that contains it.
+
+    Each method is named after what it tells the user: the key `is_called` something else, it `changes`, or it
+    `is_condition`. Each reports that as an error, and returns the entries that replace the key.
     """
 
     at: ScalarNode
@@ -165,7 +172,10 @@ def texts_of(node: Node | None) -> list[str]:
 
 
 def lines_of(node: Node) -> Node:
-    """Flatten all commands in `node` into one list, in the form that `run` accepts."""
+    """Flatten all commands in `node` into one list, in the form that `run` accepts.
+
+    `run` must not be empty, so without commands the list has the shell's `true`, which does nothing.
+    """
     scalars = (one for one in walk_nodes(node) if isinstance(one, ScalarNode))
     lines = [text_node(one, one.text) for one in scalars if one.text.strip()]
     return list_node(node, lines or [text_node(node, "true")])
@@ -228,7 +238,7 @@ def workdir(key: ForeignKey) -> Entries:
     if not path.startswith("/"):
         relative = path.removeprefix("./")
         path = f"/workspace/{relative}".removesuffix("/.")
-    if "$" in path:
+    if "$" in path:  # the path has a variable of the other tool, so the hint cannot offer it for copying
         return key.is_called(
             "workdir", "write it with an absolute path: workdir: /workspace/…", text_node(key.value, path)
         )

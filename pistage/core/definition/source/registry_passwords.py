@@ -16,13 +16,14 @@ from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, Unrea
 
 _MASK: Final = "***"
 _KEY: Final = re.compile("auth_?config", re.IGNORECASE)
-#: Matches the keys of an `authConfig` that hold secrets, ignoring `_`. Pistage uses only `password`, but users paste
-#: Docker's whole config.
+#: Matches the keys of an `authConfig` that hold secrets. Pistage uses only `password`, but users paste Docker's whole
+#: config. Underscores may follow any letter: "auth" becomes the pattern `a_*u_*t_*h_*`, and `identity_token` matches.
 _SECRET_KEY: Final = re.compile(
     "|".join(f"{'_*'.join(key)}_*" for key in ("password", "auth", "identitytoken", "registrytoken")), re.IGNORECASE
 )
-#: Matches such a key in the source, unless its value already is the name of a secret (`password: "KEPT_PASSWORD…"`).
-#: The lookbehind skips the word "password" within that name itself.
+#: Matches such a key in the source, unless its value was already replaced, as in `password: "given:password:…"`.
+#: - The lookahead skips the first "password" there, whose value starts with `KEPT_PASSWORD` ("given:password:").
+#: - The lookbehind skips the second, which follows `SECRET_GIVEN` ("given:").
 _PLAIN: Final = re.compile(
     rf"(?<!{SECRET_GIVEN})(?:{_SECRET_KEY.pattern})\b(?!['\"]?\s*:\s*['\"]?{KEPT_PASSWORD})", re.IGNORECASE
 )

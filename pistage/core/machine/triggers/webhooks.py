@@ -1,7 +1,10 @@
 """Stores webhooks, creates runs for their deliveries, and detects repeated deliveries.
 
-A delivery has one or more keys, and is a repetition if any of them is still remembered. A webhook's `fence` is the log
-index of its last change, so that a delivery that was checked against older settings is rejected.
+A delivery is one HTTP request to a webhook. The leader derives one or more keys that identify it, and it is a
+repetition if any of them is still remembered.
+
+A webhook runs the pipeline file whose text is its `source`, or else the registered action `action`. Its `fence` is the
+log index of its last change, so that a delivery that was checked against older settings is rejected.
 """
 
 from __future__ import annotations
@@ -103,9 +106,9 @@ def _note_who_knows(tx: Transaction, command: c.PutWebhook, webhook_id: str, *, 
         return
     owner, known_by = tx.db.execute("SELECT owner, known_by FROM webhook WHERE id = ?", (webhook_id,)).fetchone()
     creators = command.known_by if _tracks_token_creators(tx) else ()
-    if is_renewed:
+    if is_renewed:  # start a new list; `command.known_by` then also has those who have seen the new secret
         known_by = rows.known_by_column(command.known_by)
-    elif owner != command.owner or creators:
+    elif owner != command.owner or creators:  # the secret stays, so add to those who already know it
         holders = {*rows.credential_holders(owner, known_by), *creators}
         known_by = codec.canonical_json(sorted(holders - {command.owner}))
     tx.db.execute("UPDATE webhook SET known_by = ? WHERE id = ?", (known_by, webhook_id))
@@ -122,11 +125,13 @@ def _put_secret(tx: Transaction, command: c.PutWebhook, *, is_new: bool) -> str 
     An encrypted secret is stored with the project's other secrets, and the result is "". An unencrypted secret is
     returned as it is. None means that the column must not change.
     """
-    if command.sealed is not None:
+    if command.sealed is not None:  # the encrypted secret; `new_key` is its encryption key, if that is not stored yet
         secrets.put(tx, command.sealed, SecretRule(), command.owner, command.new_key)
         return ""
     secret = command.secret_if_new if is_new and command.secret is None else command.secret
-    if secret == "":  # anyone could sign deliveries with an empty secret
+    # The leader leaves `secret_if_new` empty if it found that the webhook exists. If that value is needed after all,
+    # the webhook has been removed since. It must not be recreated, because anyone could sign with an empty secret.
+    if secret == "":
         raise PistageError(Code.CONFLICT, "the webhook was removed just now", hint="try again")
     if secret is not None:
         secrets.delete(tx, command.project, SECRET_OF_WEBHOOK + command.name)
@@ -166,9 +171,10 @@ def deliver(tx: Transaction, command: c.DeliverWebhook) -> dict[str, object]:
         source=command.source or source,
         trigger=trigger,
         is_untrusted=command.is_untrusted,
+        # An untrusted run shares caches and concurrency groups only with runs that have the same `stranger` label.
         stranger=untrusted.of_pull_request(name, command.pull_request),
     )
-    draft = draft_of(tx, command.plan)
+    draft = draft_of(tx, command.plan)  # the rows and events of the run, before they are stored
     for holder in holders:
         draft = owners.fail_unless_authorized(tx, project, holder, draft, (DependentKind.WEBHOOK, name))
     ((run_id, number),) = make_runs(tx, origin, [(command.run_id, draft)])

@@ -83,6 +83,7 @@ class ClusterHandlers(Mutable, kw_only=False):
         }
         if http.is_set(request, "disk") and self.callers.may(request, Permission.OPERATOR):
             await self._add_operator_fields(body)
+        # The other masters get this same request, marked as `FORWARDED`. They must not ask all masters in turn.
         if http.is_set(request, "each") and FORWARDED not in request.headers:
             async with asyncio.TaskGroup() as group:
                 asked = [group.create_task(self._with_own_state(request, one, body)) for one in body["masters"]]
@@ -187,9 +188,9 @@ class ClusterHandlers(Mutable, kw_only=False):
         is_already_removed = ids.is_id(reference) and reference not in replica.membership.members
         node_id = reference if is_already_removed else self.members.resolve(reference)
         removed = Member(id=node_id, url=self.masters.url_of(node_id))
-        # Get current information on the other masters, because those that remain must form a quorum.
+        # The remaining masters must form a quorum. Wait one election timeout, to notice any that has just died.
         await self.members.until_news()
-        if node_id == replica.node_id:
+        if node_id == replica.node_id:  # hand over the leadership, and let the new leader remove this master
             successor = self._successor(is_leader_removed=True)
             await replica.transfer(successor)
             return await forward(self.masters, request, self.masters.url_of(successor) or "", body)
@@ -209,7 +210,8 @@ class ClusterHandlers(Mutable, kw_only=False):
             raise PistageError(Code.UNAVAILABLE, "this master is no longer the leader", hint="try again")
         if not others:
             raise PistageError(Code.CONFLICT, "the leader is the only master that votes", hint="add another one first")
-        reachable = {voter: match for voter, match in replica.live_followers.items() if voter in others}
+        # The last log index that each reachable voter is known to have.
+        reachable = {voter: index for voter, index in replica.live_followers.items() if voter in others}
         would_have_quorum = len(reachable) > len(others) // 2
         if not reachable or (is_leader_removed and not would_have_quorum):
             raise PistageError(

@@ -1,4 +1,13 @@
-"""API routes for debug shells: requesting a shell, and the WebSockets of the client and the agent."""
+"""API routes for debug shells: requesting a shell, and the WebSockets of the client and the agent.
+
+A client requests a shell (`ask`) and then opens its WebSocket (`connect`). The agent opens another (`attach`), and the
+leader relays frames between the two.
+
+`ShellConnection(socket, kinds, lost)` wraps one such socket. `kinds` is what the other end may send: a `ShellOrder`
+from the client's side, or a `ShellAnswer` from the agent's side. `lost` is the error to raise if that end disappears.
+
+`refuse_shell` raises an error only if the shell could reach a secret that the user may not use.
+"""
 
 from __future__ import annotations
 
@@ -187,7 +196,7 @@ class ShellHandlers(Mutable, kw_only=False):
             shell_id = request.match_info["shell"]
             shell = self.shell_relay.find(shell_id, run_id=run_id, user=caller.name, credential=caller.credential)
             return await self.shell_relay.carry(shell, client)
-        if leader_proxy.FORWARDED in request.headers:
+        if leader_proxy.FORWARDED in request.headers:  # another master took this one for the leader; do not relay twice
             raise leader_gone()
         socket = await leader_proxy.forward_socket(self.masters, request, url, message_bytes_max=MESSAGE_BYTES_MAX)
         leader = ShellConnection(socket, ShellAnswer, leader_gone())

@@ -2,6 +2,12 @@
 
 They start and cancel a backfill, and list a schedule's past results by day. A `Period` is one occurrence of a schedule.
 Its `nominal` is the scheduled time in milliseconds UTC, and its `run_id` is "" if it has no run.
+
+A `Backfill` has yet to run the scheduled times after its `cursor` and up to its `until`. That end is at most
+`last_past_time`: later times are in the future, or the schedule is about to run them itself.
+
+`row` is always the schedule's database row. Its `fence` is a version, with which a command is rejected if the schedule
+has changed since it was read.
 """
 
 from __future__ import annotations
@@ -76,19 +82,24 @@ class BackfillHandlers(ClientHandlers, kw_only=False):
         refresh = None if self.watcher is None else self.watcher.refresh
         submission = await load_scheduled_submission(self.replica, project, name, refresh)
         row, schedule = await load_schedule(self.replica, project, name)
+        # The retry of a request gets the same id. The digest is "" if the request has no Idempotency-Key.
         backfill_id = digest_of_request(request, owner, repr(sent)) or wire.new_id()
         if sent.resume:
             record = replace(await self._resumed(sent, row), id=backfill_id, owner=owner)
         else:
             record = _record_of(sent, row, schedule, owner, backfill_id)
+        # Select the periods to run, and complete the record with their exact time range and their number.
         record, periods = await load_backfill(self.replica, record, schedule)
-        if periods:  # plan the first run and discard the plan, so that an invalid pipeline raises an error now
+        if periods:
+            # Plan the first run and discard the plan, so that an invalid pipeline raises an error now.
+            # `plan_for_manual_run` fills in the run's date, and raises an error if that plan cannot run.
             first_run = replace(submission, scheduled=past_time(self.replica, row["id"], periods[0]))
             planned, _ = await self.planner.plan(first_run, project)
             plan_for_manual_run(self.replica, first_run, planned.plan)
         if sent.dry_run:
             times = [days.local_time(one.nominal, one.recurrence.timezone) for one in periods]
             return http.answer(backfill_view(record) | {"times": times})
+        # `known_by` lists the other users who have seen the caller's API token. They count as owners too.
         record = replace(record, known_by=self.callers.known_by_of(request, self.replica.command_version))
         outcome = await self.replica.propose(StartBackfill(backfill=record, fence=row["fence"]))
         return await self._answer(row["id"], status=201 if outcome.value["is_new"] else 200)
@@ -216,7 +227,7 @@ def _day_view(periods: list[Period], shown: list[Period]) -> ScheduleDay:
         "date": periods[0].day.isoformat(),
         "counts": Counter(one.state for one in shown),
         "occurrences": len(periods),
-        "run": max(one.run_id for one in periods) or None,
+        "run": max(one.run_id for one in periods) or None,  # the newest run, because ids sort by time
         "previous": first.previous,  # the start of the interval that the day's runs cover
         "at": last.at,  # the end of that interval
     }

@@ -1,7 +1,8 @@
 """Decodes JSON like Go's `encoding/json`, which engines use to read images and image authors test against.
 
 Keys match fields case-insensitively. For repeated keys the last value wins, and objects are merged. `null` empties a
-list, a mapping or an optional object, and leaves other fields unchanged. Missing fields get their zero value.
+list, a mapping or an object whose type hint is `X | None`, and leaves other fields unchanged. Missing fields get their
+zero value.
 """
 
 from __future__ import annotations
@@ -48,18 +49,20 @@ def _decode_field(hint: Any, values: Sequence[object]) -> object:
         return _decode_field(inner_hint, _with_markers_applied(markers, values))
     if NoneType in arguments:  # the hint is `X | None`
         inner_hint = arguments[0]
-        # A null discards the earlier values of a field, unless the field is a string.
+        # In Go, a null resets a list, a map or a pointer, which discards its earlier values. It has no effect on a
+        # string.
         remaining = values if inner_hint is str else _after_last_null(values)
         return _decode_field(inner_hint, remaining) if remaining else None
     non_null = [one for one in values if one is not None]
     objects = [one for one in non_null if isinstance(one, tuple)]
-    if len(objects) == len(non_null):  # all are JSON objects, or there are none: merge them
-        pairs = [pair for one in objects for pair in one]
-        if isinstance(hint, type) and issubclass(hint, Frozen):
-            return _struct(hint, pairs)
-        if origin is dict:
-            _key_hint, value_hint = arguments
-            return {_text(key): _decode_field(value_hint, [value]) for key, value in pairs}
+    has_only_objects = len(objects) == len(non_null)  # also true if there are no values
+    merged_pairs = [pair for one in objects for pair in one]
+    if has_only_objects and isinstance(hint, type) and issubclass(hint, Frozen):
+        return _struct(hint, merged_pairs)
+    if has_only_objects and origin is dict:
+        _key_hint, value_hint = arguments
+        return {_text(key): _decode_field(value_hint, [value]) for key, value in merged_pairs}
+    # The field is a list or a scalar, or a value has the wrong type. Nothing is merged, and the last value wins.
     last = non_null[-1] if non_null else _ZERO.get(hint)
     if origin in (list, tuple) and isinstance(last, list):
         element_hint = arguments[0]

@@ -9,6 +9,13 @@ whether the step has changed them.
 A stored cache is a "bundle": a set of files that the masters keep under one name. The "journal" is the agent's record
 of the attempt, which survives a restart of the agent.
 
+A cache is restored in one of two ways:
+
+- It is copied. `FileTransfers.put` downloads a bundle and writes its files to the paths that `placed` returns. With
+  `is_kept`, a transfer also keeps its data on the agent's disk.
+- It is mounted, if it is in the workspace and the agent has used it before. The agent unpacks the bundle once, into a
+  "tree" in the lower layer of the workspace's overlay. Mounting moves the tree's directories into the workspace.
+
 Paths in the step's file system are written without the leading slash, as in `workspace/node_modules`.
 """
 
@@ -63,7 +70,7 @@ class _Before(Frozen, kw_only=False):
     files_hash: str
     stored: StoredBundle | None = None
     is_exact: bool = False
-    seen: str = ""  # the fingerprint of the restored files
+    seen: str = ""  # the fingerprint of the restored files, as seen before the step
 
 
 def cache_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
@@ -107,6 +114,8 @@ class StepCaches:
         """Restore the step's cache. Call this before the step starts."""
         if step.cache is None or self._entry.read(_BEFORE_KEY + step.id) is not None:
             return  # there is no cache, or the journal shows that it was already looked up
+        # An error leaves these two as far as they have got. Once `before` is set, the cache can still be stored after
+        # the step, even if the restore fails.
         before: _Before | None = None
         places: _Places | None = None
         try:
@@ -118,7 +127,7 @@ class StepCaches:
                 with suppress(_OtherPathsError):  # a cache of other paths counts as a miss
                     stored = await self._restore(step, found.bundle, places)
                     if places.is_in_workspace:
-                        self._mounted.note_cache(step.cache.key, stored)
+                        self._mounted.note_cache(step.cache.key, stored)  # so that it is mounted the next time
                     before = replace(before, stored=stored, is_exact=found.is_exact, seen=places.written)
                     await self._record_restored_reports(step, places.restored)
         except ExecutionError as error:
@@ -135,6 +144,8 @@ class StepCaches:
         for saved in reversed(self._saved()):
             if (saved.key, saved.files_hash) == (cache.key, files_hash):
                 return FoundCache(bundle=saved.bundle, is_exact=True)
+        # `skips_concurrent` excludes the caches that other runs have saved since this attempt was assigned. They may be
+        # newer than the checkout, so that a tool would take an outdated build in the workspace for up to date.
         wanted = CacheRequest(
             **self._about, key=cache.key, files_hash=files_hash, skips_concurrent=places.reaches_workspace
         )
@@ -149,12 +160,12 @@ class StepCaches:
             return await self._transfers.put(bundle, places, placed=places.located, is_kept=True)
         # Restored files are dated before the second in which the attempt was accepted. That makes them older than the
         # checkout and the artifacts, which arrive later.
-        before_s = next(event.at for event in self._entry.events if isinstance(event, Accepted)) // 1000
-        if (mounted := await self._mount(step, bundle, places, before_s)) is not None:
+        accepted_s = next(event.at for event in self._entry.events if isinstance(event, Accepted)) // 1000
+        if (mounted := await self._mount(step, bundle, places, accepted_s)) is not None:
             return mounted
-        return await self._transfers.put(bundle, places, placed=places.located, is_kept=True, before_s=before_s)
+        return await self._transfers.put(bundle, places, placed=places.located, is_kept=True, before_s=accepted_s)
 
-    async def _mount(self, step: Step, bundle: str, places: _Places, before_s: int) -> StoredBundle | None:
+    async def _mount(self, step: Step, bundle: str, places: _Places, accepted_s: int) -> StoredBundle | None:
         """Try to mount a cache, with the same effect on `places` as writing it. Return None if it must be copied.
 
         `MountedTrees.provide` calls `unpack` to fill an unpacked copy of the cache, and `before_move` before it moves
@@ -162,7 +173,7 @@ class StepCaches:
         """
 
         async def unpack(tree: UnpackedTree) -> None:
-            await self._transfers.put(bundle, tree, placed=places.checked_location, is_kept=True, before_s=before_s)
+            await self._transfers.put(bundle, tree, placed=places.checked_location, is_kept=True, before_s=accepted_s)
             tree.cache_fingerprint = await tree.fingerprint(_WHOLE_WORKSPACE)
 
         async def before_move(tree: UnpackedTree) -> None:
@@ -174,9 +185,9 @@ class StepCaches:
             return None
         files = await self._executor.files_of(step)
         # Where the files of a bundle go depends on the cached paths and on the home directory.
-        place = (places.digest, places.located(f"{_HOME}/"))
+        tree_key = (places.digest, places.located(f"{_HOME}/"))
         provided = await self._mounted.provide(
-            bundle, place, unpack, files, top=_WORKSPACE_PATH, before_s=before_s, before_move=before_move
+            bundle, tree_key, unpack, files, top=_WORKSPACE_PATH, before_s=accepted_s, before_move=before_move
         )
         if provided is None:
             return None
@@ -215,7 +226,8 @@ class StepCaches:
             if before.is_exact and await places.fingerprint(places.selection) == before.seen:
                 return
             store = partial(self._store, step.cache, places, before)
-            changing = await store_when_stable(places.all, store, settle=lambda *_: None)  # omit files that change
+            # `settle` decides what to store for a file that keeps changing during the upload. None omits the file.
+            changing = await store_when_stable(places.all, store, settle=lambda *_: None)
             if changing:
                 self._warnings.add(
                     f"the cache {step.cache.key} omits files that keep changing: {abbreviate_names(changing)}"
@@ -236,6 +248,7 @@ class StepCaches:
             return
         size = sum(entry.size for entry in files)
         announcement = UploadRequest(**self._about, size=size, files=len(files))
+        # `is_cut_by_path` splits the data into blocks by the files' paths, so that later versions upload less.
         stored = await self._transfers.send(
             places, entries, named=places.named, is_kept=True, is_cut_by_path=True, announcement=announcement
         )
@@ -296,7 +309,11 @@ class _OtherPathsError(Exception):
 class _Places(LinkedTree):
     """Reads and writes the files that a step caches, as selected by the paths in its `cache` key.
 
-    Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is.
+    Paths under `~/` are stored with that prefix, so they are restored into the home directory wherever it is. `named`
+    turns the local path `root/.npm` into the stored path `~/.npm`, and `located` does the reverse.
+
+    The base class follows the symbolic links in the paths that `cache` names explicitly. `follow` and `find` resolve
+    them, and record where each one leads in `_targets`.
     """
 
     def __init__(self, step: Step, tree: FileTree, home: str, mounts: StepMounts) -> None:
@@ -371,7 +388,7 @@ class _Places(LinkedTree):
         Raises _OtherPathsError, before writing anything, if one of them is outside the paths that the step caches.
         """
         await run_concurrently(self.follow(named_by(self.selection)), run_in_thread(self._refuse_other_paths, entries))
-        if self._mounts.targets:
+        if self._mounts.targets:  # the paths at which the step has volumes or bind mounts
             await run_in_thread(self._refuse_to_replace_mounts, entries)
         self.is_writing = True
         await super().write(entries, contents)

@@ -3,6 +3,14 @@
 The runtime reports positions within the raw output of a single command ("engine offsets"). The masters expect positions
 within the masked output of all the step's commands, concatenated ("stream offsets"). This module tracks the engine
 offsets. It passes new output through `log_filters` to `log_streams`, which tracks the stream offsets.
+
+The output of one command is a "part" of the log. The filter has three stages, each of which may withhold some bytes:
+
+1. The scanner finds workflow commands, which are lines such as `::add-mask::VALUE`. `AddedMasks` holds these values.
+2. The optional delay lets such a line on stdout take effect before its value is sent on stderr.
+3. The masker hides secrets.
+
+In names, "kept" means stored by the master.
 """
 
 from __future__ import annotations
@@ -129,7 +137,7 @@ class StepOutput:
         await self._streams[STDERR].sent.send(f"{self.settings.masks.in_text(line)}\n".encode())
         await self.kept()
         for key in self.keys:
-            self._outbox.reopen(key)
+            self._outbox.reopen(key)  # `kept` has ended the stream, but more output follows
 
     def length_of(self, stream: int) -> int:
         """Return how many bytes of stdout or stderr (`stream`) have been captured so far from the step's current
@@ -157,8 +165,8 @@ class StepOutput:
     async def note_gap(self, stream: int, offset: int) -> None:
         """Mark in the step's log that output may be missing because the container engine was unreachable.
 
-        `offset` is the number of bytes that the command had printed by then. A second call for the same offset is
-        ignored.
+        `offset` is the number of bytes that the command had printed by then. A marker can go only at the current end of
+        the log, so a call for any other offset is ignored. So is a second call for the same offset.
         """
         target = self._streams[stream]
         async with target.lock:

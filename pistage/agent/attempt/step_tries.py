@@ -34,7 +34,10 @@ class StepTries:
 
     A "stop" is a request to end the attempt early, such as a cancellation. `cases` are the step's `when` conditions,
     such as `always`, which decide whether the step may continue after a stop. `bounds` are the `cases` together with
-    the step's deadline. A `key` identifies one command of a step, such as "<step id>-retry1".
+    the step's deadline. `stops.is_over(cases)` tells whether a stop forbids such a step to go on, and `stops.scope`
+    interrupts its block with StoppedError when that happens or the deadline passes.
+
+    A `key` identifies one command of a step, such as "<step id>-retry1".
     """
 
     def __init__(
@@ -68,7 +71,7 @@ class StepTries:
         """
         step = active.step
         if (hold := self._holds.last_of(step)) is not None:  # paused by an earlier agent process
-            active.output.skip_to(hold.output)
+            active.output.skip_to(hold.output)  # continue the log from where it ended when the pause began
             result = hold.event.result
         else:
             if line := ignored_tools_line(self._entry, step):
@@ -113,7 +116,7 @@ class StepTries:
         step = active.step
         output = active.output
 
-        async def run(script: str) -> None:
+        async def remove_deleted_files(script: str) -> None:
             command = replace(
                 self._commands.command_of(step, f"{step.id}-edits{hold.tries}", active.build, script=script),
                 workdir="/workspace",
@@ -123,7 +126,7 @@ class StepTries:
                 raise ExecutionError(FailureClass.FAILURE, "the step's user cannot remove a file")
 
         try:
-            if line := await self._checkout.bring_edits(hold.event.number, run):
+            if line := await self._checkout.bring_edits(hold.event.number, remove_deleted_files):
                 async with self._stops.scope(cases=cases):
                     await output.say(f"--- pistage: {line} ---")
         except ExecutionError as error:
@@ -192,6 +195,8 @@ class StepTries:
         return results.result_of(ended, self._assign.task.context_of(step))
 
     async def _try_to_publish(self, active: ActiveStep, bounds: StopConditions) -> Result:
+        # No command runs, because the agent publishes the image itself. Count that as the step's one command, so that
+        # the log is not marked as incomplete.
         active.output.commands = 1
         await self._runner.report_started(active.step)
         async with self._stops.scope(*bounds):
@@ -258,6 +263,7 @@ class StepTries:
         finally:
             self._engine.after_step(step, has_failed=ended is None or ended.code != 0)
         if builds is not None:
+            # If the command failed and so did the pull of a built image, this raises the pull's error as the cause.
             builds.check_pulls(has_failed=bool(ended.code))
         return ended
 

@@ -7,7 +7,8 @@ An "environment" is a directory into which tools were installed. There are two k
   whether the tool gets an environment of its own.
 
 A cache is looked up by its `files_hash`. The lookup yields a "bundle", the name under which the masters store the
-cache's files. Transfers use `is_kept=True`, so that the data is also cached on the agent's disk.
+cache's files. `FileTransfers.put` downloads a bundle into a file tree, and `send` uploads one. Transfers use
+`is_kept=True`, so that the data is also cached on the agent's disk.
 """
 
 from __future__ import annotations
@@ -56,6 +57,7 @@ class ToolCaches:
         self._mounted = mounted
         self._report = report
         self._attempt_fields: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
+        # A task with `keeps_cached_tools` leaves the caches as they are: it may read them, but not change them.
         self._may_store = not entry.assign.task.keeps_cached_tools
 
     async def find(self, files_hash: str) -> str:
@@ -124,6 +126,7 @@ class ToolCaches:
     async def _send(self, source: ReadableFiles, entries: Sequence[BundleEntry], files_hash: str) -> str:
         size = sum(one.size for one in entries)
         await self._transfers.announce(UploadRequest(**self._attempt_fields, size=size, files=len(entries)))
+        # `is_cut_by_path` splits the data into blocks by the files' paths, so that later versions upload less.
         stored = await self._transfers.send(source, entries, is_kept=True, is_cut_by_path=True)
         fields: dict[str, Any] = self._attempt_fields | {
             "bundle": stored.name,

@@ -1,4 +1,8 @@
-"""The `lint`, `plan` and `schema` commands, which check a pipeline file before it runs. None needs a server."""
+"""The `lint`, `plan` and `schema` commands, which check a pipeline file before it runs. None needs a server.
+
+`lint` and `plan` can simulate a Git event, which an `EventChoice` describes. The user either names it with `--event`
+(and `is_draft` and `labels`), or takes the event of an earlier run with `--like RUN`.
+"""
 
 from __future__ import annotations
 
@@ -68,8 +72,9 @@ def lint_verb(
     labels: tuple[str, ...] = (),
 ) -> int:
     files = files or _files_of_tree()
-    # Only a simulated event needs the files to be in a working tree.
-    is_in_tree = all(map(tree_of, files)) if event or like else True
+    is_in_tree = True
+    if event or like:  # only a simulated event needs the files to be in a working tree
+        is_in_tree = all(map(tree_of, files))
     choice = choose_event(event, like, config, is_in_tree=is_in_tree, is_draft=is_draft, labels=labels)
     look_up = pipeline_files.local_actions(actions)
     if actions is None:
@@ -182,6 +187,7 @@ def _print_lint(report: Mapping[str, Any]) -> None:
     summary = f"{report['file']}: {report['name'] or '(no name)'}: ok"
     summary += f"; needs parameters {', '.join(parameters)}" if parameters else ""
     if step_paths:
+        # The path is "" if the step is the whole document.
         which = f" for {', '.join(step_paths)}" if any(step_paths) else ""
         summary += f"; no image is named{which}: {_WITHOUT_IMAGE}"
     stdio.print_message(summary)
@@ -334,7 +340,7 @@ def _plan_locally(
 
 def _plan_lines(plan: Mapping[str, Any]) -> Iterator[str]:
     """Yield the lines that show a plan. `plan` is the JSON form of `Plan` in `core.plans.plan`."""
-    dialect = " (pipeline JSON)" if plan["dialect"] == "pipeline" else ""
+    dialect = " (pipeline JSON)" if plan["dialect"] == "pipeline" else ""  # only the other file format is pointed out
     yield terminal.styled(terminal.one_line(plan["name"]), bold=True) + dialect
     if plan.get("concurrency"):
         yield f"  {_concurrency_line(plan['concurrency'])}, overflow {plan['concurrency']['overflow']}"
@@ -347,7 +353,7 @@ def _plan_lines(plan: Mapping[str, Any]) -> Iterator[str]:
     for pin in plan.get("pins") or []:
         yield _pin_line(pin)
     tree = TaskTree(plan["tasks"])
-    for top in tree.uncalled:
+    for top in tree.uncalled:  # the tasks of a called pipeline appear below their caller
         for indent, task in tree.walk(top["name"]):
             heading = _task_heading(task, tree.needs_of(task))
             yield f"{indent}task {terminal.styled(terminal.one_line(heading), bold=True)}"
@@ -387,7 +393,7 @@ def _task_lines(task: Mapping[str, Any]) -> Iterator[str]:
     for service in task.get("services") or []:
         yield f"  service {terminal.one_line(service['name'])} [{terminal.one_line(service['image'])}]"
     yield from (f"  {terminal.one_line(line)}" for line in _value_lines(task))
-    contexts_by_id = {context["id"]: context for context in task["contexts"]}
+    contexts_by_id = {context["id"]: context for context in task["contexts"]}  # the containers in which steps run
     yield from _node_lines(task["body"], contexts_by_id, "  ")
 
 

@@ -1,4 +1,7 @@
-"""The `registry login|ls|logout` commands, which manage credentials for container registries."""
+"""The `registry login|ls|logout` commands, which manage credentials for container registries.
+
+`login` passes `may_found` to `call_cluster`, which may then create ("found") a local cluster if there is none yet.
+"""
 
 from __future__ import annotations
 

@@ -23,6 +23,9 @@ class StarterTask:
 
     The template applies if the project contains the file `marker`, and a line of that file starts with a match of the
     regular expression `has`.
+
+    If there is a `recipe`, it defines the steps, and `image`, `commands` and `cached` only summarize it. The steps'
+    caches are keyed by the content of `marker` and of the files in `recipe.locks`.
     """
 
     task: str
@@ -120,11 +123,13 @@ def _with_make(top: Path, starters: list[StarterTask]) -> list[StarterTask]:
     # works only for Python and Node.js, which is why `_ROWS` lists them first. It does not work in PHP's image, which
     # has musl instead of glibc.
     *others, main = starters
-    fit_one_image = all(one.task in {"python", "node"} and main.task != "php" for one in others)
+    are_others_tools = all(one.task in {"python", "node"} for one in others)
+    fit_one_image = not others or (are_others_tools and main.task != "php")
     # `check` is not considered: in a project with a language's own test command, it often only lints.
     target = next((one for one in ("test", "tests") if _has_make_target(top, one)), "")
     if not (fit_one_image and target and main.recipe):
         return starters
+    # The merged task has only one marker. The other markers become `locks`, so that they still key its caches.
     added = [replace(one.recipe, locks=(one.marker, *one.recipe.locks)) for one in others if one.recipe]
     task = "test" if others else main.task
     row = (task, main.marker, main.has, recipes.with_make(main.recipe, added, target))
@@ -194,6 +199,6 @@ def _lines_of(starter: StarterTask) -> Iterator[str]:
             yield from (f"        {command}" for command in commands)
 
 
-#: The plainest starter task of each row of `_ROWS`, and of each row of `_LAST_ROWS`.
+#: For tests: the plainest starter task of each row of `_ROWS`, and of each row of `_LAST_ROWS`.
 STARTERS: Final = tuple(_starter_for_empty_marker(row) for row in _ROWS)
 LAST_STARTERS: Final = tuple(_starter_for_empty_marker(row) for row in _LAST_ROWS)

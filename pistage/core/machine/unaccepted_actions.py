@@ -27,21 +27,24 @@ AND NOT COALESCE((
   SELECT is_accepted FROM action WHERE action.project = run.project AND action.name = json_extract(pin.value, '$.name')
   AND action.sha256 = json_extract(pin.value, '$.sha256') ORDER BY action.version DESC LIMIT 1), 0)
 """
+# The version of a pin: `AT_COMMIT` and its commit if it has one, or else its SHA-256.
+_VERSION: Final = f"""COALESCE(
+    '{AT_COMMIT}' || NULLIF(json_extract(pin.value, '$.commit'), ''), json_extract(pin.value, '$.sha256'))"""
+# A JSON object that maps the name of each unaccepted action to its version.
+_VERSIONS_BY_ACTION: Final = f"SELECT json_group_object(json_extract(pin.value, '$.name'), {_VERSION}) {_PINS}"
+# Whether the run repeats a called pipeline for several items. A run's tasks are rows of the table `task`, so `tasks` is
+# normally empty in the stored plan. Only the templates, which are copied for each item, remain there.
+_HAS_ITEMS: Final = "json_array_length(run.plan, '$.tasks')"
+# A JSON object that maps the name of each task to its spec. A run with items may have too many tasks to list, so its
+# object is empty: NULL matches no `run_id`. Every action then counts as influencing every task.
+_SPECS_BY_TASK: Final = f"""SELECT json_group_object(one.name, json(one.spec)) FROM task AS one
+        WHERE one.run_id = IIF({_HAS_ITEMS}, NULL, run.id) AND json_valid(one.spec)"""
 #: SQL expression for queries on `run`: the JSON input for `influencing_actions`, or NULL if all of the run's actions
-#: are accepted. The JSON is a pair of objects, as in `[{"Deploy": "9f86…"}, {"build": {…}}]`:
-#:
-#: - The first maps the name of each unaccepted action to its SHA-256, or to `AT_COMMIT` and its commit.
-#: - The second maps the name of each task to its spec.
-#:
-#: A run that repeats a called pipeline for many items has too many tasks to list. Such a run is recognized by a stored
-#: plan whose `tasks` are not empty. `IIF(…, NULL, run.id)` then matches no task, so the second object is empty, and
-#: every action counts as influencing every task.
+#: are accepted. The JSON is a pair of the two objects above, as in `[{"Deploy": "9f86…"}, {"build": {…}}]`.
 UNACCEPTED: Final = f"""
 IIF(EXISTS (SELECT 1 {_PINS}), json_array(
-  json((SELECT json_group_object(json_extract(pin.value, '$.name'), COALESCE(
-    '{AT_COMMIT}' || NULLIF(json_extract(pin.value, '$.commit'), ''), json_extract(pin.value, '$.sha256'))) {_PINS})),
-  json((SELECT json_group_object(one.name, json(one.spec)) FROM task AS one
-        WHERE one.run_id = IIF(json_array_length(run.plan, '$.tasks'), NULL, run.id) AND json_valid(one.spec)))), NULL)
+  json(({_VERSIONS_BY_ACTION})),
+  json(({_SPECS_BY_TASK}))), NULL)
 """
 
 
@@ -52,22 +55,25 @@ def influencing_actions(unaccepted: str | None, task: str, *, is_isolated: bool 
     the run's unaccepted actions and its tasks, or None.
 
     Set `is_isolated` to ask about an action that runs inside the task but shares nothing with its caller. Other tasks
-    are then ignored, because they can only pass parameters to that action.
+    are then ignored, because they can only pass parameters to that action. If `task` belongs to a called pipeline,
+    `is_isolated` has no effect, because the other tasks of that pipeline can pass files to it.
     """
     if unaccepted is None:
         return {}
     pins, tasks = json.loads(unaccepted)
     callers = {name: one.get("called_by") for name, one in tasks.items()}
-    is_isolated = is_isolated and callers.get(task) is None  # the other tasks of a called action can pass it files
-    sources = {task} if is_isolated else _with_sources(tasks, task)
+    ignores_other_tasks = is_isolated and callers.get(task) is None
+    sources = {task} if ignores_other_tasks else _with_sources(tasks, task)
     if not sources <= tasks.keys():  # the run does not list these tasks, so any action may influence them
         return dict(sorted(pins.items()))
-    if not is_isolated and any(_has_storage(tasks[name]) for name in sources):  # any action may have declared it
-        return dict(sorted(pins.items()))
+    if not ignores_other_tasks and any(_has_storage(tasks[name]) for name in sources):
+        return dict(sorted(pins.items()))  # any action may have declared that volume or network
     actions_by_task = {name: set(_actions_in(one["body"])) for name, one in tasks.items()}
-    # The actions whose steps the sources run, and the called pipelines that the sources are part of.
-    influencing = set().union(*(actions_by_task[name] for name in sources))
-    influencing |= {tasks[call]["call"]["pipeline"] for name in sources for call in calls_around(name, callers)}
+    influencing: set[str] = set()
+    for source in sources:
+        influencing |= actions_by_task[source]  # the actions whose steps it runs
+        for call in calls_around(source, callers):  # the called pipelines that it is part of
+            influencing.add(tasks[call]["call"]["pipeline"])
     if influencing:
         influencing |= _possible_wrappers(pins, actions_by_task)
     return {name: pins[name] for name in sorted(influencing & pins.keys())}

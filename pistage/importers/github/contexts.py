@@ -3,7 +3,19 @@ their values.
 
 A reference resolves to a term. A `KnownTerm` is known during the import. A `PlannedTerm` is a Pistage template
 expression, such as `.git.commit`, which is evaluated when a run is planned. A `RunningTerm` is shell code, for a value
-that is known only while a step runs.
+that is known only while a step runs. These functions build terms:
+
+- `planned_text(".git.commit", "GITHUB_SHA")` is a string. The second argument, if any, is an environment variable that
+  also holds the value, so that a script can read it.
+- `planned_choice({"closed": CONDITION}, "none")` is "closed" if the condition holds, and otherwise "none".
+- `running_variable("RUNNER_ARCH")` reads an environment variable.
+
+A `scope` evaluates the expressions at one position in the workflow, for the matrix jobs whose indexes are in
+`scope.jobs`. `scope.planned` converts a term to a template expression, and `scope.word` to shell text such as
+`${NAME}`. `scope.conversion.change` tells the user about a difference from GitHub.
+
+In templates, `~` joins strings. The condition `IS_QUEUED` holds in a merge queue, which Pistage runs as a pull request
+but GitHub does not.
 """
 
 from __future__ import annotations
@@ -32,14 +44,19 @@ from pistage.importers.github.syntax import OPERATIONS, Tree, parts_of
 from pistage.value import Mutable, field, replace
 
 _IS_PULL: Final = ".git.event == 'pull_request'"
+# On GitHub, the ref of a pull request ends in "/merge".
 REF: Final = f".git.ref ~ ('/merge' if {_IS_PULL} else '')"
 _REF_NAME: Final = f".git.pull_request.number ~ '/merge' if {_IS_PULL} else .git.branch ~ .git.tag"
+
+
+def _event_condition(github_name: str) -> str:
+    """Return the condition that the run's event is one of those that GitHub calls `github_name`."""
+    return among(".git.event", [event for event, (of_github, _) in EVENTS.items() if of_github == github_name])
+
+
 #: The condition for each value of `github.event_name`. For example, "push" holds for several events of Pistage, among
 #: them `push`, `tag` and `local`.
-EVENT_NAMES: Final = {
-    name: among(".git.event", [event for event, (of_github, _) in EVENTS.items() if of_github == name])
-    for name, _ in EVENTS.values()
-}
+EVENT_NAMES: Final = {name: _event_condition(name) for name, _ in EVENTS.values()}
 _IS_CLOSED: Final = ".git.event == 'pull_request_closed'"
 #: The properties that are known both while a pull request is open and when it is closed. Each row has the property's
 #: names (separated by spaces), its Pistage expression, and the environment variable that holds it, or "".
@@ -62,6 +79,7 @@ def _pull_facts(is_pull: str) -> Iterator[tuple[str, Term]]:
     yield "event.pull_request.head.repo.fork", planned_condition(f"{is_pull} and .git.pull_request.is_fork")
     is_draft = f"{is_pull} and not ({IS_QUEUED}) and .git.pull_request.is_draft"
     yield "event.pull_request.draft", planned_condition(is_draft)
+    # The object itself is converted only to whether it exists. `truth` is how a term reads in a condition.
     yield "event.pull_request", PlannedTerm(expression=is_pull, truth=is_pull)
 
 
@@ -98,7 +116,8 @@ _NAMED: Final[Sequence[tuple[str, Term]]] = (
     ),
 )
 _FACTS: Final = {name: term for names, term in _NAMED for name in names.split()}
-#: The values that differ in a workflow which only closed pull requests start.
+#: The values that differ in a workflow which only closed pull requests start. For such a workflow, the module `events`
+#: adds them to `WorkflowContexts.values`.
 OF_CLOSED_PULL: Final[Mapping[str, Term]] = {
     **{f"github.{name}": term for names, term in _pull_facts(_IS_CLOSED) for name in names.split()},
     "github.event_name": planned_choice({"pull_request": _IS_CLOSED}, "push"),
@@ -171,7 +190,8 @@ class WorkflowContexts(Mutable):
     steps: dict[str, bool] = field(default_factory=dict)  # for the ID of each earlier step, whether it is a script
     env_scripts: str = ""  # the earlier scripts that write to $GITHUB_ENV
     has_own_script: bool = False  # an earlier step is a user script, whose programs may have changed any variable
-    # If not None, the conversion assumes that variables keep their declared values, and records their names here.
+    # Normally None. If the caller sets a dict, the conversion assumes that no script has changed the job's variables,
+    # and pastes their declared values. The dict is an ordered set that collects the names of these variables.
     assumed: dict[str, None] | None = None
     ports: dict[str, str] = field(default_factory=dict)  # host ports, by names such as `job.services.db.ports.5432`
     variables: dict[str, SourcePosition] = field(default_factory=dict)  # the `vars` that the whole workflow reads
@@ -256,7 +276,7 @@ class WorkflowContexts(Mutable):
                 return planned_text(f".vars.{name.upper()} | string")
             case ("runner", "arch"):
                 return running_variable("RUNNER_ARCH")
-            case ("strategy", "job-index"):
+            case ("strategy", "job-index"):  # all numbers in GitHub's expressions are floats
                 return KnownTerm({job: float(self.positions[job]) for job in scope.jobs})
             case ("inputs", _):  # an input that is not in `values` is null
                 return scope.constant(None)
@@ -291,6 +311,7 @@ class WorkflowContexts(Mutable):
         outer = self.of_job or replace(self, env={})
         term = replace(scope, look_up=outer.look_up).term(text)
         if isinstance(term, RunningTerm):
+            # A value that is exactly one secret stays a reference to that secret. Any other is read from the variable.
             return term if term.secret else running_variable(variable)
         # An earlier script may have changed a variable of the job, so only the shell knows its current value.
         if self.of_job is None and self.has_own_script and variable.isidentifier():
@@ -308,6 +329,9 @@ def _why_not(name: str) -> str:
         "needs": "only results, and declared outputs of a Linux job without a matrix, are converted",
     }
     return f"{shortened(name)} has no value here: {hints.get(name.partition('.')[0], 'write the step without it')}"
+
+
+# --- expressions in shell scripts -------------------------------------------------------------------------------------
 
 
 def converted_script(text: str, scope: ExpressionScope) -> str:
@@ -397,23 +421,18 @@ def _quoting_in(script: str) -> Iterator[str]:
     while found := _OF_SHELL.search(script, at):
         token = found[0]
         at = found.end()
-        top = stack[-1]
+        innermost = stack[-1]
         delimiter_quote, new_delimiter = found.groups()  # set only if the token starts a here-document
         if token == "\0":
-            yield _NO_EXPANSION if top == "$'" else top
-        elif top in {"'", "$'"}:
-            # Only `'` is special inside single quotes. A longer token may contain one, so scan its rest again.
-            if top == "'" and len(token) > 1:
-                at = found.start() + 1
-            if token == "'":
-                stack.pop()
-        elif _closes(token, top):
+            yield _NO_EXPANSION if innermost == "$'" else innermost
+        elif _may_hide_closing_quote(token, innermost):
+            at = found.start() + 1  # scan the rest of the token again
+        elif _closes(token, innermost):
             stack.pop()
-        elif _opens(token, top):
+        elif _opens(token, innermost):
             stack.append(token.replace("$(", "("))
-        elif top == '"':
-            if token.startswith("<<"):  # not a here-document in quotes, and the token may contain the closing quote
-                at = found.start() + 1
+        elif innermost in {"'", "$'", '"'}:
+            continue  # quotes contain no comments or here-documents
         elif new_delimiter:  # the start of a here-document, whose body expands nothing if its delimiter is quoted
             documents.append((new_delimiter, _NO_EXPANSION if delimiter_quote else _UNQUOTED))
         elif token == "#":  # skip the comment, up to the end of its line
@@ -427,13 +446,27 @@ def _quoting_in(script: str) -> Iterator[str]:
             at = end
 
 
+def _may_hide_closing_quote(token: str, innermost: str) -> bool:
+    """Return whether `token` has no meaning inside the open quotes, but may contain the quote that ends them.
+
+    For example, the end of `'cost in $'` is scanned as the token `$'`.
+    """
+    if innermost == "'":
+        return len(token) > 1
+    return innermost == '"' and token.startswith("<<")
+
+
 def _closes(token: str, innermost: str) -> bool:
     """Return whether `token` ends the innermost open quote or parenthesis."""
+    if innermost == "$'":
+        return token == "'"
     return token == innermost or (token == ")" and innermost == "(")
 
 
 def _opens(token: str, innermost: str) -> bool:
     """Return whether `token` opens a quote, a parenthesis or a command substitution inside `innermost`."""
+    if innermost in {"'", "$'"}:
+        return False
     if token in {"$(", "`"}:  # a command substitution also opens inside double quotes
         return True
     return innermost != '"' and token in {"(", '"', "'", "$'"}

@@ -34,8 +34,9 @@ def share_repeated(draft: Draft) -> None:
 def _share_scripts(draft: Draft, steps: list[Draft]) -> None:
     """Put the repeated parts of the steps' scripts behind anchors, and give each `run` its final form.
 
-    The converter may leave `run` as a mapping of unescaped parts, such as `{"before_script": …, "script": …}`. The
-    mapping becomes a single script, or a list of the parts if one of several parts has become an alias.
+    The converter may leave `run` as a mapping of parts, such as `{"before_script": …, "script": …}`. Text in them that
+    looks like a Pistage template is escaped here. The mapping then becomes a single script, or a list of the parts if
+    one of several parts has become an alias.
     """
     scripts = [step for step in steps if isinstance(step.get("run"), dict)]
     for step in scripts:
@@ -56,7 +57,8 @@ def _lifted(owners: list[Draft], *keys: str) -> Draft:
     """Remove shared values from the mappings `owners`, and return them by key for the top level of the pipeline.
 
     Without `keys`, all keys are considered. The most common value of a key is lifted, and owners with another value
-    keep theirs as an override: of the images `a`, `a` and `b`, `a` is returned and `b` stays.
+    keep theirs as an override: of the images `a`, `a` and `b`, `a` is returned and `b` stays. The exception is `agent`,
+    which is lifted only if all owners agree.
     """
     if not owners:
         return {}

@@ -35,9 +35,10 @@ class Grants:
         """Return the description to register for an agent, with its claimed name and labels limited to what its join
         token grants.
 
-        `credential` is the digest of the agent's credential. Its column `once` is set if the agent takes only one task.
+        `credential` is the digest by which the agent's stored credential is looked up. In the rows that are found, the
+        column `once` is set if the agent takes only one task.
 
-        Raises PistageError `forbidden` if the agent's credential was revoked.
+        Raises PistageError `forbidden` if the credential was revoked, or `gone` if it was for only one task.
         """
         async with self._replica.reader.single() as snapshot:
             grant = await invitation_queries.grant(snapshot, credential)
@@ -61,7 +62,8 @@ class Grants:
         async with self._naming:
             now = self._replica.now_ms()
             async with self._replica.reader.single() as snapshot:
-                for name in (wanted, f"{wanted}-{claimed.id[-_ID_END_CHARS:]}", claimed.id):
+                candidates = (wanted, f"{wanted}-{claimed.id[-_ID_END_CHARS:]}", claimed.id)
+                for name in candidates:  # `name` ends as the first free candidate, or else as the last one
                     # A join token with a name reserves that name. This agent may take the name of its own token.
                     is_reserved = name != granted and await invitation_queries.is_name_reserved(snapshot, name, now)
                     if not name or is_reserved:

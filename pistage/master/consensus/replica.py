@@ -170,7 +170,7 @@ class Replica:
         self._led_term = _NO_TERM  # the term in which this master is the leader
         self._listeners: list[Listener] = []
         self._snapshot_listeners: list[Callable[[], None]] = []
-        self._witnesses: dict[object, AuditEntrySource] = {}  # keyed by asyncio task
+        self._audit_sources: dict[object, AuditEntrySource] = {}  # keyed by asyncio task
         self._role_changed = asyncio.Event()
 
     @asynccontextmanager
@@ -307,7 +307,8 @@ class Replica:
     def keep_log_for(self, receiver: str) -> int:
         """Keep the Raft log for a follower until it has installed a snapshot or stops responding.
 
-        Return the lowest index of a snapshot that `load_entries` can bring up to date.
+        `receiver` is the follower's node id. After the snapshot, it needs the later entries from `load_entries`. Return
+        the lowest index that a snapshot may have, so that all of those entries are still there.
         """
         if self._driver.retention.is_waiting_for_snapshot(receiver):
             self._driver.retention.kept_log.receivers.add(receiver)
@@ -370,10 +371,10 @@ class Replica:
             self._clock.turn_back(command.at, command.was)
         else:
             command = replace(command, at=max(command.at, self.now_ms()))
-        witness = self._witnesses.get(asyncio.current_task())
+        audit_source = self._audit_sources.get(asyncio.current_task())
         audit_entry = None
-        if witness and self.command_version >= versions.SINCE[RecordAudit]:
-            audit_entry = witness.entry_for(command)
+        if audit_source and self.command_version >= versions.SINCE[RecordAudit]:
+            audit_entry = audit_source.entry_for(command)
         payload = pack_command(command, audit_entry)
         self._check_size(payload)
         proposal = self._enqueue(payload)
@@ -384,8 +385,8 @@ class Replica:
             raise outcome_unknown() from None
         if outcome.error is not None:
             raise displayed_error(outcome.error)
-        if witness and audit_entry:
-            witness.applied(outcome.index)
+        if audit_source and audit_entry:
+            audit_source.applied(outcome.index)
         return outcome
 
     @contextmanager
@@ -398,14 +399,14 @@ class Replica:
         starts or wakes would inherit it.
         """
         task = asyncio.current_task()
-        outer = self._witnesses.get(task)
-        self._witnesses[task] = witness
+        outer = self._audit_sources.get(task)
+        self._audit_sources[task] = witness
         try:
             yield
         finally:
-            del self._witnesses[task]
+            del self._audit_sources[task]
             if outer is not None:
-                self._witnesses[task] = outer
+                self._audit_sources[task] = outer
 
     def now_ms(self) -> int:
         """Return the current time for timestamping Raft commands, in UTC milliseconds.
@@ -455,6 +456,7 @@ class Replica:
 
     def _propose_queued(self) -> None:
         proposals, self._queued = self._queued, []
+        # The node's reply repeats `token`. The callback then notes the proposals' log indexes, or fails them.
         token = self._pending.register(lambda reply: self._pending.record_log_position(proposals, reply))
         self._driver.step(raft.Propose(token=token, payloads=tuple(proposal.payload for proposal in proposals)))
 
@@ -589,7 +591,7 @@ class Replica:
             asyncio.get_running_loop().call_later(_FAIL_PENDING_AFTER_S, self._pending.fail_unapplied, self._led_term)
             self._led_term = _NO_TERM
         self._role_changed.set()
-        self._role_changed = asyncio.Event()
+        self._role_changed = asyncio.Event()  # for those who wait for the next change
 
 
 def _stopping() -> PistageError:

@@ -5,6 +5,9 @@ gets only what the pull request's other runs got, and never counts as a run of t
 
 A *preview* is an environment that a pull request has deployed, and a task with `retires` removes it. A parameter named
 `about` is the pull request. A *move* (`HeadMove`) is the update of one ref, with the runs that the update starts.
+
+A `reader` reads the commits of one poll of the repository. `reader.seen` has the refs that this poll found, and
+`reader.were_open` the pull requests that were open at the previous poll.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ async def with_closing_runs(
     reasons = [move.reason]
     for file in files:
         planned = await plan_file(planner, replace(commit, git=replace(commit.git, file=file)), project)
-        if not isinstance(planned, FileRun):
+        if not isinstance(planned, FileRun):  # it is the reason why the file starts no run
             reasons.append(f"{file}: {planned}")
         elif commit.git.is_untrusted and any(task.is_retirement for task in planned.plan.tasks):
             reasons.append(f"{file}: an untrusted pull request has no environment to retire")
@@ -97,6 +100,7 @@ async def retirement_of(
 
 async def _closing_files(reader: CommitReader) -> tuple[Commit | None, list[str]]:
     """Return the default branch's commit, and those of its pipeline files whose text mentions `pull_request_closed`."""
+    # The default branch has not moved, so `is_rereading` fetches its commit only if the local clone lacks it.
     commit = await replace(reader, is_rereading=True).read_default_branch()
     if commit is None:
         return None, []
@@ -109,12 +113,13 @@ async def _as_closing(reader: CommitReader, commit: Commit, about: PullRequest) 
     assert reader.at_forge is not None, "only a Git provider has pull requests"
     end = await reader.at_forge.fetch_pull_request_state(about.number)
     # The provider's list is read in pages, so it can miss an open pull request, which then only seems to be closed.
-    # The next poll then tries again. Only if its branch is gone from this repository does it count as closed anyway.
-    if end.is_open and (about.is_fork or BRANCHES + about.branch in reader.seen):
+    # The next poll then tries again. But a pull request whose branch was deleted counts as closed anyway.
+    is_branch_deleted = not about.is_fork and BRANCHES + about.branch not in reader.seen
+    if end.is_open and not is_branch_deleted:
         raise PistageError(Code.UNAVAILABLE, f"pull request {about.number} is open, but was not listed as open")
     return _with_event(reader, commit, replace(about, is_merged=end.is_merged), end.merged_by)
 
 
 def _with_event(reader: CommitReader, commit: Commit, about: PullRequest, sender: str = "") -> Commit:
     git = replace(commit.git, event=GitEvent.PULL_REQUEST_CLOSED, branch="", pull_request=about, sender=sender)
-    return replace(commit, git=reader.distrust.marked(git))
+    return replace(commit, git=reader.distrust.marked(git))  # marked as untrusted if the repository's rules say so

@@ -7,7 +7,9 @@ A task can wait for runs of other scheduled pipelines. For example, the `report`
 - A gap is the first awaited time of a pipeline whose run has not succeeded.
 - A downstream run is started by an `after` trigger when another run ends. It has the same schedule and time as that
   run. Its `path` lists the triggers between the schedule and itself.
-- A backfill runs a schedule for a range of past dates, and may repeat dates that have already run.
+- A backfill runs a schedule for a range of past dates, and may repeat dates that have already run. A time
+  `is_ahead_of_backfill` if a backfill has yet to reach it.
+- When a wait ends, it has "accepted" the awaited runs. They are recorded, to notice if one is later run again.
 """
 
 from __future__ import annotations
@@ -43,8 +45,8 @@ _OnThread = Callable[..., Awaitable[Any]]
 class WaitTimer:
     """Proposes the waits that are due. Run `serve` while this master is the leader.
 
-    `now_ms` returns the masters' time in milliseconds UTC. The masters also offer a cautious lower bound on the time.
-    Do not pass that clock, because it would delay waits for up to an hour after a restart.
+    `now_ms` must return the masters' current time in milliseconds UTC. A clock that gives only a cautious lower bound
+    would delay waits for up to an hour after a restart.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class WaitTimer:
         self._replica = replica
         self._now_ms = now_ms
         self._on_thread = on_thread
+        # Calls `advance` when the outcome of a command has due waits. It logs `waiting` if a proposal is rejected.
         self._work = DueWork(replica, self.advance, is_new=lambda one: one.has_due_waits, waiting="waits are delayed")
 
     async def serve(self) -> None:
@@ -89,7 +92,7 @@ class _Check(NamedTuple):
 
     snapshot: Snapshot
     now: int
-    has_accepted_runs: bool  # all masters are new enough to record the runs that ended a wait, and to store `reruns`
+    has_accepted_runs: bool  # all masters support the feature "accepted runs", which includes `AwaitedRuns.reruns`
     on_thread: _OnThread
 
 

@@ -1,4 +1,7 @@
-"""Builds the supervisor requests that create a command's directories and files and start it, in any runtime."""
+"""Builds the supervisor requests that create a command's directories and files and start it, in any runtime.
+
+In identifiers, a request is an "order". `order` encodes one from its arguments, and `frame` from raw bytes.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +37,12 @@ def directory_orders(
 ) -> list[bytes]:
     """Return the step supervisor requests that create the directories for a container's steps.
 
-    The user `owner` gets access to the steps' working directories, and to the extra directories listed in `own`. The
-    working directories come from `workdirs` if given, and otherwise from the task.
+    `context` describes that container. The user `owner` gets write access to two lists, which `--` separates:
+
+    - The steps' working directories, if they have to be created. They come from `workdirs`, or else from the task.
+    - The directories in `own`, which belong to the run, even if they exist and only root can write to them.
+
+    The directories for the steps' outputs are created for several users (`DirectoryOwner.SEVERAL`).
     """
     workdirs = [*dict.fromkeys(workdirs or (step.workdir for step in task.steps_in(context)))]
     return [

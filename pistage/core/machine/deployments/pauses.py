@@ -4,9 +4,12 @@ An environment can have one pause of each `PauseKind`: after a freeze, a restore
 deployment. A pause holds deployments back. The column `deployment.allowed` lists the kinds that one deployment may
 pass anyway, without a separator, as in "freezerollback".
 
-A `place` is an environment's project, name and scope. The SQL conditions `HERE` (for the table `deployment`) and
-`NAMED` (for the table `environment`) take these three values as ?1, ?2 and ?3. A task is identified by its run's id and
-its `position` in the run.
+A restore pauses an environment by setting its column `is_known` to 0, since the backup may not know what is deployed.
+`environment_scopes.has_pauses` tells whether all masters support pauses, not whether anything is paused.
+
+A `place` is an environment's project, name and scope. The scope is usually the repository that owns the environment.
+The SQL conditions `HERE` (for the table `deployment`) and `NAMED` (for the table `environment`) take these three values
+as ?1, ?2 and ?3. A task is identified by its run's id and its `position` in the run.
 """
 
 from __future__ import annotations

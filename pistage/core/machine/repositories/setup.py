@@ -2,6 +2,9 @@
 
 The column `spec` holds the settings of either as JSON. A command's `sealed` holds new, encrypted credentials, or None
 to keep the stored ones. Its `is_move` says that the same server or repository now has another URL.
+
+Each change names the changed object in `tx.subjects`. New credentials may work where the old ones failed, so
+`commit_statuses.try_again` then retries the commit statuses that the masters had given up posting.
 """
 
 from __future__ import annotations
@@ -229,18 +232,20 @@ def _put_repository(tx: Transaction, command: c.PutRepository) -> dict[str, obje
         "fence": tx.index,
         "at": tx.at,
         "spec": codec.to_json(Repository, repository),
-        "known_by": known_by_column(command.known_by),
+        "known_by": known_by_column(command.known_by),  # the other users who have seen the owner's API token
     }
     tx.db.execute(_PUT_REPOSITORY, row)
-    # After a move, the ids that the provider reported for the old URL no longer apply.
+    # Store the provider's id for the repository, if the command has one. A move overwrites the ids even with empty
+    # values, because those that the provider reported for the old URL no longer apply.
     if command.forge_id or command.is_move:
         tx.db.execute(_IDENTIFY, (command.forge_id, repository_id))
     if command.is_move:
         tx.db.execute("UPDATE repository SET organization_id = '' WHERE id = ?", (repository_id,))
     if known is not None:
-        schedules.hand_over(tx, repository_id, command.owner)
+        schedules.hand_over(tx, repository_id, command.owner)  # the repository's schedules get the new owner too
         commit_statuses.try_again(tx, repository_id)
     if _is_new_at_provider(command, before) and command_version(tx.db) >= versions.RESULTS_SINCE:
+        # Keep the names of its commit statuses distinct from those of other repositories with the same URL.
         status_scopes.assign(tx.db, repository_id)
     tx.subjects.append(Subject("repository", project, name))
     return {"id": repository_id, "is_new": known is None}

@@ -6,13 +6,25 @@ To "settle" is to make every transition that the current states allow. Tasks for
 - A call has members (`call_of`), and likewise stays pending. They are the tasks of the called pipeline or, if the call
   is repeated for several values, its "items", each of which is a call itself.
 
+A matrix or call is "split" while it waits for its jobs or members, instead of for its dependencies.
+
 Before a ready task is queued, the leader may have to evaluate its runtime expressions (`late_state`) or compute its
 reuse key (`reuse_state`). Either column is NULL if the task has no such work. Otherwise it starts as 'waiting', and
 setting it to 'due' asks the leader. Once the expressions are evaluated, `late_state` is 'known'.
 
-A skipped task normally blocks its dependents, and has `is_skip_planned` 0. Two other values mark a skip that does not
-block them: 1 if the plan has skipped the task, and 2 if it was skipped during the run, for example because its
-condition was false. A retry decides such a skip again.
+The column `is_skip_planned` tells whether a skipped task blocks its dependents:
+
+- 0: It blocks them, as when it was skipped because a dependency failed.
+- 1: It does not block them. The plan has skipped it.
+- 2: It does not block them. It was skipped during the run, as by a false condition. A retry decides that again.
+
+The column `may_fail` tells who tolerates the failure of a task:
+
+- NULL: Nobody does.
+- 1: The task itself may fail. Its dependents and the run see a success.
+- 2: Only a call around it may fail. Its dependents see the failure, but the run does not.
+
+A run that does nothing but `wait` is "parked": it does not count towards the limits of its queue and its project.
 
 In SQL, a unary `+` before a column keeps SQLite from using an index on that column.
 """
@@ -116,7 +128,7 @@ def _states_in(tx: Transaction, run_id: str) -> set[State]:
 
 
 # Selects one boolean for each `State`, in order: whether the run has a task in that state.
-# Tasks that failed with `may_fail` are left out: they count as successes, which do not change the run's state.
+# Tasks that failed with either value of `may_fail` are left out, because they do not change the run's state.
 _STATES_IN = "SELECT " + ", ".join(
     f"EXISTS (SELECT 1 FROM task WHERE state = '{state}' AND run_id = :run_id"
     f"{' AND may_fail IS NULL' if state in {State.FAILED, State.LOST} else ''})"
@@ -136,7 +148,7 @@ class _TaskRow(NamedTuple):
     late_state: str | None
     leg_of: int | None
     legs_max: int | None  # set only for a matrix or a call: how many of its jobs or items may run at once
-    may_fail: int | None  # 1: its failure counts as a success; 2: its call may fail
+    may_fail: int | None
     reuse_state: str | None
     call_of: int | None
     call_kind: str | None  # set only for a call: whether its members are tasks or items
@@ -161,7 +173,8 @@ class _TaskRow(NamedTuple):
 
 # The last field of `_TaskRow` is computed, and the others are columns.
 _ROWS = f"SELECT {', '.join(_TaskRow._fields[:-1])}, {FATAL_VOLUME_LOSS} FROM task"
-_TASKS = f"{_ROWS} WHERE run_id = ? AND +call_of IS ? ORDER BY position"
+# The tasks of the root pipeline. `call_of` is always given as NULL, so that this takes the parameters of `_MEMBERS`.
+_ROOT_TASKS = f"{_ROWS} WHERE run_id = ? AND +call_of IS ? ORDER BY position"
 _MEMBERS = f"{_ROWS} INDEXED BY task_member WHERE run_id = ? AND call_of = ? ORDER BY position"
 _ROW = f"{_ROWS} WHERE run_id = ? AND position = ?"
 _UNAPPROVED = ReasonCode.COMMIT_NOT_APPROVED.of()
@@ -180,14 +193,15 @@ def _settle_upward(tx: Transaction, run_id: str, position: int) -> bool:
     # A member of a call or a task with `wait` that has only been queued has no result that others could react to.
     if row.state == State.QUEUED and (row.call_of is not None or row.wait_until is not None):
         return True
-    if row.call_of is None:
+    if row.call_of is None:  # the changed task is itself in the root pipeline, which the caller settles
         return False
-    while True:
+    while True:  # `row` is the changed task, and then each call around it
         if row.call_kind is not None:
-            state = _settle_call(tx, run_id, row, is_deep=row.position == position)
+            is_changed_task = row.position == position
+            state = _settle_call(tx, run_id, row, is_deep=is_changed_task)
             if not state.is_terminal:
                 return True
-        if row.call_of is None:
+        if row.call_of is None:  # the outermost call has ended, which may affect its dependents
             return False
         row = _TaskRow(*tx.db.execute(_ROW, (run_id, row.call_of)).fetchone())
 
@@ -215,7 +229,8 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
     if (ended := calls.end_of(tx, key, row.call_kind)) is None:
         return state
     state, reason = ended
-    # `skip_task` lets the dependents run. A call that a rollback has left out must keep blocking them.
+    # A skipped call always has a `Reason`. `skip_task` lets its dependents run. But if a rollback has left out one of
+    # its members, the call must keep blocking them.
     if state is State.SKIPPED and isinstance(reason, Reason) and reason.code is not ReasonCode.ROLLBACK_ONLY:
         skip_task(tx, key, reason)
     else:
@@ -226,17 +241,19 @@ def _settle_call(tx: Transaction, run_id: str, row: _TaskRow, *, is_deep: bool =
 def _start_items(tx: Transaction, key: TaskKey, row: _TaskRow) -> None:
     """Start as many items of a call as its limit allows. After a failure, `fail_fast` cancels the waiting items."""
     if row.fails_fast and (failed := calls.failed_item(tx, key)):
-        for item in calls.next_items(tx, key, limits.LEGS_MAX):
+        for item in calls.next_items(tx, key, most=limits.LEGS_MAX):  # the highest limit yields all waiting items
             end_task(tx, item, State.PENDING, State.CANCELLED, ReasonCode.FAIL_FAST.of(job=failed))
             _end_members(tx, item, State.CANCELLED)
-    for item in calls.next_items(tx, key, row.legs_max or 0):
-        _ask_for_values(tx, item)
+    for item in calls.next_items(tx, key, most=row.legs_max or 0):
+        _ask_for_values(tx, item)  # an item is a call, whose members move once its `late_state` is 'known'
 
 
 def _end_members(tx: Transaction, call: TaskKey, state: State) -> None:
     """End the tasks within a call that has ended without them, including those with `when: always`."""
+    is_call_cancelled = state is State.CANCELLED
     for key, old in calls.unstarted_within(tx, call):
-        new = State.SKIPPED if old is State.PENDING and state is not State.CANCELLED else State.CANCELLED
+        can_be_skipped = old is State.PENDING and not is_call_cancelled
+        new = State.SKIPPED if can_be_skipped else State.CANCELLED
         tx.db.execute(_INHERIT_SKIP, (*key.id, call.position))
         end_task(tx, key, old, new, ReasonCode.CALL_ENDED.of(task=call.name, state=state))
 
@@ -251,12 +268,16 @@ AND (SELECT is_skip_planned FROM task WHERE run_id = ?1 AND position = ?3)
 
 def _settle_tasks(tx: Transaction, run_id: str, call: int | None = None) -> bool:
     """Move the pending tasks of the root pipeline, or of a `call`. Return whether another pass is required."""
-    rows = [_TaskRow(*row) for row in tx.db.execute(_TASKS if call is None else _MEMBERS, (run_id, call)).fetchall()]
+    query = _ROOT_TASKS if call is None else _MEMBERS
+    rows = [_TaskRow(*row) for row in tx.db.execute(query, (run_id, call)).fetchall()]
     if call is None and _cancel_if_unapproved(tx, run_id, rows):
         return False
     call_rows = [row for row in rows if row.call_kind]
-    moved_calls = [row for row in call_rows if _settle_call(tx, run_id, row) != row.state]
-    if moved_calls:
+    has_call_ended = False
+    for row in call_rows:
+        if _settle_call(tx, run_id, row) != row.state:
+            has_call_ended = True
+    if has_call_ended:  # `rows` is out of date
         return True
     states = {row.name: _state_for_others(State(row.state), row.may_fail) for row in rows}
     _settle_matrices(tx, run_id, rows, states)
@@ -348,6 +369,8 @@ def _settle_matrix(tx: Transaction, key: TaskKey, may_fail: int | None) -> State
     ended = matrix.end_of(tx, key)
     if ended is None:
         due = matrix.next_of(tx, key.run_id, key.position)
+        # The matrix may have to wait for its environment's lock, and then for approval. `approval_requests.hold_back`
+        # also requests that approval, with the message of the first job.
         if due and not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, due[0]):
             for leg in due:
                 queue_task(tx, leg)
@@ -380,7 +403,7 @@ def start(tx: Transaction, run_id: str) -> None:
     state, is_parked, has_deadline = row
     if state == State.QUEUED:
         move_run(tx, run_id, State.QUEUED, State.RUNNING)
-        tx.has_due_waits |= bool(has_deadline)
+        tx.has_due_waits |= bool(has_deadline)  # wakes the leader's timer for waits, if the run has a `run_timeout`
     elif is_parked:
         waits.unpark(tx, run_id)
 
@@ -390,7 +413,7 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
     has_ended = all(one.is_terminal for one in states)
     state, cancel_reason, idle_since, must_run_steps, deploys = tx.db.execute(_RUN, (has_ended, run_id)).fetchone()
     if deploys:
-        good_releases.update(tx, run_id)
+        good_releases.update(tx, run_id)  # records whether the tests of the run's deployments have passed
     _update_idle_time(tx, run_id, states, idle_since)
     if State.PENDING in states and State.QUEUED not in states and State.RUNNING not in states:
         waits.park_if_idle(tx, run_id)
@@ -403,10 +426,11 @@ def _settle_run(tx: Transaction, run_id: str, states: Collection[State]) -> None
         # If `run_timeout` expired but let a deployment continue, the cause is in the column `reason` instead.
         (cancel_reason,) = tx.db.execute("SELECT NULLIF(reason, '') FROM run WHERE id = ?", (run_id,)).fetchone()
     if new is State.SUCCEEDED and must_run_steps and (reason := empty_runs.find_reason(tx.db, run_id)):
+        # A local run in which no step ran fails, because its success would be misleading.
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     elif cancel_reason and (reason := loaded_reason(tx.db, cancel_reason)).code is ReasonCode.RUN_DEADLINE:
         # `run_timeout` stops the tasks by cancelling them, but the run counts as failed.
-        commit_statuses.note_cancelled(tx, run_id)
+        commit_statuses.note_cancelled(tx, run_id)  # flags the run if all passed except deployments that never ran
         move_run(tx, run_id, old, State.FAILED, reason=reason)
     else:
         move_run(tx, run_id, old, new, reason=_run_reason(tx, run_id, new, cancel_reason))
@@ -498,8 +522,8 @@ def move_run(tx: Transaction, run_id: str, old: State, new: State, reason: Reaso
         tx.changes.append(RunEnded(run_id))
         tx.record(run_id, "run_finished", state=new, reason=reason)
         afters = mark_due_afters(tx, run_id)
-        is_known_unscheduled = scheduled_rows == [(False,)]
-        if not is_known_unscheduled:
+        may_be_scheduled = not scheduled_rows or any(is_scheduled for (is_scheduled,) in scheduled_rows)
+        if may_be_scheduled:
             schedule_results.run_ended(tx, run_id, new, afters)
         agents = tx.db.execute(
             "SELECT DISTINCT agent_id FROM attempt WHERE run_id = ? ORDER BY agent_id", (run_id,)

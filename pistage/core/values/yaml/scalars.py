@@ -74,20 +74,20 @@ class ScalarReader(RowReader):
         text = row[at:end].rstrip(" \t")
         if end < len(row) and row[end] == ":":
             raise self.colon(path, end)
-        has_comment = end < len(row)  # on the scalar's own line
+        ends_with_comment = end < len(row)
         rows: tuple[str, ...] = ()
         self.next_row()
-        # A comment ends the scalar. `self.has_comment` tells whether `next_row` has skipped a line with one.
-        if self.indent > parent and not has_comment and not self.has_comment:
+        has_skipped_comment_line = self.has_comment  # set by `next_row`
+        if self.indent > parent and not ends_with_comment and not has_skipped_comment_line:  # a comment ends the scalar
             text, rows = self._continued(text, parent, path)
         if not text.isascii():
             text = self.seen(text, SourcePosition(line=line, column=at + 1, path=path))
         return ScalarNode(
-            text=text, kind=kind_of(text), line=line, column=at + 1, path=path, rows=rows, has_comment=has_comment
+            text=text, kind=kind_of(text), line=line, column=at + 1, path=path, rows=rows, has_comment=ends_with_comment
         )
 
     def seen(self, text: str, place: SourcePosition) -> str:
-        """Return an unquoted YAML string without the invisible characters at its start and end.
+        """Return an unquoted string as its author has seen it: without invisible characters at its start and end.
 
         Also record a warning if the string is enclosed in typographic quotes, which YAML does not treat as quotes.
         """
@@ -189,6 +189,7 @@ class ScalarReader(RowReader):
 
         text = _ESCAPE.sub(char, text)
         text = _PAIR.sub(lambda pair: pair[0].encode("utf-16", "surrogatepass").decode("utf-16"), text)
+        # Raises an error if an escape has produced a NUL or a lone surrogate.
         self.bounds.characters(text, SourcePosition(line=begun + 1, column=column + 1, path=path))
         return text
 
@@ -259,9 +260,9 @@ class ScalarReader(RowReader):
         for row in self.rows[first:]:
             rest = row.lstrip(" ")
             spaces = len(row) - len(rest)
-            # Tabs alone count as text only if they are indented enough to be inside the block.
-            has_text = rest if spaces > parent else rest.strip("\t")
-            if has_text:
+            is_inside_block = spaces > parent
+            text = rest if is_inside_block else rest.strip("\t")  # tabs count as text only inside the block
+            if text:
                 return max(spaces, parent + 1)
             longest = max(longest, len(row))
         return longest

@@ -41,8 +41,7 @@ class LiveRunStatus(Frozen):
     """Supplies the log reader with current information about a run, such as whether it has finished or has new output,
     while `sender` streams one response.
 
-    It implements the `LiveRuns` protocol of `pistage.master.logs.reading.walk`, which documents the methods that have
-    no docstring here.
+    It implements the `LiveRuns` protocol of `pistage.master.logs.reading.walk`.
 
     One response can include the logs of several runs, which `selection.sources` lists. `source` is an index into it.
     """
@@ -55,6 +54,7 @@ class LiveRunStatus(Frozen):
     sender: SlicedResponse | None = None
 
     def news(self, run_id: str) -> asyncio.Event:
+        """Return an event that is set when the run gets more logs or finishes."""
         return self.context.output_store.signals.changed(run_id)
 
     async def readable(self, run_id: str) -> int:
@@ -67,6 +67,7 @@ class LiveRunStatus(Frozen):
         return OFFSET_MAX if self.is_stale else await self.context.replication.readable(run_id)
 
     async def is_over(self, run_id: str, news: asyncio.Event) -> bool:
+        """Return whether the run has finished. This always reads the current state, so it does not need `news`."""
         return await self._has_ended(run_id)
 
     async def _has_ended(self, run_id: str) -> bool:
@@ -78,6 +79,7 @@ class LiveRunStatus(Frozen):
             selection.set_attempts(await log_queries.attempts_with_output(snapshot, selection.run_id))
 
     async def update_sources(self, selection: StreamSelection) -> None:
+        """Add the earlier runs whose task results the run has reused to `selection`, if the client wants their logs."""
         if self.includes_kept:
             async with self.context.replica.reader.snapshot() as snapshot:
                 sources = tuple(await log_queries.output_sources(snapshot, selection.run_id))
@@ -112,10 +114,12 @@ class LiveRunStatus(Frozen):
         stored_bytes = (await self.layout(selection)).sizes[source]
         found = []
         for end, known_missing in ends:
+            printed_bytes = end.offset
             stored = stored_bytes[end.key]
-            lost_bytes = end.offset - known_missing - stored
+            lost_bytes = printed_bytes - known_missing - stored
             if lost_bytes > 0:
-                gap_start = end.offset - lost_bytes
+                gap_start = printed_bytes - lost_bytes
+                # A record's `offset` is a position in what the step printed, and its `place` one in the stored file.
                 record = replace(end, length=lost_bytes, offset=gap_start, place=stored, kind=RecordKind.GAP_LOST)
                 found.append((record, gaps.lost(lost_bytes)))
         return [(record, missing) for record, missing in found if selection.query.includes_time(record.at)]
@@ -154,14 +158,15 @@ class LiveRunStatus(Frozen):
                 return ()
             rows = await log_queries.kept_tasks(snapshot, selection.run_id, run_id)
             callers = await callers_in(snapshot, selection.run_id)
-            title = (await run_queries.run_titles(snapshot, [run_id]))(run_id)
+            title_of = await run_queries.run_titles(snapshot, [run_id])
+            title = title_of(run_id)
         dropped_at, reason = found
         missing = gaps.dropped(title, str(rfc3339(dropped_at)), reason)
         found_gaps = []
         for row in rows:
             if not row["attempt_id"]:
                 continue
-            # A query can select a task by its own name, by the name of its matrix, or by a task that calls it.
+            # A query can select a task by its own name, by that of its matrix (`leg_of`), or by a task that calls it.
             names = {row["name"], row["leg_of"], *calls_around(row["name"], callers)}
             if selection.query.task is None or selection.query.task in names:
                 whole_attempt = FrameRecord(row["attempt_id"], step="", stream=0, length=0, offset=0, at=dropped_at)

@@ -1,7 +1,8 @@
 """API routes for cron schedules: setting, listing, pausing and resuming them, and listing past occurrences.
 
 A "fire" is one occurrence of a schedule, and its `nominal` time is the time for which it was scheduled. Lists of fires
-use that time as their cursor, and load one extra row to see whether there is another page.
+use that time as their cursor, and load one extra row to see whether there is another page. A "gap" is a period in which
+a schedule had no successful run.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ _EXPECTED: Final = '{"action": name or "definition": text, "schedule": {"cron": 
 class ScheduleHandlers(ClientHandlers, kw_only=False):
     """The routes under /api/v1/schedules, and the route that previews a cron expression."""
 
-    given_values: SecretInputStore
+    given_values: SecretInputStore  # encrypts the secret values that are submitted with a request
     planner: Planner
 
     @Route(
@@ -162,8 +163,8 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
             sent.action,
             dict(schedule.parameters),
             sent.start_node,
-            names_secrets=True,
-            keeps_parameters=True,
+            names_secrets=True,  # the parameters may refer to stored secrets
+            keeps_parameters=True,  # they will be stored, so they must not contain a secret's value
         )
         planned, _ = await self.planner.plan(submission, project)  # reject a pipeline up front if it cannot be planned
         if planned.plan.concurrency is not None and "overlap" in sent.schedule:
@@ -176,15 +177,19 @@ class ScheduleHandlers(ClientHandlers, kw_only=False):
         command = PutSchedules(
             project=project,
             owner=owner,
+            # The other users who have seen the request's API token, and so could have sent it.
             known_by=self.callers.known_by_of(request, self.replica.command_version),
             since=wire.now_ms(),
+            # Schedules are stored under the name of the pipeline that declares them. None declares this one.
             definition=f"{name}{STANDALONE_SCHEDULE_SUFFIX}",
-            schedules=(new_schedule(self.replica, name, schedule, given={}),),
+            schedules=(new_schedule(self.replica, name, schedule, given={}),),  # no parameters besides its own
+            # The pipeline file, with references in place of its registry passwords.
             source=await self.given_values.take_passwords(sent.definition or "", project, owner),
             action=sent.action,
             start_node=sent.start_node,
             create_key=create_key_of(request),
         )
+        # What the command will change, for the response. It sets no `after` trigger.
         changes = await load_trigger_changes(self.replica, command, put_after=None)
         await self.replica.propose(command)
         warnings = _odd_steps(schedule) + [finding_view(finding) for finding in planned.findings]

@@ -1,18 +1,22 @@
 """Log search: finds the lines that match a pattern, searching chunks of the streams in parallel.
 
-Here, a chunk is a contiguous range of one stream, made of consecutive `OutputPiece` objects. A thread reads and
-searches it without holding the GIL; only lines that span two chunks are reassembled on the event loop. A line over 1
-MiB is searched in 1 MiB parts that overlap by 64 KiB, so a match is missed if it is longer than the overlap and crosses
-the end of a part.
+A stream is one step's stdout or stderr, and a `place` is a byte offset in its file. A search can cover several runs. A
+`source` is the position of a run in `StreamSelection.sources`, and a `Key` is a source together with a stream's key.
 
-Other terms:
+The data is divided into these units, from the smallest to the largest:
 
-- A piece is the data of one record of the log index. Its `kept` is its size in bytes, `lines` the number of newlines
-  before it, and `skip` the number of bytes that are left out at the record's start because the search began there.
-- A gap is a piece that marks missing output.
-- A task (`_SearchTask`) is a group of chunks that are searched in parallel. It is unrelated to a pipeline's tasks.
-- A `place` is a byte offset in a stream's file.
-- A `source` is the position of a run in `StreamSelection.sources`. A `Key` is a source together with a stream's key.
+1. A piece (`OutputPiece`) is the data of the record `number` of the log index. It has `kept` bytes, and `lines`
+   newlines precede it. `skip` is 0 unless the search began that many bytes into the record. A piece with `missing` is a
+   gap: it marks output that was not stored.
+2. A chunk is up to 2 MiB of consecutive pieces of one stream. One thread searches it, without holding the GIL.
+3. A task is up to 8 MiB of chunks that are searched in parallel. It is unrelated to a pipeline's tasks.
+4. A batch is the pieces that the caller supplies at once.
+
+Only the lines that span two chunks are reassembled on the event loop. Two limits apply to long lines:
+
+- A matching line over `PART_BYTES` (64 KiB) is returned without its text, which the caller reads from the file.
+- A line over `_WHOLE_BYTES_MAX` (1 MiB) is searched in overlapping parts of that size. A match is missed if it is
+  longer than the overlap and crosses the end of a part.
 """
 
 from __future__ import annotations
@@ -99,7 +103,7 @@ class _Chunk(Frozen, kw_only=False):
         return self.pieces[-1].place + self.pieces[-1].kept - self.place
 
     def search(self, pattern: LinePattern, count_max: int, start: int = 0) -> _ChunkMatches:
-        """Search this range of log data for up to `count_max` lines that match `pattern`.
+        """Search this chunk for up to `count_max` lines that match `pattern`.
 
         The search starts at byte `start`, which must be 0 or directly follow a newline.
         """
@@ -168,24 +172,18 @@ class _Newline(Frozen, kw_only=False):
 
 
 class _ChunkMatches(Mutable, kw_only=False):
-    """The result of searching one range of log data for matching lines.
+    """The result of searching one chunk for matching lines.
 
-    `lines` holds the matches among the complete lines.
-
-    The range may start and end in the middle of a line. The caller must join these fragments with the adjacent ranges.
-    `before` is the data up to the first newline, and `first` is the location of that newline. `after` is the data past
-    the last newline. A fragment that is too long to buffer is None. If the range has no newline, `first` is None and
-    `before` is all of its data.
-
-    `more` is the offset at which the search must continue, or None if the whole range was searched.
+    A chunk may start and end in the middle of a line. The caller must join the fragments `before` and `after` with the
+    adjacent chunks. A fragment that is too long to buffer is None.
     """
 
-    first: _Newline | None
-    before: bytes | None
-    after: bytes | None = None
-    after_place: int = 0
-    lines: list[tuple[_Newline, LineSpan]] = field(default_factory=list)
-    more: int | None = None
+    first: _Newline | None  # the chunk's first newline, if it has one
+    before: bytes | None  # the data before that newline, or all data if there is none
+    after: bytes | None = None  # the data after the last newline
+    after_place: int = 0  # where `after` starts
+    lines: list[tuple[_Newline, LineSpan]] = field(default_factory=list)  # the matches between the two fragments
+    more: int | None = None  # the offset at which to continue, if the search stopped at its limit on matches
 
 
 class _OpenLine(Mutable, kw_only=False):
@@ -202,6 +200,10 @@ class _OpenLine(Mutable, kw_only=False):
     held_bytes: int = 0
     searched: int = 0  # bytes of a long line that were searched already
     is_match: bool = False
+
+    def unterminated(self, source: int, *, number: int) -> LineSpan:
+        """Return the location of this line, which has no newline, with the line number `number`."""
+        return LineSpan(number, source, self.record, self.place, self.length, data=None, is_open=True)
 
 
 #: A pair of a sort key and a matching line or gap. The key is (record number, rank within the record). A line's rank is
@@ -236,7 +238,7 @@ class LineSearch:
         self._files = files
         self._selection = selection
         self._start = start
-        self._before = before
+        self._line_limit = before
         self.is_at_limit = False  # the search stopped at `before`, and not at the end of the logs
         self._open_lines: dict[Key, _OpenLine] = {}
         self._held_bytes = 0
@@ -254,7 +256,7 @@ class LineSearch:
         These lines have no line numbers, and are returned whether or not they match the search pattern.
         """
         return {
-            (source, key): LineSpan(0, source, open_line.record, open_line.place, open_line.length, None, is_open=True)
+            (source, key): open_line.unterminated(source, number=0)
             for (source, key), open_line in self._open_lines.items()
             if open_line.length
         }
@@ -269,8 +271,8 @@ class LineSearch:
         """Yield lists of matching lines, in the order in which their newlines arrived."""
         async for arrived in batches:
             batch = arrived
-            if self._before is not None:
-                batch = [piece for piece in arrived if piece.lines < self._before]
+            if self._line_limit is not None:
+                batch = [piece for piece in arrived if piece.lines < self._line_limit]
             self.is_at_limit = len(batch) < len(arrived)
             if not batch:
                 return
@@ -307,8 +309,8 @@ class LineSearch:
                         ahead.append(self._start_task(batch[start:end]))
                         start = end
                     oldest = ahead[0]  # it stays in `ahead` until it is done, so that `finally` can cancel it
-                    is_whole = await oldest.is_whole()
-                if is_whole:
+                    has_all_matches = await oldest.is_whole()
+                if has_all_matches:
                     yield await self._collect(oldest)
                     self._grow_tasks()
                 else:
@@ -361,20 +363,18 @@ class LineSearch:
         return task
 
     async def _collect(self, task: _SearchTask) -> list[_OrderedLine]:
-        """Wait for the search of one batch of log data, and return the matching lines in no particular order.
-
-        Only lines that end within the batch are returned.
-        """
+        """Wait for a task, and return the matching lines that end within it, in no particular order."""
         matches: list[_OrderedLine] = []
-        for step, found in task.steps:
-            if found is None:
-                assert isinstance(step, OutputPiece), "only gaps are not searched"
-                matches += await self._end_at_gap(step)
-                if self._before is not None:
-                    matches.append(((step.number, _RANK_OF_GAP), step))
+        for chunk_or_gap, search in task.steps:
+            if search is None:
+                assert isinstance(chunk_or_gap, OutputPiece), "only gaps are not searched"
+                gap = chunk_or_gap
+                matches += await self._end_at_gap(gap)
+                if self._line_limit is not None:
+                    matches.append(((gap.number, _RANK_OF_GAP), gap))
             else:
-                assert isinstance(step, _Chunk)
-                matches += await self._join_lines(step, await found)
+                assert isinstance(chunk_or_gap, _Chunk)
+                matches += await self._join_lines(chunk_or_gap, await search)
         return matches
 
     # --- lines that cross chunks --------------------------------------------------------------------------------
@@ -385,8 +385,8 @@ class LineSearch:
         for piece in batch:
             first_pieces.setdefault((piece.source, piece.record.key), piece)
         new_streams = {key: piece for key, piece in first_pieces.items() if key not in self._open_lines}
-        # A piece starts its own line if it is at the start of its file, or if the search began inside its record. For
-        # the other streams, look up the line's start in the log index.
+        # The line may have begun in an earlier record, so look up its start in the log index. In two cases, the piece's
+        # own start is used instead: it is the start of the file, or the search was asked to begin there (`skip`).
         keys = [stream for (_, stream), piece in new_streams.items() if piece.place and not piece.skip]
         source = batch[0].source
         directory = self._files.of(self._selection.sources[source])
@@ -409,7 +409,7 @@ class LineSearch:
         open_line = self._open_lines[source, key]
         if found.first is None:  # the chunk has no newline, so all of it continues the open line
             self._extend(open_line, chunk.pieces[-1].record, chunk.size, found.before)
-            await self._search_ahead(source, open_line, _WHOLE_BYTES_MAX)
+            await self._search_ahead(source, open_line)
             return []
         newline = found.first
         self._extend(open_line, newline.piece.record, newline.place - chunk.place, found.before)
@@ -423,7 +423,7 @@ class LineSearch:
         length = chunk.place + chunk.size - found.after_place
         if length > 0:
             self._extend(next_line, chunk.pieces[-1].record, length, found.after)
-            await self._search_ahead(source, next_line, _WHOLE_BYTES_MAX)
+            await self._search_ahead(source, next_line)
         return matches
 
     async def _end_at_gap(self, gap: OutputPiece) -> list[_OrderedLine]:
@@ -433,7 +433,7 @@ class LineSearch:
         self._open_lines[gap.source, gap.record.key] = _OpenLine(gap.record.place, gap.record)
         if not open_line.length or not await self._is_match(gap.source, open_line):
             return []
-        line = LineSpan(gap.lines, gap.source, open_line.record, open_line.place, open_line.length, None, is_open=True)
+        line = open_line.unterminated(gap.source, number=gap.lines)
         return [((gap.number, _RANK_OF_CUT_LINE), line)]
 
     def _extend(self, open_line: _OpenLine, record: FrameRecord, size: int, data: bytes | None) -> None:
@@ -461,20 +461,19 @@ class LineSearch:
 
     async def _is_match_in_parts(self, source: int, open_line: _OpenLine) -> bool:
         """Search the rest of a completed line that is too long to search in one go, and return whether it matches."""
-        await self._search_ahead(source, open_line, _WHOLE_BYTES_MAX)
+        await self._search_ahead(source, open_line)
         if not open_line.is_match:
             task = partial(self._matches_part, source, open_line, open_line.length, is_last=True)
             open_line.is_match = await self._searchers.start(task)
         return open_line.is_match
 
-    async def _search_ahead(self, source: int, open_line: _OpenLine, size: int) -> None:
-        """Search the part of a very long log line that has arrived so far, `size` bytes at a time.
+    async def _search_ahead(self, source: int, open_line: _OpenLine) -> None:
+        """Search what has arrived of a very long line, part by part, until one matches or only the last part is left.
 
-        `open_line` is the line, which is too long to buffer, and receives the progress and the result. The search stops
-        at the first match, or when at most `size` bytes remain unsearched.
+        The progress and the result are stored in `open_line`. For a short line, this does nothing.
         """
-        while open_line.length - open_line.searched > size and not open_line.is_match:
-            end = open_line.searched + size
+        while open_line.length - open_line.searched > _WHOLE_BYTES_MAX and not open_line.is_match:
+            end = open_line.searched + _WHOLE_BYTES_MAX
             task = partial(self._matches_part, source, open_line, end, is_last=False)
             open_line.is_match = await self._searchers.start(task)
             open_line.searched = end
@@ -496,9 +495,9 @@ class LineSearch:
 
 
 class _SearchTask:
-    """One batch of log data that several threads search for a pattern in parallel.
+    """Consecutive pieces of a batch that several threads search for a pattern in parallel.
 
-    The batch is split into chunks, and one thread searches each chunk. `steps` lists the chunks and the gaps, in their
+    The pieces are grouped into chunks, and one thread searches each. `steps` lists the chunks and the gaps, in their
     original order within each log stream. After `start`, an item is either (chunk, future of its search) or
     (gap, None). Before `start`, the chunks have no futures either.
     """
@@ -528,21 +527,17 @@ class _SearchTask:
             self.steps.append((_Chunk(self._directory, pieces), None))
 
     def start(self, search: Callable[[_Chunk], asyncio.Future[_ChunkMatches]]) -> None:
-        """Start searching all of this task's ranges of log data in parallel, by calling `search` for each."""
+        """Start searching all chunks in parallel, by calling `search` for each."""
         self.steps = [(step, search(step) if isinstance(step, _Chunk) else None) for step, _ in self.steps]
 
     async def is_whole(self) -> bool:
-        """Wait for the search to finish, and return whether it reached the end of all the log data.
-
-        Return False if the search of any range stopped early because it reached the limit on matches.
-        """
+        """Wait for all chunks, and return whether all matches were found: no search stopped at its limit on matches."""
         return all([(await found).more is None for _, found in self.steps if found is not None])
 
     async def more(self) -> tuple[_Chunk, int]:
-        """Return where to resume a log search that stopped at its match limit: a range of data and an offset in it.
+        """Return the chunk and the offset in it at which to resume the search.
 
-        Call this method only if the batch consists of a single range, and the search stopped before the end of that
-        range.
+        Call this method only if the task has a single chunk, and `is_whole` has returned False.
         """
         ((chunk, found),) = self.steps
         assert isinstance(chunk, _Chunk) and found is not None, "it has more"

@@ -27,23 +27,26 @@ _OF_RUN: Final = f"""
 SELECT artifact.name, bundle FROM task JOIN artifact ON (artifact.run_id, artifact.position) = {ORIGINAL_TASK}
 WHERE task.run_id = ? AND {IS_IMAGE}
 """
-# ?1 is the image's artifact name, ?2 the project, ?3 whether the asking run is untrusted, and ?4 its external
-# contributor. The `IIF` looks at the run that built the image. If that was untrusted, the asking run must be untrusted
-# too, and have the same contributor (`stranger`). If it was trusted, the asking run must be trusted.
+# Whether a row of `run` and the asking run are both untrusted with the same contributor, or else both trusted.
+# ?3 is whether the asking run is untrusted, and ?4 is its external contributor.
+_HAS_SAME_TRUST: Final = "IIF(is_untrusted, ?3 AND stranger = ?4, NOT ?3)"
+# The newest image with the artifact name ?1 that a run of the project ?2 has built with the same trust.
+# In SQLite, `CROSS JOIN` is an ordinary join that fixes the order in which the tables are read.
 _OF_PROJECT: Final = f"""
 SELECT bundle FROM artifact INDEXED BY artifact_by_image CROSS JOIN run ON run.id = artifact.run_id
 WHERE artifact.name = ?1 AND {IS_IMAGE} AND project = ?2
-  AND IIF(is_untrusted, ?3 AND stranger = ?4, NOT ?3)
+  AND {_HAS_SAME_TRUST}
 ORDER BY artifact.run_id DESC LIMIT 1
 """
-# The layer caches that an attempt may read.
-# - ?1 to ?6 identify the owner: project, pipeline, `is_untrusted`, `stranger`, action and repository id. All must
-#   match. So, unlike other caches, the layers of trusted runs are never offered to untrusted ones.
-# - ?7 is the attempt's Git ref. Layers of the default branch are offered too, unless their `files_hash` has the marker
-#   `OWN_REF`.
-# - ?8 is a prefix that `files_hash` must have, and ?9 one that it should have. `instr(a, b) = 1` means that `a` starts
-#   with `b`.
-# The order prefers caches that have files, then those that match ?9, then those of the same ref, and then the newest.
+# The layer caches that an attempt may read, best first. All have the same `key`, and the text `files_hash` tells them
+# apart. `instr(a, b) = 1` means that `a` starts with `b`. The clauses are, in order:
+# - The cache has the same owner as the attempt (?1 to ?6). So, unlike other caches, the layers of trusted runs are
+#   never offered to untrusted ones.
+# - It is of the attempt's Git ref (?7), or of the default branch.
+# - Its `files_hash` starts with the required prefix (?8).
+# - If its `files_hash` contains `OWN_REF`, only its own ref may read it.
+# - Caches that have files come first (`files = 0` is 1 for an empty one). Next are those that start with the preferred
+#   prefix (?9), then those of the same ref, and then the newest.
 _LAYERS: Final = f"""
 SELECT {CACHE_KEY}, bundle, used_at, run_id FROM cache
 WHERE (project, pipeline, is_untrusted, stranger, action, repository_id, key) = (?1, ?2, ?3, ?4, ?5, ?6, '{LAYERS_KEY}')
@@ -54,33 +57,34 @@ ORDER BY files = 0, instr(files_hash, ?9) = 1 DESC, git_ref = ?7 DESC, at DESC, 
 # 1 for a task that was copied for an item. Such a task belongs to a call (`call_of` is the call's position), is not a
 # matrix job (`leg_of` would be the matrix's position), and has a positive `item` in its plan (`spec`).
 _IS_OF_ITEM: Final = "IIF(call_of IS NOT NULL AND leg_of IS NULL, json_extract(spec, '$.item') > 0, 0)"
-# The tasks that need an attempt's task, or a matrix or call around it. The parameter is the attempt's id. For example,
-# if the attempt runs one job of the matrix `build`, the query finds each task with `needs: [build]`.
-#
-# `own` is what may be needed: the attempt's task, and then its matrix and calls, found by following `parent` outwards.
-#
-# A run can have very many matrix jobs and items, so the query does not read all tasks. Only two sets can need `own`:
-# - `planned` has the tasks that existed when the run was created. Matrix jobs and items are added later, at higher
-#   positions. The set therefore counts up from position 0, and stops at the first matrix job or task of an item.
-# - `item` has the tasks in the same item as the attempt's task. It starts with the members of `own` that belong to an
-#   item, and adds the tasks within them.
-#
-# The final SELECT keeps a task of these sets if the plan does not skip it, and its `needs` names a member of `own`. For
-# a call with items, `needs` is read from the task's plan (`spec`) instead of the column.
-_DEPENDENTS: Final = f"""
-WITH RECURSIVE own (run_id, position, name, parent, is_of_item) AS (
+# The table `own`: the task of the attempt with the given id, and then the matrix and the calls around that task.
+_OWN: Final = f"""own (run_id, position, name, parent, is_of_item) AS (
   SELECT run_id, position, name, COALESCE(leg_of, call_of), {_IS_OF_ITEM}
   FROM attempt JOIN task USING (run_id, position) WHERE attempt.id = ?
   UNION ALL SELECT run_id, task.position, task.name, call_of, {_IS_OF_ITEM}
-  FROM own JOIN task USING (run_id) WHERE task.position = parent),
-planned (run_id, position) AS (
+  FROM own JOIN task USING (run_id) WHERE task.position = parent)"""
+# The table `planned`: the tasks that existed when the run was created. Matrix jobs and items are added later, at higher
+# positions. So this counts up from position 0, and stops at the first matrix job or task of an item.
+_PLANNED: Final = f"""planned (run_id, position) AS (
   SELECT run_id, 0 FROM own WHERE parent IS NULL
   UNION ALL SELECT run_id, task.position FROM planned CROSS JOIN task USING (run_id)
-  WHERE task.position = planned.position + 1 AND leg_of IS NULL AND {_IS_OF_ITEM} IS NOT 1),
-item (run_id, position) AS (
+  WHERE task.position = planned.position + 1 AND leg_of IS NULL AND {_IS_OF_ITEM} IS NOT 1)"""
+# The table `item`: the tasks in the same item as the attempt's task. It starts with the rows of `own` that belong to an
+# item, and adds the tasks within them.
+_ITEM: Final = """item (run_id, position) AS (
   SELECT run_id, position FROM own WHERE is_of_item
   UNION SELECT run_id, task.position FROM item CROSS JOIN task INDEXED BY task_member USING (run_id)
-  WHERE call_of = item.position AND leg_of IS NULL)
+  WHERE call_of = item.position AND leg_of IS NULL)"""
+# The tasks that need an attempt's task, or a matrix or call around it. For example, if the attempt runs one job of the
+# matrix `build`, the query finds each task with `needs: [build]`.
+# - FROM: A run can have very many matrix jobs and items, so only `planned` and `item` are read. No other task can need
+#   a row of `own`.
+# - WHERE: The plan does not skip the task (`is_skip_planned` would be 1), and its `needs` names a row of `own`. For a
+#   call with items, `needs` is read from the task's plan (`spec`) instead of the column.
+_DEPENDENTS: Final = f"""
+WITH RECURSIVE {_OWN},
+{_PLANNED},
+{_ITEM}
 SELECT own.name, spec FROM (SELECT run_id, position FROM planned UNION ALL SELECT run_id, position FROM item)
 CROSS JOIN task USING (run_id, position) CROSS JOIN own
 WHERE is_skip_planned IS NOT 1

@@ -37,26 +37,26 @@ class Advice(TypedDict):
     """What to do, as a sentence and as a `code` with fields."""
 
     hint: str
-    remedy: dict[str, Any]
+    remedy: dict[str, Any]  # the same advice for programs: the key "code" names it, and the other keys give details
 
 
 class AdvisedFact(Advice):
     """The `problem` of a cause: its fact without a command, and what to do."""
 
-    detail: str
+    detail: str  # what is wrong; the inherited fields say how to fix it
 
 
 class Waiting(TypedDict, total=False):
     """The reasons why a queued task has not started yet."""
 
     since: str
-    until: str | None
+    until: str | None  # when the wait times out, if it has a timeout
     holds: list[str]  # sentences that say what holds the task back
     turn: Turn | None
     is_placeable: bool
     agents: list[AgentRefusal]  # agents that accept tasks of this project
     other_agents: NotRequired[str]  # why the other agents do not accept them
-    brief: str
+    brief: str  # a one-line summary of the wait
     remedies: NotRequired[list[Advice]]  # what would let an agent take the task
 
 
@@ -66,7 +66,7 @@ class Running(TypedDict, total=False):
     agent_id: str
     agent_name: str | None
     attempt: int
-    is_accepted: bool
+    is_accepted: bool  # the agent has started the attempt; until then, it is only assigned
     is_connected: bool  # whether the agent has a session with the leader
     since: str | None
     background_steps: list[str]  # `async` steps that are still running after all other steps have finished
@@ -148,7 +148,7 @@ class ExplainedTask(TypedDict, total=False):
     name: str
     state: str
     reason: str
-    cause: dict[str, Any] | None  # `reason` as a `code` with fields
+    cause: dict[str, Any] | None  # `reason` for programs: the key "code" names it, and the other keys give details
     kept_from: str | None
     reuse: TaskReuse | None
     retry_limits: dict[str, int]

@@ -5,7 +5,8 @@ has one directory for each tree, and the directory `workspace`. Containers see o
 the agent renames the tree's files and directories into `workspace`. This copies no data, and leaves the lower layer
 unchanged for other tasks.
 
-Steps may already be running, so no path in the workspace is opened through a symbolic link. All calls block.
+Steps may already be running, so no path in the workspace is opened through a symbolic link. `OpenDirectories.above`
+ensures that: for `a/b/c`, it returns a descriptor of the directory `a/b` and the name `c`. All calls block.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class WorkspaceOverlay:
         (scratch / "upper" / _WORKSPACE).chmod(stat.S_IMODE(status.st_mode))
         self._descriptor = _mount(lower, scratch, target)
         self._root = Path(f"/proc/self/fd/{self._descriptor}")  # the overlay's root has no other path: see `_mount`
-        self._places = [MappedDirectory(directory=self._root / _WORKSPACE)]
+        self._places = [MappedDirectory(directory=self._root / _WORKSPACE)]  # where `OpenDirectories` looks paths up
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -86,7 +87,10 @@ class WorkspaceOverlay:
         return (self._root / _WORKSPACE).stat().st_ino
 
     def remove_marker(self, name: str) -> tuple[int, int]:
-        """Remove an empty directory from the workspace, and return its user and group."""
+        """Remove the empty directory `name` from the workspace, and return its user and group.
+
+        The caller has created this "marker" through a container, to learn who owns the files that the container writes.
+        """
         status = (self._root / _WORKSPACE / name).lstat()
         (self._root / _WORKSPACE / name).rmdir()
         return status.st_uid, status.st_gid
@@ -108,7 +112,10 @@ class WorkspaceOverlay:
             os.rename(self._root / tree.directory.name / name, name, dst_dir_fd=parent_fd)
 
     def plan(self, tree: UnpackedTree) -> TreeMoves:
-        """Compare a tree with the workspace. Raises UnmountableError if only copying can combine them."""
+        """Compare a tree with the workspace, and decide which of its paths to rename and which directories to merge.
+
+        Raises UnmountableError if only copying can combine them. The error's message is about the tree's files.
+        """
         moves = TreeMoves()
         queue = [one.name for one in tree.directory.iterdir()]
         with OpenDirectories(self._places) as directories:

@@ -161,7 +161,10 @@ class FileTransfers:
         outer_links: bytes = b"",
         keeps_times: bool = False,
     ) -> StoredBundle:
-        """Complete a bundle whose `contents` are stored, by uploading its packed `entries` and its root."""
+        """Complete a bundle whose `contents` are already stored, by uploading its index and its root.
+
+        `entries` is the file list in packed form: the data of each index block.
+        """
         async with self._uploading(is_kept) as upload:
             return await _complete(
                 upload, contents, entries, files=files, top=top, outer_links=outer_links, keeps_times=keeps_times
@@ -197,7 +200,7 @@ class FileTransfers:
         async def add_blocks_of(bundle: str) -> None:
             async with window.holding(_REQUEST_BYTES_MIN):
                 root = await self.read_root(bundle, is_kept=True)
-            blocks.extend(root.entries)
+            blocks.extend(root.entries)  # the blocks of the index
             if root.size <= _PREFETCHED_BYTES_MAX:
                 blocks.extend(root.contents)
 
@@ -270,7 +273,8 @@ class FileTransfers:
 
         - `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`. `offsets_ns` has
           an amount to add to that time for some paths.
-        - `before_s` backdates the files that were modified in or after that second.
+        - `before_s`, a Unix time, moves later modification times to just before that second, keeping their order. A
+          restored cache uses this to be older than the checkout.
         - `is_open` makes the world-readable files and directories world-writable too.
         - `opens_parents` does the same for the parent directories that have to be created.
         - Links that point outside the artifact are never created. They are added to the dict `outer_links`, by path.
@@ -288,7 +292,7 @@ class FileTransfers:
             entries = await run_in_thread(opened, entries)
         if opens_parents:
             entries, only = await _with_open_parents(tree, entries, only)
-        if root.outer_links or outer_links:
+        if root.outer_links or outer_links:  # this bundle has outer links, or may overwrite those of earlier bundles
             collected = {} if outer_links is None else outer_links  # without `outer_links`, the links are dropped
             entries = await run_in_thread(_defer_outer_links, entries, collected)
         with self._block_cache.pinned(block.name for block in root.contents):
@@ -389,15 +393,15 @@ class FileTransfers:
 async def _complete(
     upload: BlockUpload,
     contents: tuple[FileBlock, ...],
-    entries: Sequence[bytes],
+    packed_entries: Sequence[bytes],
     *,
     files: int,
     top: str,
     outer_links: bytes,
     keeps_times: bool,
 ) -> StoredBundle:
-    """Add a bundle's packed `entries` and its root to an upload."""
-    index = await upload.add_packed(entries)
+    """Add a bundle's index and its root to an upload. `packed_entries` has the data of each index block."""
+    index = await upload.add_packed(packed_entries)
     size = sum(block.length for block in contents)
     root = BundleRoot(contents=contents, entries=index, files=files, size=size, top=top, outer_links=outer_links)
     try:

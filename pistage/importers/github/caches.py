@@ -5,6 +5,9 @@ gives it to the next script, so it is restored at the place of its action. It is
 of `actions/cache/save`.
 
 A converter returns the script that replaces its action, or "" if the action needs none.
+
+A job gets a language in one of two ways. For those in `job.toolchains`, it needs the official image, such as `rust`.
+Those in `job.tools` are installed with the task's key `tools`.
 """
 
 from __future__ import annotations
@@ -75,11 +78,12 @@ def with_caches(job: JobDraft, step: Draft) -> list[Draft]:
     """Give the pending caches to the script `step`, or to new steps before it. A step has only one cache."""
     caches, job.caches = job.caches, []
     for cache in caches:
-        # `_save` sets "step" to the step at which the cache is saved. It may do so later, so the cache is not copied.
+        # Save after the task by default. If an `actions/cache/save` follows, `_save` changes this same dict.
         if "step" not in cache:
             cache["save"] = "task"
-    # The paths of a cache are relative to `workdir`, and a login step may be removed later.
+    # A `when` could skip the restore, and a `workdir` would change the meaning of the cache's relative paths.
     can_have_cache = step.get("when") is None and not step.get("workdir")
+    # `LOGIN` is the `docker login` command. Its step is removed again if the task turns out not to need Docker.
     if caches and can_have_cache and LOGIN not in step["run"]:
         step["cache"] = caches.pop()
     return [*({"name": "Restore a cache", "cache": one, "run": "true"} for one in caches), step]
@@ -123,6 +127,7 @@ def _cache(step: ActionStep) -> str:
         message = f"{step.name} of {shortened(paths)}: the steps run as on a cache miss; see 'cache'"
         step.job.conversion.drop(step.at, message)
         return ""
+    # Unless Rust is installed as a tool, the job may get Rust's official image, so cache that image's paths too.
     moved = [] if "rust" in step.job.tools else _moved_paths(cached_paths)
     cache: Draft = {"paths": [*cached_paths, *moved], "key": name}
     if files:

@@ -3,6 +3,13 @@
 Matrix jobs are identified by their indexes. An expression evaluates to one of three terms: a `KnownTerm` is computed
 during the import, a `PlannedTerm` becomes a template, and a `RunningTerm` becomes shell code. Conditions in templates
 are strings, with "true" and "false" for constants.
+
+Two objects take part in the conversion of every step:
+
+- The `contexts` know what names such as `env.NAME` and `steps.ID.outputs.NAME` mean at this point of the workflow.
+- The `scope` evaluates expressions for the matrix jobs `scope.jobs`. It converts a term to a template condition with
+  `planned(term).truth`, to a bash test with `test`, and to shell text with `word`. `scope.step` is the Pistage step
+  that is being built. For example, converting `${{ secrets.TOKEN }}` to shell text also adds that secret to the step.
 """
 
 from __future__ import annotations
@@ -57,11 +64,12 @@ _STATUS_FUNCTION: Final = re.compile(r"\b(?:always|cancelled|failure|success)\("
 def add_steps(job: JobDraft, steps: Node) -> None:
     """Convert each GitHub step and add the result to the task: nothing, one or more steps, or a `todo`."""
     nodes = as_items(steps)
-    following = job.later  # the job's steps that come after all of `steps`
+    following = job.later
     for index, node in enumerate(nodes):
         job.later = (*nodes[index + 1 :], *following)
-        # Charge the import's work budget. A step costs more, the more of the job it may have to search.
-        job.conversion.spend(len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100)
+        # A budget limits the import's time. Charge it for the lists that the conversion of this step may search.
+        search_cost = len(job.scripts) + len(job.uploads) + len(job.contexts.env) + len(job.later) // 100
+        job.conversion.spend(search_cost)
         _add_step(job, node)
 
 
@@ -86,7 +94,7 @@ def _add_step(job: JobDraft, node: Node) -> None:
             is_script = not action or any("GITHUB_ACTION" in one.get("env", ()) for one in made)
             job.contexts.steps[name] = is_script
         script = as_text(step.get("run"))
-        if "GITHUB_ENV" in script:
+        if "GITHUB_ENV" in script:  # the contexts search these scripts for the variables that they set
             job.contexts.env_scripts += f"{script}\n"
     if "todo" in todo:
         job.task["steps"].append(todo)
@@ -113,7 +121,8 @@ def _steps_for(job: JobDraft, node: MapNode) -> list[Draft]:
     if node.get("run") and all(map(_PLAIN.fullmatch, declared_values)):
         with suppress(NotConvertedError):
             return _copies(job, node, job.scope.jobs, _COPIES_MAX)
-    # Second choice: pasted values. While `assumed` is set, the contexts record in it each variable that they paste.
+    # Second choice: pasted values. Setting `contexts.assumed` tells the conversion to assume that variables keep their
+    # declared values. It adds the name of each such variable to `assumed`, which serves as an ordered set.
     assumed: dict[str, None] = {}
     job.contexts.assumed = assumed
     try:
@@ -127,7 +136,8 @@ def _check_of(job: JobDraft, name: str) -> Draft:
     """Return a step that fails unless the variable `name` still has the value that the workflow declares."""
     scope = replace(job.scope, step={"name": f"Check that {shortened(name, 70)} has its declared value"})
     message = f"a script changed {name} through $GITHUB_ENV: check the value that this task uses for env.{name}"
-    declared = scope.word(scope.evaluate(("name", "env", name.lower())))
+    reference = scope.evaluate(("name", "env", name.lower()))  # the tuple is the syntax tree of `env.NAME`
+    declared = scope.word(reference)
     return scope.step | {"run": escaped(f'[ "${{{name}-}}" = "{declared}" ] || {{ echo \'{message}\' >&2; exit 1; }}')}
 
 
@@ -191,11 +201,15 @@ def _copies(job: JobDraft, node: MapNode, jobs: Sequence[int], most: int) -> lis
 
 
 def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]:
-    """Convert a step once for all of `jobs`. Raise VariesError if that needs a value which differs between them."""
+    """Convert a step once for all of `jobs`. Raise VariesError if that needs a value which differs between them.
+
+    The step's `if` is split into a keyword (`state`), such as `failure`, and a remaining condition (`term`). That
+    condition goes into the step's `when` if a template can express it, and otherwise into the start of the script.
+
+    A `run` step becomes a script. An action becomes a script, a `build` or `dep` step, or only a setting of the task.
+    """
     env = {name: as_text(value) for name, value in as_mapping(node.get("env")).entries.items()}
-    declarations = {name.lower(): (name, value) for name, value in env.items()}
-    contexts = replace(job.contexts, at=node, env=declarations, of_job=job.contexts)
-    scope = replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
+    scope = _scope_of_step(job, node, jobs, env)
     state, term = condition_in(node.get("if"), scope)
     if isinstance(term, KnownTerm):  # the condition only selects matrix jobs, so keep the jobs for which it holds
         scope = replace(scope, jobs=scope.jobs_with(term))
@@ -211,22 +225,33 @@ def _converted(job: JobDraft, node: MapNode, jobs: Sequence[int]) -> list[Draft]
     action = _action_of(job, node, scope, state, truth=truth) if node.get("uses") else None
     if action is None:
         script, cd_lines = _own_script(job, node, scope, env)
-    elif script := converted_script(script_for(action), scope):  # the action became a script
-        cd_lines = []
-    elif scope.step.keys() & {"build", "dep"}:  # `script_for` has turned `scope.step` into another kind of step
-        return _without_script(action, node, None if isinstance(term, RunningTerm) else when)
     else:
-        _drop_step_options(job, node)
-        return []
+        # `script_for` runs the action's converter, which returns a script or sets keys of `scope.step` or of the task.
+        script = converted_script(script_for(action), scope)
+        cd_lines = []
+        if not script:
+            if scope.step.keys() & {"build", "dep"}:
+                return _without_script(action, node, None if isinstance(term, RunningTerm) else when)
+            _drop_step_options(job, node)
+            return []
     step = scope.step
-    preamble = _exports(env, replace(scope, look_up=job.contexts.look_up))
+    scope_without_step_env = replace(scope, look_up=job.contexts.look_up)
+    preamble = _exports(env, scope_without_step_env)
     if isinstance(term, RunningTerm):
         preamble.append(_exit_unless(term, job, scope))
     step["run"] = escaped("".join(f"{line}\n" for line in (*preamble, *cd_lines)) + script)
     _set_options(node, scope, state, when)
     _note_script(job, script, is_own=action is None)
+    # This flag later affects the choice of the task's image: the script may call programs that the image must have.
     job.runs_programs |= action is None or action.name not in SELF_CONTAINED
     return with_caches(job, step)
+
+
+def _scope_of_step(job: JobDraft, node: MapNode, jobs: Sequence[int], env: dict[str, str]) -> ExpressionScope:
+    """Return a scope with an empty Pistage step, whose expressions can read the step's `env` as well as the job's."""
+    declarations = {name.lower(): (name, value) for name, value in env.items()}
+    contexts = replace(job.contexts, at=node, env=declarations, of_job=job.contexts)
+    return replace(job.scope, jobs=jobs, step={}, look_up=contexts.look_up)
 
 
 def _drop_step_options(job: JobDraft, node: MapNode) -> None:
@@ -244,7 +269,10 @@ def _exit_unless(condition: RunningTerm, job: JobDraft, scope: ExpressionScope) 
 
 
 def _without_script(action: ActionStep, node: MapNode, when: str | None) -> list[Draft]:
-    """Finish a step that became `build` or `dep`. `when` is None if only a script can evaluate the step's condition."""
+    """Finish a step that became `build` or `dep`. `when` is None if only a script can evaluate the step's condition.
+
+    If the step needs values that only a shell can compute, the script step `action.preparation` is put before it.
+    """
     job = action.job
     scope = action.scope
     if when is None:
@@ -282,11 +310,14 @@ def _exports(env: dict[str, str], of_job: ExpressionScope) -> list[str]:
 
     Expressions in `env` are evaluated in `of_job`, so they can read the job's variables but not those of the step.
     """
-    # For each variable, the assignment that the script must export, or "" if the script does not need to set it.
+    # `set_variable` adds a variable to the step's `env` or `secrets`, and returns "". If only the shell can compute the
+    # value, it returns an assignment for the script instead.
     assignments = {name: of_job.set_variable(name, text) for name, text in env.items()}
     exported = " ".join(filter(None, assignments.values()))
     for name in re.findall(r"\$\{(\w+):?-", exported):  # the variables that the assignments read, as in `${NAME-}`
-        if assignments.get(name) == "":  # the step's `env` key has replaced the job's value before the script starts
+        # The assignment should read the job's value. If the step sets the same variable, the script sees that instead.
+        is_set_by_step = assignments.get(name) == ""
+        if is_set_by_step:
             raise NotConvertedError(f"'env' both reads and replaces {shortened(name)}: let the script do that")
     return [f"export {exported}"] if exported else []
 

@@ -6,7 +6,8 @@ so the index is compared with the state.
 A *bundle* is the files of one artifact or cache. Its name is the hex digest of its *root* block, which lists its other
 blocks. A bundle is *incomplete* if this master lacks the root or a block that it should store, and *unread* if its root
 could not be read, so that its blocks are unknown. For each bundle, `BlockIndex.record` takes the list of its blocks, an
-empty list if it is unread, or None to remove it from the index.
+empty list if it is unread, or None to remove it from the index. `BlockIndex.failed` lists incomplete bundles. The index
+does blocking I/O, so its methods are called through `BlockStore.run`, which uses a worker thread.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ log = logging.getLogger(__name__)
 PAGE: Final = 500
 #: The number of bundles in a spot check. Names are digests, so the first few bundles are a random sample of all.
 SAMPLE: Final = 32
-#: For this long, a master remembers work for the archive in case it becomes the leader.
+#: Every master queues the artifacts up to this age for the archive, in case it becomes the leader.
 ARCHIVE_WORK_KEPT_S: Final = 86_400.0
 _CHANGED_MAX: Final = 100_000  # above this, the names are dropped and the index is compared with the state
 _FETCHED_AT_ONCE: Final = 4
@@ -87,7 +88,7 @@ class BundleTracker:
 
     async def knows_all_blocks(self) -> bool:
         """Return whether the index has the blocks of every artifact. Until then, nothing may be deleted."""
-        unread = await self._blocks.run(lambda: self.index.failed(1, is_unread=True))
+        unread = await self._blocks.run(lambda: self.index.failed(count=1, is_unread=True))
         is_comparison_complete = self.index.compared_to is None
         return is_comparison_complete and not unread
 
@@ -166,9 +167,12 @@ class BundleTracker:
         await self._report_errors(names, errors)
 
     async def _record_repair(self, name: str, digests: list[bytes], *, has_failed: bool) -> None:
-        """Record a bundle in the index after a repair. `digests` is empty if its root could not be read."""
-        # An unreadable root that is not a failure belongs to a lost cache. A step may store that cache again under the
-        # same name. It is removed from the index, because a comparison skips the bundles that the index already has.
+        """Record a bundle in the index after a repair. `digests` is empty if its root could not be read.
+
+        `has_failed` is false after a successful repair, and also for a cache that is lost for good.
+        """
+        # Remove a cache whose root is lost from the index. A step may store it again under the same name, and `compare`
+        # would not read its new blocks if the index still had that name.
         is_lost_cache = not digests and not has_failed
         recorded = None if is_lost_cache else digests
         await self._blocks.run(self.index.record, [(name, recorded)], has_failed)

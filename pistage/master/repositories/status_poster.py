@@ -6,7 +6,9 @@ status's name. A status is posted again if its line differs from the stored one.
 status that was about to be posted, and may or may not have arrived.
 
 An `OpenStatus`, or "part", is the data of one run that contributes to a status. A "check" is a pipeline's own status,
-as opposed to the status of one of its deployments.
+as opposed to the status of one of its deployments. A `standing` holds the facts about a run or a deployment from which
+its status is computed. A part `has_ended` when its run is over. It `is_final` once that result has also been posted, or
+posting has been given up.
 """
 
 from __future__ import annotations
@@ -43,8 +45,8 @@ from pistage.value import Frozen, replace
 log = logging.getLogger(__name__)
 
 _UNDER_WAY: Final = (StatusState.PENDING, StatusState.RUNNING)
-# A line of `posted` for a deployment's status that is not final. Its group is the environment, such as `prod` in
-# the line `pending ? Deploy to prod: CONTEXT`.
+# Matches a line of `posted` for an unfinished deployment, such as `pending ? Deploy to prod: Pistage/ci`.
+# `deployment_context` formats "Deploy to ENVIRONMENT: CHECK". It is given a group here, to capture the environment.
 _OPEN_DEPLOYMENT: Final = re.compile(rf"\n(?:{'|'.join(_UNDER_WAY)}) .* {deployment_context('', '([^ ]+)')}")
 
 
@@ -147,8 +149,10 @@ class StatusPoster:
     ) -> None:
         """Post the commit statuses that have changed to the Git provider.
 
-        A status whose previous post failed is sent again only if `is_retry` is set, and the repository's `probes` admit
-        it. If the provider rejects a status, the statuses of other commits are still posted. Raises PistageError if any
+        A status whose previous post failed is sent again only if `is_retry` is set, and `probes` admits it. `probes`
+        remembers the repository's failed posts and limits their retries, so that a backlog cannot flood the provider.
+
+        If the provider rejects a status, the statuses of other commits are still posted. Raises PistageError if any
         post fails.
         """
         batches = await self._batches(repository, statuses)
@@ -156,6 +160,7 @@ class StatusPoster:
         for key in probes.begin_round(batches):
             together = batches[key]
             unposted = [one for one in together if not one.is_posted]
+            # This is true if every unposted status has failed before, and also if none is unposted.
             has_failed = all(part.problem for one in unposted for part in one.parts)
             may_retry = is_retry and probes.admits(key)
             if has_failed and not may_retry:
@@ -191,7 +196,7 @@ class StatusPoster:
             state, description, run_id = verdict_of([one.standing for one in parts])
             status = CommitStatus(
                 commit=commit,
-                context=in_scope(context, repository.status_scope),
+                context=in_scope(context, repository.status_scope),  # keeps repositories with the same URL apart
                 state=state,
                 description=description,
                 url=self._url_of(repository.project, run_id),
@@ -236,6 +241,9 @@ class StatusPoster:
 
         The order matters because a GitLab pipeline, or a required status pattern on Gitea, is green as soon as all
         statuses posted so far are green.
+
+        An outage is raised at once. Any other error is recorded for the affected runs, and the next status is tried.
+        The latest error is raised at the end, unless retrying has been given up for all affected runs.
         """
         due = sorted(
             (one for one in together if not one.is_posted), key=lambda one: one.status.state is StatusState.SUCCESS
@@ -243,19 +251,14 @@ class StatusPoster:
         for one in together:
             if one.is_posted:
                 await self._record(one)
-        checks = [one for one in due if one.status in one.untold]  # those whose pipeline's own status must be sent
+        checks = [one for one in due if one.status in one.untold]  # leaves out those in which only deployments changed
         refusal = None  # the latest error
-        # This stays true only if retrying has stopped for every run whose status failed. No error is raised then.
         is_given_up = True
         for one in due:
             try:
                 if refusal is not None and _is_held_back(one, refusal):
                     raise refusal  # do not send this status; the handler below records the earlier error for it
-                if _must_announce_last(checks) and one is checks[0]:
-                    await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
-                await self._record_intent(one)
-                for status in one.untold:
-                    await self._send(repository, status)
+                await self._send_due(repository, one, checks)
             except PistageError as error:
                 refusal = error
                 for part in one.parts:
@@ -267,6 +270,18 @@ class StatusPoster:
                 await self._record(one)
         if refusal is not None and not is_given_up:
             raise refusal
+
+    async def _send_due(self, repository: StoredRepository, one: _Due, checks: list[_Due]) -> None:
+        """Send those statuses of one pipeline that the provider may lack.
+
+        `checks` lists, in posting order, the pipelines of the commit whose own status has to be sent.
+        """
+        if _must_announce_last(checks) and one is checks[0]:
+            # Keep the commit from turning green until the last check has arrived.
+            await self._send(repository, replace(checks[-1].status, state=StatusState.PENDING))
+        await self._record_intent(one)
+        for status in one.untold:
+            await self._send(repository, status)
 
     async def _send(self, repository: StoredRepository, status: CommitStatus) -> None:
         at_forge = await self._remotes.at_forge(repository)
@@ -309,7 +324,8 @@ class StatusPoster:
 def _pending_deployments(parts: list[OpenStatus]) -> dict[str, _DeploymentResult]:
     """Return the current result of each deployment that was posted as pending, by environment.
 
-    On every provider, such a status must be kept up to date until it is final.
+    On every provider, such a status must be kept up to date until it is final. It is therefore looked up in
+    `all_deployments`, whereas `deployments` has only those that have begun, ended, paused or asked for approval.
     """
     found: dict[str, _DeploymentResult] = {}
     for part in (one for one in parts if not one.is_final):

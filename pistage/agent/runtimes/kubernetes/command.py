@@ -3,6 +3,9 @@
 The "supervisor" is Pistage's program in the container. It runs commands and records their output, so that they survive
 a broken connection. The agent sends it encoded requests ("orders") over a connection ("link"). A command's `key` is its
 id within the attempt.
+
+Each command has a "runner", the supervisor's process that writes the command's output to files in `SPOOLS`. The output
+ends with a marker. That marker contains the command's `nonce`, a value that steps do not know and so cannot forge.
 """
 
 from __future__ import annotations
@@ -34,7 +37,8 @@ _PROBE: Final = "oom-"  # key prefix of the commands that ask for OOM kills
 class PodSupervisor(SupervisedContainer):
     """The supervisor of a pod's container.
 
-    If the connection breaks, `persist` repeats the operation. It gives up only when the pod has certainly stopped.
+    The inherited method `persist` runs an idempotent operation. If the connection breaks, it calls `recover` and runs
+    the operation again. It gives up only when the pod has certainly stopped.
     """
 
     broken = KubernetesGoneError  # the error that `persist` treats as a broken connection
@@ -67,9 +71,9 @@ class PodSupervisor(SupervisedContainer):
         start = order(SupervisorOrder.START, *about)
 
         async def send(link: SupervisorLink) -> None:
-            await self._pod.refuse_if_ending()
-            self._pod.note_use(self._container)
-            gate.begin()
+            await self._pod.refuse_if_ending()  # the pod may have begun to stop while the link was being opened
+            self._pod.note_use(self._container)  # commands may be running in this container from now on
+            gate.begin()  # a cancellation has to stop the command from now on
             await link.carry_out(before, start)
 
         async def connect() -> SupervisorLink:
@@ -100,6 +104,7 @@ class PodSupervisor(SupervisedContainer):
             reason = "its supervisor ended without a result: it was killed, or the disk of its node is full"
         else:
             reason = f"a step has removed the contents of {SPOOLS}"
+        # `lose` stops the pod and returns the error. `is_cut_off` means that the end of the output may be missing.
         raise await self._pod.lose(reason, is_cut_off=has_begun)
 
     async def _has_met_oom_kill(self, command: SupervisedCommand) -> bool:
@@ -107,7 +112,7 @@ class PodSupervisor(SupervisedContainer):
 
         This runs another command, the "probe", in the container. The probe also reveals a container that was killed
         and restarted. The supervisor's earlier answer may not have mentioned that restart yet, but its answer to a new
-        command always does.
+        command always does. The probe exits with the code `HAS_KILLED` if it finds an out-of-memory kill.
         """
         if command.key.startswith(_PROBE):  # a failed probe is not probed in turn
             return False

@@ -1,6 +1,7 @@
 """Readers for the keys that transfer files: `artifacts` (including checkpoints), `files`, `reports` and `cache`.
 
-In identifiers, a "late" value is a runtime expression: a template that can be evaluated only during the run.
+In identifiers, a "late" value is a runtime expression: a template that can be evaluated only during the run. A "group"
+is a task, as it is written in the pipeline file.
 """
 
 from __future__ import annotations
@@ -406,7 +407,11 @@ class FilesReader(Frozen, kw_only=False):
         return artifact
 
     def _steps_named(self, artifact: MapNode, label: str) -> tuple[str, ...]:
-        """Read an artifact's `step`, and return the ids of the steps with that name."""
+        """Read an artifact's `step`, and return the ids of the steps with that name.
+
+        Several steps may have the name, but only if all come from the same action, or all from none. No step is
+        reported as missing if the name `is_unknown`, which means that its template lacks a parameter.
+        """
         node = artifact.get("step")
         name = text_field(self.report, node, label)
         if name is None or not isinstance(node, ScalarNode):
@@ -545,7 +550,10 @@ def cache_key_problem(text: str) -> str | None:
 
 
 def runtime_patterns(patterns: tuple[str, ...], at: str = "") -> dict[str, LateValue]:
-    """Return the file patterns whose templates must be evaluated during the run, keyed by template text."""
+    """Return the file patterns whose templates must be evaluated during the run, keyed by template text.
+
+    `at` is the id of the step that has the patterns, or "" if they belong to the task.
+    """
     return {
         str(one): LateValue(kind=LateKind.PATTERN, at=at, name=str(one), text=one.late)
         for one in patterns

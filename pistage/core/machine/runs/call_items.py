@@ -46,22 +46,25 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
         return None
     names, positions, specs, approvals, sizes = zip(*tx.db.execute(_TASKS, (key.run_id,)).fetchall(), strict=True)
     plan: Plan = codec.from_json(Plan, plan_json)
-    within = tasks_within({key.name}, plan.callers)
-    hold_s = codec.from_json(Task, spec).hold_s
+    within = tasks_within({key.name}, plan.callers)  # the names of the tasks inside this call, at any depth
+    hold_s = codec.from_json(Task, spec).hold_s  # how long a failed step is paused; the items inherit it from the call
     templates = [replace(one, hold_s=hold_s) for one in plan.tasks if one.name in within]
     if problem := _exceeded_limit(templates, legs, tasks=len(names), approvals=sum(approvals), size=sum(sizes)):
         return problem
-    plan = replace(plan, tasks=(*templates, *(codec.from_json(Task, one) for one in specs if one)))
+    # A "demand" is what a task requires of its agent. It also depends on the run's other tasks, so include those.
+    existing_tasks = [codec.from_json(Task, one) for one in specs if one]
+    plan = replace(plan, tasks=(*templates, *existing_tasks))
     demands = demands_of(plan)
     taken = set(names)
     shared = _gangs_with_external_storage(plan)
-    first = positions[-1] + 1
+    first = positions[-1] + 1  # the first free position; items are also numbered from here, to be unique in the run
     # Each item is a list of tasks, whose first task stands for the item itself.
     items = [list(_copies(templates, leg, number, taken, shared)) for number, leg in enumerate(legs, first)]
     # The templates come first in `plan`, so the first demands belong to the tasks of each item.
     made = [pair for item in items for pair in zip(item, demands, strict=False)]
     submissions.add_tasks(tx, key.run_id, first, made)
     calls.set_needs(tx, key, [*json.loads(needs), *(item[0].name for item in items)])
+    # If the call tests a deployment, its new tasks count as tests of that deployment too.
     deployment_tests.extend(tx, key, range(first, first + len(made)))
     for item in items:
         tx.record(key.run_id, "item_made", task=item[0].name, called_by=key.name)
@@ -110,7 +113,10 @@ def _copies(templates: Sequence[Task], leg: c.Leg, number: int, taken: set[str],
 
 
 def _gangs_with_external_storage(plan: Plan) -> set[str]:
-    """Return the groups of co-located tasks whose copies must all share one agent."""
+    """Return the gangs in which a task uses an external volume or network.
+
+    All items use the same external volume or network, so their copies of such a gang must share one agent.
+    """
     own = {one.name for one in plan.volumes if not one.is_external}
     own |= {one.name for one in plan.networks if not one.is_external}
     gangs = set()

@@ -6,6 +6,10 @@ There are three tables:
   the Raft log index of its last change. A command with another fence was prepared for an older version of the trigger.
 - `after_pipeline` lists the upstream pipelines of each trigger.
 - `after_due` gets a row when an upstream run finishes. Its `outcome` is "" until the downstream run is decided.
+
+The result of a scheduled run includes its downstream runs, so a schedule may be waiting for a run that is still due. It
+knows that run by a placeholder id from `due_key`. `hand_over` replaces the placeholder with the run's real id. If the
+run is never created, `run_ended` ends the wait.
 """
 
 from __future__ import annotations
@@ -94,7 +98,7 @@ def put(tx: Transaction, command: c.PutAfter) -> dict[str, object]:
     else:
         tx.db.execute("DELETE FROM after_pipeline WHERE after_id = ?", (after_id,))
         tx.db.execute(_CHANGE, (command.owner, fence, tx.at, *content, after_id))
-        tx.has_due_afters = True
+        tx.has_due_afters = True  # make the leader plan the trigger's due runs again, with the new fence
     for pipeline in dict.fromkeys(after.pipeline for after in command.rule.afters):
         tx.db.execute(
             "INSERT INTO after_pipeline (project, pipeline, after_id) VALUES (?, ?, ?)",
@@ -163,6 +167,7 @@ def _decide(
         else:
             inherit_starters(tx, one.run_id, one.after_run)
             copy_to_downstream(tx, one.run_id, one.after_run)
+            # A plan with a `refusal` gives a run that only fails with that reason.
             outcome = _FAILED if draft.plan.refusal else _RAN
             made = one.run_id
             reason = draft.plan.refusal

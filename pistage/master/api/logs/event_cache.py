@@ -1,6 +1,12 @@
 """Caches step logs as encoded server-sent events.
 
 Thousands of clients that follow the same run share the work of reading and encoding its logs.
+
+A run's log index is a list of numbered *records*. A record describes a chunk of output, of which `kept` bytes are
+stored, or a gap. A *barrier* record only marks the start of a leader's term, and belongs to no attempt.
+
+`news` is an asyncio event that is set when the run gets more output or finishes. A client gets it before each check for
+output, so clients that check at different times can hold different events.
 """
 
 from __future__ import annotations
@@ -81,7 +87,7 @@ class EventCache:
     def page(self, source: str, start: int) -> EventPage | None:
         """Return the cached page of log records that starts at record number `start`, or None if it is not cached.
 
-        `source` is the cache key of a run's logs.
+        `source` is the cache key of a run's logs, from `RunEvents._cache_key_of`.
         """
         page = self._pages.get((source, start))
         if page is not None:
@@ -109,13 +115,13 @@ class RunEvents:
     def __init__(self, cache: EventCache, selection: StreamSelection) -> None:
         self.selection = selection
         self._cache = cache
-        self.loading = cache.loading
+        self.loading = cache.loading  # clients hold this semaphore to limit the pages in memory outside the cache
         self._json = JsonFormat(selection)
         self._has_ended = False
         self._gaps: dict[tuple[str, int], Gaps] = {}
-        self._pending: dict[Any, asyncio.Future[Any]] = {}
-        self._waiting: TurnQueue = TurnQueue()
-        self._has_watcher = False
+        self._pending: dict[Any, asyncio.Future[Any]] = {}  # the calls that `share` is running, by key
+        self._waiting: TurnQueue = TurnQueue()  # the clients that the watcher will wake
+        self._has_watcher = False  # one client is waiting on `news` for all others; see `wait`
 
     def include(self, other: StreamSelection) -> None:
         """Add runs to this shared log reader when a client reports runs that the reader does not know yet.
@@ -130,7 +136,7 @@ class RunEvents:
     def cached_page(self, source: int, start: int) -> EventPage | None:
         """Return the page of log records that starts at record number `start` if it is in the cache, otherwise None.
 
-        `source` is the index of the run whose logs are read.
+        `source` selects the run whose logs are read. In this class, it is always an index into `selection.sources`.
         """
         return self._cache.page(self._cache_key_of(source), start)
 

@@ -6,6 +6,10 @@ A task's *reuse key* is a digest of its inputs. Its `reuse_state` is `due` when 
 then `hit` if an earlier result has the same key, or `miss` if the task must run. The *source* is the run that produced
 a result, and the *reader* is the run that wants to reuse it. A *remote* run was submitted from a working tree that is a
 clone of a connected repository. `CROSS JOIN` and `INDEXED BY` only fix SQLite's query plan.
+
+A run reads the results of its *home* repository and pipeline. These are its own, except for a remote run: the home of
+`remote/shop/CI` is the pipeline `shop/CI`. After a hit, a task's `kept_from` and `kept_position` identify the source
+run and its task.
 """
 
 from __future__ import annotations
@@ -83,8 +87,9 @@ SELECT task_key.images, attempt.runtime, attempt.agent_id, agent.info,
 FROM task_key JOIN task USING (run_id, position) JOIN attempt ON attempt.id = task.attempt_id
 LEFT JOIN agent ON agent.id = attempt.agent_id WHERE task_key.run_id = ?1 AND task_key.position = ?2
 """
-# The results of other refs that the reader may accept if those refs were merged: the source's run id, the task's
-# position, and the source's title, ref and commit. ?1 is the reader's run id, ?2 the reuse key and ?3 the current time.
+# A run of the default branch may reuse a pull request's result, provided that the pull request has been merged. This
+# selects the candidates, without checking for the merge: the source's run id, the task's position, and the source's
+# title, ref and commit. ?1 is the reader's run id, ?2 the reuse key and ?3 the current time.
 _IF_MERGED: Final = f"""
 SELECT result.run_id, result.position, source.name || '#' || source.number, source.git_ref, source.git_commit
 {IF_MERGED_RESULTS} ORDER BY result.until DESC, result.ref LIMIT 20
@@ -184,8 +189,8 @@ async def owners_in(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> dict
     task's result.
     """
     [row] = await snapshot.rows(OWNER_OF_TASK, (run_id, due[0]["position"]))
-    # Query only the first task, and substitute each task's spec. The other columns are the same for all these tasks,
-    # because a task with `reuse` has no approval.
+    # `cache_owner` computes a scope from a row of `OWNER_OF_TASK`. The rows of these tasks differ only in the spec,
+    # because a task with `reuse` has no approval. So one query is enough: put each task's spec into the first row.
     spec_column = 5  # the index of the task's spec in a row of `OWNER_OF_TASK`
     before_spec = row[:spec_column]
     after_spec = row[spec_column + 1 :]

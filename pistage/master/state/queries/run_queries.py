@@ -3,6 +3,9 @@
 A *remote* run was submitted from a working tree that is a clone of a connected repository. In the `task` table,
 `leg_of` is set for a matrix job and `call_of` for a task of a call. In the SQL, `json_valid` keeps one damaged row from
 failing a query, and a unary `+` before a column keeps SQLite from choosing an index on it.
+
+History compaction compresses the details of a finished run, such as its tasks and events. A function that reads them
+needs the decorator `reads_details`, which gives it a snapshot in which they are available as ordinary rows.
 """
 
 from __future__ import annotations
@@ -81,7 +84,7 @@ async def earlier_request(
     """Detect a retried submission, and return the runs that the original request created.
 
     A retry has the same Idempotency-Key (`key`) and the same body as a recent request. The body counts as the same if
-    the stored digest is one of `digests`.
+    the stored digest is one of `digests`. There can be several, because it may have been stored as a keyed hash.
 
     Return the id and number of each run, or None if the request is not a retry.
     """
@@ -244,6 +247,7 @@ ORDER BY id DESC LIMIT 1
 """
 #: The pipeline names of a project that end with a suffix. The parameters are the project twice and the suffix twice.
 #: The recursion skips through the index from one name to the next, so the cost does not grow with the number of runs.
+#: `pipeline` is that recursion here, not the table of the same name.
 _ENDING_WITH: Final = """
 WITH RECURSIVE pipeline (name) AS (
     SELECT min(name) FROM run WHERE project = ?
@@ -419,7 +423,8 @@ async def run_titles(snapshot: Snapshot, texts: Iterable[str], project: str | No
 AWAITS_PERSON: Final = """(run.finished_at IS NULL AND (
   EXISTS (SELECT 1 FROM approval WHERE approval.run_id = run.id AND +approval.state = 'waiting')
   OR EXISTS (SELECT 1 FROM hold WHERE hold.run_id = run.id AND outcome IS NULL)))"""
-#: The columns needed to draw a run's duration bar.
+#: The columns needed to draw a run's duration bar. `is_undeployed` marks a cancelled run in which everything passed,
+#: except for deployments that never ran.
 TIMED_COLUMNS: Final = f"""
 id, number, state, created_at, started_at, finished_at, idle_ms, is_undeployed, {AWAITS_PERSON} AS awaits_person
 """
@@ -439,13 +444,16 @@ _APPLIED_INDEX = "(SELECT CAST(value AS INTEGER) FROM meta WHERE key = 'applied_
 # The following SQL expressions read fields of the `plan` of `run`. A list that is missing or unreadable becomes `[]`.
 #: SQL expression: the warnings of `run`, as a JSON list.
 WARNINGS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.warnings'), NULL), '[]')"
+#: SQL expression: whether `run` calls a file of a private repository, which commit statuses must not quote.
 HAS_PRIVATE_FILES: Final = "IIF(json_valid(plan), json_extract(plan, '$.has_private_files'), 0)"
+# The exact versions of the actions, and of other repositories' files, that the run uses.
 _PINS: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.pins'), NULL), '[]') AS pins"
 # A refused run was created only to fail, for example because its pipeline file is invalid. Its plan has the reason.
 _REFUSAL: Final = """
 IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.refusal') != '', 0) AS is_refused,
 COALESCE(IIF(state = 'failed' AND json_valid(plan), json_extract(plan, '$.errors'), NULL), '[]') AS errors
 """
+# The parts of the pipeline that a remote run skips.
 _WITHHELD: Final = "COALESCE(IIF(json_valid(plan), json_extract(plan, '$.withheld'), NULL), '[]') AS withheld"
 #: Selects one run's summary, its warnings and errors, and the state's applied index.
 RUN_HEAD: Final = f"""

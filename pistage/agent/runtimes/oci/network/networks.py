@@ -2,6 +2,10 @@
 
 Namespaces are created in advance and removed later, both in batches, so a container that joins no network does not wait
 for any external program. A namespace is never reused.
+
+Every container is connected to the "router", a network namespace of the agent. A network is a routing table in the
+router. A container's record, its `NetworkMember`, has the table id of each of its networks in `tables`. The container's
+`number` is the offset of its address in the subnet, and also names its namespace.
 """
 
 from __future__ import annotations
@@ -60,9 +64,9 @@ class Networks:
         self._privileges = privileges
         self._members = NetworkMembers(self._directory / "members")
         self._router: Router | None = None
-        # A namespace is identified by its number, which is the offset of its address in the subnet.
-        self._spares: deque[int] = deque()  # namespaces that are ready for a new container
-        # The namespaces that are yet to be removed, each with the number of networks that its container had joined.
+        self._spares: deque[int] = deque()  # the numbers of the namespaces that are ready for a new container
+        # The namespaces that are yet to be removed, each with the count of networks that its container had joined. The
+        # router has to delete one routing rule for each of these networks.
         self._ended: dict[int, int] = {}
         # A counter from which new namespace numbers are derived. It starts at random, to avoid the numbers of veth
         # pairs that the kernel is still removing.
@@ -166,7 +170,7 @@ class Networks:
         """Take over the router of an earlier agent process if containers are still attached to it, or else stop it."""
         router = Router.find(self._directory, self._privileges)
         if router is None:
-            self._members.load({})
+            self._members.load(addresses={})  # no container is connected, so this deletes all saved members
             return
         network_counts = await router.containers()  # by namespace number
         self._members.load({number: str(router.subnet[number]) for number in network_counts})
@@ -276,7 +280,7 @@ class Networks:
                 await self._router.stop()
             self._spares.clear()
             self._ended.clear()
-            self._members.load({})
+            self._members.load(addresses={})  # no container is connected, so this deletes all saved members
             self.lacks = ()
             self._router = await Router.start(self._directory, IPv4Network(self._settings.oci_subnet), self._privileges)
         if not self._is_working(self._router):

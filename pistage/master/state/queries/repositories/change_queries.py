@@ -19,7 +19,7 @@ from pistage.master.state.database import Snapshot
 from pistage.master.state.queries.repositories.head_queries import CHECKED_RUN, state_of_check
 from pistage.master.state.queries.repositories.result_queries import results_of_ref
 
-_RUNS_MAX: Final = 20  # the newest runs of two commits that are searched for a task's result
+_RUNS_MAX: Final = 20  # `has_passed_since` searches at most this many runs for a task's result
 # Selects the latest push run of a pipeline file. ?1 and ?2 are the repository's id and name, ?3 is the ref, and ?4 the
 # file. Retries are left out, and so are runs that failed before they got any tasks (`refusal`).
 _LAST_PLANNED: Final = """
@@ -30,7 +30,7 @@ WHERE project = (SELECT project FROM repository WHERE id = ?1) AND repository = 
 ORDER BY id DESC LIMIT 1
 """
 # Selects the other runs of the same file and ref as the run ?1, at its commit or at the commit ?2, newest first. A
-# trusted run ignores untrusted ones.
+# trusted run ignores untrusted ones. `CHECKED_RUN` is a SELECT of the run columns that `state_of_check` needs.
 _OTHER_RUNS: Final = f"""{CHECKED_RUN} WHERE id IN (
   SELECT other.id FROM run AS own CROSS JOIN run AS other INDEXED BY run_by_commit
   ON other.project = own.project AND other.git_commit IN (own.git_commit, ?2) AND other.git_file = own.git_file
@@ -47,7 +47,7 @@ WHERE run_id = ? AND leg_of IS NULL AND NOT is_skip_planned AND since != ''
 """
 # Selects a task's state, and whether the task counts as passed. It does in these cases:
 # - It succeeded, or is allowed to fail.
-# - It was skipped at run time.
+# - It was skipped at run time. The WHERE clause excludes the value 1, so a true `is_skip_planned` can only be 2.
 # - It was skipped, and only runs after a failure.
 # There is no row if the plan skipped the task or marked it as unchanged, because that run says nothing about the task.
 _TASK: Final = """
@@ -71,6 +71,7 @@ async def unpassed_tasks(snapshot: Snapshot, repository_id: str, git: GitFacts, 
     results = await results_of_ref(snapshot, repository_id, git.ref, git)
     details = await snapshot.of_runs([last_id])
     waiting = await details.rows(_STILL_WAITING, (last_id,))
+    # `was_not_needed` means that the task was skipped because its condition was false at run time.
     unpassed = {task: last.commit for task, last in results.items() if not (last.has_passed or last.was_not_needed)}
     inferred = {task: since for task, since in waiting if task not in results}
     return inferred | unpassed
@@ -88,6 +89,8 @@ async def has_passed_since(snapshot: Snapshot, run_id: str, task: str, commit: s
         if row is None:
             continue
         state, has_passed = row
+        # The task also counts as passed if its run's commit status ("check") is green. That status ignores some
+        # deployments, so it can be green although the task has not run.
         if has_passed or await state_of_check(snapshot, run) is State.SUCCEEDED:
             return run["debugged"] is None  # a success in a debugged run does not count
         is_newer = run["id"] > run_id

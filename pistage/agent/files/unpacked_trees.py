@@ -61,6 +61,7 @@ class UnpackedTree(DirectoryTree):
     """The files that one bundle adds to a workspace. `top` is the path of the workspace in the bundle's entries."""
 
     def __init__(self, directory: Path, top: str = "", owner: tuple[int, int] = (0, 0), size: int = 0) -> None:
+        # `names` and `home` are paths as a step sees them. No step runs in this tree, so they are empty.
         super().__init__([MappedDirectory(path=top, directory=directory)], names=(), home="")
         self.directory = directory
         self.owner = owner
@@ -68,8 +69,9 @@ class UnpackedTree(DirectoryTree):
         self.prefix = f"{top}/" if top else ""
         self.implied: set[str] = set()  # parent directories that have no entry, relative to the workspace
         self.implied_mode = 0o755
-        self.outer_links: dict[str, BundleEntry] = {}  # of an artifact; they are not unpacked
-        self.cache_fingerprint = ""
+        # The `unpack` callback of `UnpackedTrees.hold` fills in the next two attributes.
+        self.outer_links: dict[str, BundleEntry] = {}  # by path, links that point outside an artifact; not unpacked
+        self.cache_fingerprint = ""  # for a cache, the `fingerprint` of its files just after unpacking
         self.newest_ns = 0  # the latest modification time of an entry
         self.holders: set[str] = set()  # attempt ids
         self.used_ns = 0
@@ -134,7 +136,10 @@ class UnpackedTrees:
         self._unmountable: BoundedCache[str] = BoundedCache(limits.MIB)  # by key, why a tree cannot be mounted
 
     def note_use(self, name: str) -> None:
-        """Remember that a bundle or a cache key was used, so that its next use can be mounted."""
+        """Remember that a bundle or a cache key was used.
+
+        Callers copy caches and some artifacts on their first use, and mount them only once `was_used` returns True.
+        """
         self._used_names.keep(name, True, len(name))
 
     def was_used(self, name: str) -> bool:

@@ -68,7 +68,7 @@ class Shape(Mutable, kw_only=False, eq=False):
     is_blocked: bool = False  # no agent had capacity for these tasks, and none has gained any since
     _rankings: dict[PlacementStrategy, _Ranking] = field(default_factory=dict)
     project: ProjectLoad = field(default_factory=ProjectLoad)
-    refused_by: frozenset[str] = frozenset()
+    refused_by: frozenset[str] = frozenset()  # the IDs of agents that cannot start these tasks
     bands: dict[BandKey, None] = field(default_factory=dict)  # the bands of its waiting lines
 
     def suits(self, agent: AgentLoad) -> bool:
@@ -138,7 +138,7 @@ class Shape(Mutable, kw_only=False, eq=False):
     def _ranking(self, fleet: Fleet, placing: PlacementStrategy) -> _Ranking:
         """Return the ranking for a strategy, updated with the agents that have changed since it was last used."""
         ranking = self._rankings.setdefault(placing, _Ranking())
-        change_log = fleet.moves_for(placing)
+        change_log = fleet.moves_for(placing)  # lists the agents that may have become a better choice
         changed = change_log.since(ranking.log_position)
         if changed is None:  # the log does not reach back that far
             self._rank_all(ranking, fleet, placing)
@@ -149,7 +149,7 @@ class Shape(Mutable, kw_only=False, eq=False):
 
     def _rank_all(self, ranking: _Ranking, fleet: Fleet, placing: PlacementStrategy) -> None:
         """Rebuild a ranking from all agents that have capacity for this shape."""
-        fleet.ranked += 1
+        fleet.ranked += 1  # the scheduler limits the number of these full rankings in one pass
         want = self.demand.resources
         first_number = 0
         candidates = self.kind.agents if self.pin is None else self.kind.agents & {self.pin}
@@ -215,7 +215,8 @@ class Shapes:
         Each call checks only a limited number of shapes. Repeat the call until `is_swept` returns True.
         """
         if self._is_swept and fleet.has_grown:
-            self._sweep = self._sweep_steps(fleet.grown())
+            freed = fleet.grown()  # the agents that may have freed capacity since the last sweep; resets `has_grown`
+            self._sweep = self._sweep_steps(freed)
             self._is_swept = False
         for shape in islice(self._sweep, _CHECKS_AT_ONCE // _AGENTS_PER_BATCH):
             if shape is not None:
@@ -243,7 +244,7 @@ class Shapes:
             for shape in list(self._shapes.values()):
                 if not shape.is_blocked:
                     continue
-                # Always unblock a shape without tasks, because it is not checked again later.
+                # A shape without tasks is unblocked without a check. Later sweeps then skip it.
                 should_retry = not shape.lines or any(shape.fits(agent) for agent in batch)
                 yield shape if should_retry else None
         self._is_swept = True

@@ -6,6 +6,7 @@ import logging
 import random
 import traceback
 from collections.abc import Awaitable, Collection
+from enum import Enum, auto
 from typing import Final
 
 from pistage.core.notices import retry_delay_ms
@@ -15,9 +16,13 @@ from pistage.master.repositories.forges.interface import RateLimitedError
 log = logging.getLogger(__name__)
 
 _RETRY_S_MAX: Final = 120.0  # after a temporary error; after a refusal, the delay grows to about ten minutes
-# The two groups of failed posts, as keys of `RetryProbes._problems`. A key says whether the error is temporary.
-_TEMPORARY: Final = True
-_REFUSED: Final = False
+
+
+class _Group(Enum):
+    """The two groups of failed posts, by the kind of their error."""
+
+    TEMPORARY = auto()
+    REFUSED = auto()
 
 
 class RetryProbes:
@@ -31,36 +36,34 @@ class RetryProbes:
     """
 
     def __init__(self) -> None:
-        # For the key of each failed post, whether its error was temporary. The least recently tried post comes first.
-        self._is_temporary: dict[str, bool] = {}
-        self._problems: dict[bool, PistageError] = {}  # each group's latest error in this round
+        self._failed: dict[str, _Group] = {}  # the group of each failed post, the least recently tried post first
+        self._problems: dict[_Group, PistageError] = {}  # each group's latest error in this round
 
     @property
     def problem(self) -> PistageError | None:
         """Return an error of this round, or None. A temporary error is preferred, because it is retried sooner."""
-        return self._problems.get(_TEMPORARY) or self._problems.get(_REFUSED)
+        return self._problems.get(_Group.TEMPORARY) or self._problems.get(_Group.REFUSED)
 
     def begin_round(self, keys: Collection[str]) -> list[str]:
         """Return the keys of all open posts in the order in which to try them."""
-        self._is_temporary = {key: one for key, one in self._is_temporary.items() if key in keys}
+        self._failed = {key: group for key, group in self._failed.items() if key in keys}
         self._problems = {}
-        new_keys = [key for key in keys if key not in self._is_temporary]
-        failed_keys = list(self._is_temporary)
-        return new_keys + failed_keys
+        new_keys = [key for key in keys if key not in self._failed]
+        return [*new_keys, *self._failed]
 
     def admits(self, key: str) -> bool:
         """Return whether to try a post now. A failed post must wait if its group has had an error in this round."""
-        if key not in self._is_temporary:  # it has not failed
+        if key not in self._failed:
             return True
-        group = self._is_temporary[key]
+        group = self._failed[key]
         return group not in self._problems
 
     def note(self, key: str, problem: PistageError | None) -> None:
         """Record how a post ended."""
-        self._is_temporary.pop(key, None)
+        self._failed.pop(key, None)
         if problem is not None:
-            group = _TEMPORARY if problem.code in TRANSIENT_CODES else _REFUSED
-            self._is_temporary[key] = group
+            group = _Group.TEMPORARY if problem.code in TRANSIENT_CODES else _Group.REFUSED
+            self._failed[key] = group
             self._problems[group] = problem
 
 

@@ -5,6 +5,10 @@ a master or an agent was too old to support such references.
 
 After a search, a `RecordRedacted` command saves a run id: all runs before that id are free of plaintext passwords. The
 next search, even on a new leader, reads only the newer runs.
+
+To "take" a password is to move it out of a text, into the `SecretInputStore`. That store is called `given` because it
+also holds the secret values that users give to runs. `TextOf` is the kind of record that has the text: a run, a task,
+an action, a schedule or a webhook.
 """
 
 from __future__ import annotations
@@ -110,9 +114,9 @@ class PasswordMigration:
         Runs with an id below `first_run` are skipped. Return how many files and tasks were changed.
         """
         count = 0
-        for of in TextOf:
+        for kind in TextOf:
             row = 0
-            while (found := await asyncio.to_thread(self._next_batch, of, row, first_run)) is not None:
+            while (found := await asyncio.to_thread(self._next_batch, kind, row, first_run)) is not None:
                 row = found.row
                 if not found.texts:
                     continue
@@ -130,7 +134,7 @@ class PasswordMigration:
             await self._replica.propose(ForgetLog())  # purge the entries added meanwhile, and flush the state
         return count
 
-    def _next_batch(self, of: TextOf, after: int, first_run: str) -> _Found | None:
+    def _next_batch(self, kind: TextOf, after: int, first_run: str) -> _Found | None:
         """Read the next batch of stored pipeline files or tasks that contain plaintext passwords, and rewrite them in
         memory without the passwords.
 
@@ -139,12 +143,12 @@ class PasswordMigration:
         found = _Found(after)
         size = 0
         with closing(connect_reader(self._replica.reader.path)) as db:
-            for row, text, project, *key in secret_queries.texts_with_passwords(db, of, after, first_run):
+            for row, text, project, *key in secret_queries.texts_with_passwords(db, kind, after, first_run):
                 found.row = row
                 passwords_of_project = found.passwords.setdefault(project, {})
-                changed = _without(of, text, partial(self._name, passwords_of_project))
+                changed = _without(kind, text, partial(self._name, passwords_of_project))
                 if changed != text:
-                    found.texts.append(StoredText(of=of, key=tuple(map(str, key)), text=changed))
+                    found.texts.append(StoredText(of=kind, key=tuple(map(str, key)), text=changed))
                     size += len(changed)
                 if len(found.texts) >= _AT_ONCE or size > limits.MIB:
                     break
@@ -152,14 +156,14 @@ class PasswordMigration:
 
     def _name(self, passwords: dict[str, str], password: str) -> str:
         """Return the name under which `password` will be stored, and add it to `passwords` under that name."""
-        name = KEPT_PASSWORD + self._given.name(password)
+        name = KEPT_PASSWORD + self._given.name(password)  # a prefix, and an identifier derived from the password
         passwords[name] = password
         return name
 
 
-def _without(of: TextOf, text: str, name_of: Callable[[str], str]) -> str:
+def _without(kind: TextOf, text: str, name_of: Callable[[str], str]) -> str:
     """Return a pipeline file or a task's JSON with each plaintext password replaced by `name_of(password)`."""
-    if of is not TextOf.TASK:
+    if kind is not TextOf.TASK:
         return without_passwords(text, name_of) if has_passwords(text) else text
     task = json.loads(text)
     plain = [auth for auth in auths_in(task) if auth["password"] and not auth["password"].startswith(KEPT_PASSWORD)]

@@ -2,6 +2,9 @@
 
 Each container runs Pistage's step supervisor. The agent sends it "orders": encoded requests, for example to create
 directories, to switch to a user or to start a command. A `Context` is the plan's description of a step container.
+
+`Assign` is the message that gave the attempt to this agent. `AttemptNotes` are the attempt's keys in the agent's
+journal, which survive a restart of the agent.
 """
 
 from __future__ import annotations
@@ -105,10 +108,13 @@ class OciExecutor:
             OciService(service, f"s{index}", self._containers, self._images, notebook, machine=machine, assign=assign)
             for index, service in enumerate(assign.task.services)
         ]
-        machine.layer_caches.resume(assign, notebook)
+        machine.layer_caches.resume(assign, notebook)  # reserves the build cache that it had before an agent restart
 
     async def wait_for_place(self, tell: ReportWaiting) -> bool:
-        """Return at once, because the masters have already reserved capacity for the attempt."""
+        """Return at once, because the masters have already reserved capacity for the attempt.
+
+        False means that there is no waiting time to leave out of the task's timeout.
+        """
         return False
 
     async def resolve_tags(self) -> None:
@@ -119,6 +125,7 @@ class OciExecutor:
         for context in self._assign.task.contexts:
             self._networks(context)  # reject unsupported networks early
         if len(self._assign.task.containers) > 1:
+            # Protect the images of containers that start later from eviction.
             await self._machine.images.reserve(self._assign.attempt_id, self._assign.task.images)
 
     async def start_service(self, index: int, command: StepCommand, follow: FollowService) -> None:
@@ -241,16 +248,18 @@ class OciExecutor:
         """Start a step container, with its script packages and tools mounted."""
         image = await self._image(context)
         holder = self._assign.attempt_id
-        packages = [
+        script_mounts = [
             await self._packages.mount_of(step.program, image, holder, self._containers.named, self.provisions)
             for step in self._assign.task.steps_in(context)
             if step.program is not None and step.program.requirements
         ]
-        if tools := self._notes.read(TOOLS_MOUNT + context.id):
-            packages.insert(0, DirectoryMount(source=Path(tools), target=programs.ROOT))
+        # If the agent has mounted this container's tools on a host directory, the journal has that directory.
+        tools = self._notes.read(TOOLS_MOUNT + context.id)
+        tools_mounts = [DirectoryMount(source=Path(tools), target=programs.ROOT)] if tools else []
         with self.pulls.time_pull_or_start(Phase.CONTAINER), mounts_of(self._machine, self._assign, context) as mounts:
             resources = possible_resources(context.resources, self._machine)
-            options = OciContainerOptions(mounts=[*mounts, *packages], resources=resources, shm_bytes=context.shm_bytes)
+            all_mounts = [*mounts, *tools_mounts, *script_mounts]
+            options = OciContainerOptions(mounts=all_mounts, resources=resources, shm_bytes=context.shm_bytes)
             if not reaches_engine(self._assign.task, context):
                 await container.start(image, options, self._networks(context))
             elif engine_of(self._assign.task) is not None:
@@ -369,11 +378,12 @@ class OciExecutor:
         await self._containers.stop()
 
     async def close(self) -> None:
+        # From here on, the next attempt that wants this attempt's build cache waits for it.
         self._machine.layer_caches.expect_release(self._assign.attempt_id)
         while self._commands:
-            self._commands.pop().let_go()
+            self._commands.pop().let_go()  # closes the connection through which the command was started
         await self._containers.remove()
-        self._packages.shelf.let_go(self._assign.attempt_id)
+        self._packages.shelf.let_go(self._assign.attempt_id)  # allows the eviction of its script packages
 
 
 def _is_in_workspace(path: str) -> bool:

@@ -60,11 +60,12 @@ class OciRuntime:
     """The `Runtime` that runs steps in containers that runc creates on this machine.
 
     With `logs_lacks`, `open` logs a warning for each feature that the machine lacks. `is_trial` means that the runtime
-    is opened only to check that it works, and will be closed again at once.
+    is opened only to check that it works, and will be closed again at once. `agent_id` returns the agent's current id,
+    and by default "".
     """
 
     name = "oci"
-    is_lasting = True
+    is_lasting = True  # running steps survive an agent restart
 
     def __init__(
         self,
@@ -243,6 +244,7 @@ class OciRuntime:
         owner = WorkOwner(
             cluster_id=assign.cluster_id, agent_id=self._agent_id(), run_id=assign.run_id, attempt_id=assign.attempt_id
         )
+        # Mark the attempt's runc processes with their owner, so that `other_owners` can find them if they are orphaned.
         machine = replace(machine, runc=replace(machine.runc, marks=owners.variables_of(owner)))
         return OciExecutor(machine, packages, with_possible_drivers(assign, machine), notebook, fetch_login)
 

@@ -68,7 +68,9 @@ class OciLink(SupervisorLink):
     """A connection to the step supervisor of an OCI container, over a Unix socket in the container's directory
     (`bundle`).
 
-    Methods raise `LinkBrokenError` if the connection breaks.
+    The base class exchanges requests and responses through `write_in` and `receive`. These have a deadline, and raise
+    `LinkBrokenError` if the connection breaks. The connection can then be turned over to one subcommand, such as a
+    shell. `read` and `write` carry that subcommand's raw output and input.
     """
 
     def __init__(self, bundle: Path) -> None:
@@ -93,6 +95,7 @@ class OciLink(SupervisorLink):
             await asyncio.get_running_loop().sock_sendall(self.socket, data)
 
     def take_unread(self) -> bytes:
+        """Return the bytes that the base class has received, but not parsed as a response."""
         return self._frames.rest()
 
     async def read(self) -> bytes:

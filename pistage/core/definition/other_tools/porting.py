@@ -22,7 +22,7 @@ from pistage.core.definition.templates.template import is_template
 from pistage.core.values.nodes import ListNode, MapNode, Node
 from pistage.value import replace
 
-#: Keys that must have a value for the rest of their step to be checked.
+#: Keys that must have a known value for the rest of their step to be checked.
 _NEEDED: Final = frozenset({"run", "script", "command", "entrypoint", "image", "name", "description"})
 _LISTED_TASKS: Final = "write tasks: {build: {run: make}}; in pipeline JSON the list is called 'pipelineTasks'"
 
@@ -72,7 +72,7 @@ def as_template(text: str) -> str | None:
 def _ported_work(root: MapNode, report: DocumentReport) -> Node:
     """Port a file from a CI tool for which Pistage has no specific porting rules.
 
-    The only change is to move its jobs or steps under the key that holds Pistage's tasks.
+    The only change is to move its jobs or steps under `uses`, the older name of the key `tasks`.
     """
 
     def work(key: ForeignKey) -> Entries:
@@ -85,14 +85,20 @@ def _ported_work(root: MapNode, report: DocumentReport) -> Node:
             return {"uses": map_node(key.value, {"main": key.value})}
         return {"uses": key.value}
 
-    return ported(root, {work_key_of(root) or "": work}, report)
+    key_of_jobs = work_key_of(root) or ""  # the key under which the file lists its jobs or steps
+    return ported(root, {key_of_jobs: work}, report)  # applies `work` to that key, and copies the others
 
 
 def _with_pistage_templates(node: Node, key: str = "") -> Node:
     """Replace the GitHub `${{ }}` expressions in a ported file with Pistage templates, so that the file can be linted.
 
     Strings that cannot be translated become placeholders. `check_texts` has already reported them, and they must not be
-    reported twice.
+    reported twice. The result for a string that interpolates depends on `key`, the nearest key above it:
+
+    - `when`: the string is left as it is.
+    - `image`: its translation, or else the valid image name "x".
+    - Any other key in `_NEEDED`: plain text without templates, so that its value is always known.
+    - All other keys: its translation, or else a placeholder that is marked as unknown.
     """
     if isinstance(node, MapNode):
         return replace(node, entries={name: _with_pistage_templates(item, name) for name, item in node.entries.items()})

@@ -1,6 +1,9 @@
 """Checks a repository's pipeline file against examples of the Git events in its `on` key.
 
 There are two warnings: the file cannot be planned for some event, or a `when` condition is false for every event.
+
+A "simulated" event is one to assume in place of a real one, such as a push to `main`. `Events.filters` has the branch
+or tag patterns of `on`, by kind of event.
 """
 
 from __future__ import annotations
@@ -65,19 +68,36 @@ def event_warnings(checked: Lint, commit: Commit, actions: Actions, *, now_ms: i
     if checked.errors:
         return []
     git = replace(commit.git, commit=commit.git.commit or "0" * 40)
-    filters = checked.events.filters if checked.events and git.simulated is None else {}
-    samples = {kind: list(_samples_of(checked.events, kind, git)) for kind in filters if checked.events}
-    planned = [git.simulated] if git.simulated else []
+    samples: dict[GitEvent, list[_Sample]] = {}
+    to_plan: list[SimulatedEvent] = []
+    if git.simulated is not None:
+        to_plan = [git.simulated]
+    elif checked.events:
+        samples = {kind: list(_samples_of(checked.events, kind, git)) for kind in checked.events.filters}
+        to_plan = _events_to_plan(checked.events, samples)
+
+    warnings: list[Finding] = []
+    if not checked.actions_missing:  # planning needs every action that the file uses
+        warnings += _warnings_of_rejections(to_plan, replace(commit, git=git), actions, now_ms)
+
+    all_samples = [one for of_kind in samples.values() for one in of_kind]
+    if all_samples:
+        if checked.schedules:
+            all_samples.append(_sample_of_kind(GitEvent.SCHEDULE))
+        warnings += _never_true(checked.conditions, all_samples, git)
+    return warnings
+
+
+def _events_to_plan(events: Events, samples: dict[GitEvent, list[_Sample]]) -> list[SimulatedEvent]:
+    """Choose the example events for which planning must succeed."""
+    chosen: list[SimulatedEvent] = []
     for kind, of_kind in samples.items():
-        if kind is not GitEvent.MANUAL:  # a manual run can have parameters
-            planned += [one.event for one in of_kind if filters[kind].takes(one.name)][:_PLANS_MAX]
-    if checked.actions_missing:
-        planned = []
-    rejected = _warnings_of_rejections(planned, replace(commit, git=git), actions, now_ms)
-    events = [one for some in samples.values() for one in some]
-    if events and checked.schedules:
-        events.append(_sample_of_kind(GitEvent.SCHEDULE))
-    return [*rejected, *_never_true(checked.conditions if events else (), events, git)]
+        if kind is GitEvent.MANUAL:  # a manual run can have parameters, which an example lacks
+            continue
+        # An example is made from one pattern, so a negated pattern of the same filter may exclude it.
+        matching = [one.event for one in of_kind if events.filters[kind].takes(one.name)]
+        chosen += matching[:_PLANS_MAX]
+    return chosen
 
 
 def _warnings_of_rejections(
@@ -133,7 +153,7 @@ def _rejections(commit: Commit, actions: Actions, now_ms: int) -> list[Finding]:
 def _never_true(conditions: Sequence[ScalarNode], events: Sequence[_Sample], git: GitFacts) -> Sequence[Finding]:
     """Warn about each condition that is false for all `events`, unless it seems to be meant for local runs."""
     report = LintReport()
-    renderer = Renderer(True)
+    renderer = Renderer(is_strict=True)
     for node in conditions:
         segments = renderer.segments_of(node.text.strip())
         condition = segments[0] if len(segments) == 1 else None
@@ -167,7 +187,8 @@ def _is_false(condition: Expression, sample: _Sample, git: GitFacts, renderer: R
     for operand in conjuncts_of(condition):
         # A path is ("git", FIELD, ...). A use of `.git` as a whole counts as the field "", which is never certain.
         fields_read = {"".join(path[1:2]) for path in paths_of({GIT}, operand.tree)}
-        reads_only_git = (operand.names | operand.guarded) == {GIT}
+        names_read = operand.names | operand.guarded  # a guarded name may lack a value, as in `x | default(1)`
+        reads_only_git = names_read == {GIT}
         if reads_only_git and fields_read <= sample.certain:
             with suppress(TemplateError):
                 if not is_truthy(value_of_expression(operand, values, renderer.fuel)):

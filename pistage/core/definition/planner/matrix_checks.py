@@ -2,6 +2,9 @@
 
 Matrix jobs are created only when their task is ready to start, so these checks cover only what is known in advance.
 In identifiers, a "leg" is a matrix job, and a "late" value is a runtime expression.
+
+`report.slip` reports an error in a newly submitted file, but only a warning in a stored file or a called action. Its
+`effect` is a suffix for the warning's message, by default "; it is ignored".
 """
 
 from __future__ import annotations
@@ -43,14 +46,15 @@ def check_legs(
         task = countable.task
         at = places.get(task.name, SourcePosition())
         name = shortened(task.name, 40)
-        _, count = legs_of(countable.matrix, countable.late_lists)
-        is_in_total = count <= limits.LEGS_MAX and _runs_in_any_case(task)
-        if is_in_total:
+        _jobs, count = legs_of(countable.matrix, countable.late_lists)
+        is_too_large = count > limits.LEGS_MAX
+        adds_to_total = not is_too_large and _runs_in_any_case(task)
+        if adds_to_total:
             total += count
-        if count > limits.LEGS_MAX:
+        if is_too_large:
             message = f"the matrix of '{name}' has {count} jobs; the limit is {limits.LEGS_MAX}"
             report.slip(at, "matrix-too-large", message, "let each matrix job handle several values", effect="")
-        elif is_in_total and total > limits.RUN_TASKS_MAX:
+        elif adds_to_total and total > limits.RUN_TASKS_MAX:
             message = f"with the {count} matrix jobs of '{name}' the run has more than {limits.RUN_TASKS_MAX} tasks"
             report.slip(at, "matrix-too-large", message, "split the work into several runs", effect="")
             return
@@ -104,7 +108,11 @@ def _runs_in_any_case(task: Task) -> bool:
 
 
 def _try_values(task: Task, at: SourcePosition, report: DocumentReport) -> None:
-    """Evaluate a task's runtime expressions now and warn if that fails, unless they depend on other tasks."""
+    """Evaluate a task's runtime expressions now, and warn if that fails.
+
+    Nothing is evaluated if they read other tasks' results, or if the task is only a template that the run copies for
+    each item of a call's matrix.
+    """
     paths = (path for one in task.late for path in paths_read_by(one.text))
     if task.is_template or any(path[0] == NEEDS for path in paths):
         return

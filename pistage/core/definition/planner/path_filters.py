@@ -7,6 +7,8 @@ This module uses these terms:
 - A task's sources are the tasks from which it gets files or outputs.
 - An earlier result holds if neither the task nor its sources have changed since, in their definitions or their files.
 - A call is a task with the key `call`, which adds the tasks of another pipeline to the run.
+- A failure handler (`When.FAILURE`) runs only after a failure. It does not force its file sources or its call to run.
+- A task's `late` values are its runtime expressions.
 
 For example, `test` gets an artifact from `build`. If only the files of `test` change, the result of `build` holds, but
 `build` runs anyway, because `test` needs the artifact. If the files of `build` change, neither result holds.
@@ -94,9 +96,10 @@ def with_changed_tasks(plan: Plan, found: Sequence[Fingerprint], names: Containe
     assert plan.git is not None, "only the plan of a commit has fingerprints"
     waiting = {task.name for task in plan.tasks if task.unchanged_since not in {"", plan.git.commit}}
     running = (task.name for task in plan.tasks if task.name in names and task.skip_reason is None)
-    every = {name: Fingerprint(task=name, definitions=()) for name in running}
-    every |= {one.task: one for one in found}  # a task that also has `paths` keeps its full fingerprint
-    return tuple(replace(one, has_changed=name in names) for name, one in every.items() if name not in waiting)
+    by_task = {name: Fingerprint(task=name, definitions=()) for name in running}
+    by_task |= {one.task: one for one in found}  # a task that also has `paths` keeps its full fingerprint
+    # `has_changed` means that the task has the key `changed`, not that anything has changed.
+    return tuple(replace(one, has_changed=name in names) for name, one in by_task.items() if name not in waiting)
 
 
 def commits_to_compare(plan: Plan, results: Mapping[str, LastResult]) -> list[str]:
@@ -179,11 +182,12 @@ def _skipped_tasks(
     """
     passed = {name for name in holding.keys() & filters.keys() if holding[name].has_passed}
     while True:
-        skipped = {name: holding[name] for name in _unneeded(plan, flow, filters, holding, passed)}
+        skipped = {name: holding[name] for name in _without_needed_sources(plan, flow, filters, holding, passed)}
         running_deployments = tests.keys() - skipped
         forced_tests = {test for name in running_deployments for test in tests[name]}
-        due = {name for name in filters.keys() - skipped if not _is_still_not_needed(holding.get(name))}
-        forced_by_calls = _called_with(plan, due & flow.tasks.keys())
+        due = {name for name in filters.keys() - skipped if _is_expected_to_run(holding.get(name))}
+        due &= flow.tasks.keys()  # leaves out `WHOLE_FILE`, and the tasks that the plan already skips
+        forced_by_calls = _tasks_of_running_calls(plan, due)
         dropped = (forced_tests | forced_by_calls) & holding.keys()
         if not dropped:
             return skipped
@@ -191,13 +195,16 @@ def _skipped_tasks(
         passed = passed - dropped
 
 
-def _is_still_not_needed(holding_result: LastResult | None) -> bool:
-    """Return whether a task has an earlier result that holds, and its runtime condition was false in that run."""
-    # A failure never holds, so a result that holds without having passed is one with `was_not_needed`.
-    return holding_result is not None and not holding_result.has_passed
+def _is_expected_to_run(holding_result: LastResult | None) -> bool:
+    """Return whether a task that its filter does not skip is expected to run, given its earlier result that holds.
+
+    The only exception is a result that holds without having passed. A failure never holds, so the task's runtime
+    condition was false in that run, and is expected to be false again.
+    """
+    return holding_result is None or holding_result.has_passed
 
 
-def _called_with(plan: Plan, due: set[str]) -> set[str]:
+def _tasks_of_running_calls(plan: Plan, due: set[str]) -> set[str]:
     """Return all tasks of the calls that have `paths` and contain a task in `due`, the tasks that have to run.
 
     A task that runs may need the other tasks of its call for setup or cleanup.
@@ -209,14 +216,18 @@ def _called_with(plan: Plan, due: set[str]) -> set[str]:
     return tasks_within(calls & running_calls, callers)
 
 
-def _unneeded(
+def _without_needed_sources(
     plan: Plan, flow: DataFlow, filters: Container[str], holding: Mapping[str, LastResult], passed: set[str]
 ) -> set[str]:
-    """Return the tasks in `passed` whose files and outputs are not needed by any task that will run."""
-    # Start with the tasks that have a fingerprint, but no earlier result that holds.
+    """Return the tasks that can be skipped: those in `passed`, except those whose data another task needs.
+
+    Two kinds of task are needed, and so are all of their sources:
+
+    1. A task that has a fingerprint, but no earlier result that holds.
+    2. A task that gives files to a task outside `passed`, which may run. It counts only if it might otherwise be
+       skipped, either by its own filter or as described in `_may_run_without`.
+    """
     needed = {one.task for one in plan.fingerprints} - holding.keys() - {WHOLE_FILE}
-    # A task that is not in `passed` may run, so it needs the tasks that give it files. This matters for each such
-    # source that might be skipped: by a filter of its own, or because another skipped task's outputs select it.
     file_transfers = (
         (flow.tasks[source], flow.tasks[name]) for name in flow.tasks.keys() - passed for source in flow.files[name]
     )
@@ -288,6 +299,7 @@ def _holding(
         sources = flow.all_sources_of({one.task} - {WHOLE_FILE})  # the whole file is no task, and has no sources
         if any(changed_lists(last.commit, name) for name in sorted(sources)):
             continue
+        # A task without `paths` is never skipped itself. It has a fingerprint because it reads its sources' outputs.
         changed = changed_lists(last.commit, one.task) if one.paths else frozenset()
         if not changed:
             holding[one.task] = last
@@ -336,7 +348,7 @@ def _digest(plan: Plan, task: Task, *paths: NameFilter | None) -> str:
     """Hash a task's planned definition, so that path filters can detect whether it changed between runs.
 
     The commit id is masked. Otherwise a task that tags an image with the commit id would differ in every commit and
-    never be skipped.
+    never be skipped. `gang` is left out too. It only names the group of tasks with which this one shares an agent.
     """
     assert plan.git is not None, "only the plan of a commit has paths"
     commit = plan.git.commit

@@ -2,7 +2,7 @@
 
 A deployment takes its environment's lock before it runs. `begun` numbers the deployments of an environment in the order
 in which they took the lock, and is NULL for a deployment that never did. A "verdict" is the leader's decision whether a
-waiting deployment may proceed.
+waiting deployment may proceed. `age` orders deployments by their creation: despite the name, a higher value is newer.
 
 A task is identified by `key.id`, which is its run's id and its position in the run. In the SQL, a matrix job has the
 position of its matrix in `leg_of`, so `?2 IN (position, leg_of)` selects the task at position ?2 and its matrix jobs.
@@ -59,10 +59,11 @@ AND (attempt.state IN ('lost', 'succeeded')
 # Updates an environment after a deployment has held its lock but never ran. ?4 is the current log index. Setting
 # `fence` to that index invalidates the verdicts that relied on the deployment.
 #
-# `is_known` tells how many deployments have started since the cluster was last restored from a backup:
-# - 0: none, so this deployment comes from the backup. It may have run after the backup was taken, so nothing changes.
-# - 2: only this one. Since it never ran, the value goes back to 0.
-# - 1: the normal case. The value stays 1.
+# Despite its name, `is_known` has three values. They tell what has started since the last restore from a backup:
+# - 1: the normal case. The comparison `(is_known = 1)` yields 1, so the value stays.
+# - 2: only this deployment has started. It never ran, so the value goes back to 0, which the comparison yields.
+# - 0: no deployment has started, so this one comes from the backup. It may have run after the backup was taken, so
+#   `AND is_known` selects no row, and nothing changes.
 _TAKE_BACK: Final = f"UPDATE environment SET fence = ?4, is_known = (is_known = 1) WHERE {NAMED} AND is_known"
 
 
@@ -86,35 +87,38 @@ def note_end(tx: Transaction, key: TaskKey, state: State | DeploymentState, reas
     deployment_tests.note_progress(tx, key.run_id)
     stored = stored_reason(tx, reason)
     ended = tx.db.execute(_END, (state, stored, tx.at, *key.id)).fetchall()  # at most one row
-    for *environment_key, begun, age, is_retirement in ended:
-        # A matrix with a failed job has deployed only partly. Older masters still count that as a success.
-        is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
-        if is_judged_by_jobs and (failed_job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
-            state = State.FAILED
-            (job_name,) = failed_job
-            tx.db.execute(_FAIL, (stored_reason(tx, ReasonCode.DEPLOYMENT_INCOMPLETE.of(job=job_name)), *key.id))
+    if not ended:
+        return
+    *environment_key, begun, age, is_retirement = ended[0]
 
-        held_lock = begun is not None
-        if not held_lock:
-            continue
-        tx.has_due_tasks = True  # the lock is free for the next deployment
+    # A matrix with a failed job has deployed only partly. Older masters still count that as a success.
+    is_judged_by_jobs = state is State.SUCCEEDED and command_version(tx.db) >= versions.PARTIAL_DEPLOYMENTS_SINCE
+    if is_judged_by_jobs and (failed_job := tx.db.execute(_FAILED_JOB, key.id).fetchone()) is not None:
+        state = State.FAILED
+        (job_name,) = failed_job
+        tx.db.execute(_FAIL, (stored_reason(tx, ReasonCode.DEPLOYMENT_INCOMPLETE.of(job=job_name)), *key.id))
 
-        if state is State.SUCCEEDED:
-            if is_retirement:  # the task has removed the environment, so nothing is left to roll back to
-                tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", environment_key)
-                tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", environment_key)
-            else:
-                keep_releases(tx, environment_key, begun)
-                if environment_scopes.has_pauses(tx.db):  # older masters do not store the URL
-                    tx.db.execute(_KEEP_URL, key.id)
-            # Store which tasks test this deployment. That normally happens when it takes the lock, but not if some
-            # masters were too old at that time.
-            deployment_tests.record(tx, key)
+    if begun is None:  # it never held the lock
+        return
+    tx.has_due_tasks = True  # the lock is free for the next deployment
 
-        # Remove a deployment that never ran from the environment's history.
-        has_run = state is State.SUCCEEDED or has_started(tx.db, key)
-        if not has_run and tx.db.execute(_TAKE_BACK, (*environment_key, tx.index)).rowcount:
-            tx.db.execute("UPDATE deployment SET begun = NULL, tests = NULL WHERE run_id = ? AND position = ?", key.id)
+    if state is State.SUCCEEDED:
+        if is_retirement:  # the task has removed the environment, so nothing is left to roll back to
+            tx.db.execute(f"UPDATE deployment SET is_kept = 0 WHERE {HERE} AND is_kept", environment_key)
+            tx.db.execute(f"UPDATE environment SET rollback_run = '' WHERE {NAMED}", environment_key)
+        else:
+            keep_releases(tx, environment_key, begun)  # for rollbacks
+            # Masters that are too old to pause environments do not store the URL either.
+            if environment_scopes.has_pauses(tx.db):
+                tx.db.execute(_KEEP_URL, key.id)
+        # Store which tasks test this deployment. That normally happens when it takes the lock, but not if some
+        # masters were too old at that time.
+        deployment_tests.record(tx, key)
 
-        if environment_scopes.is_scoped(tx.db):
-            compare_again(tx, environment_key, age)  # this deployment may have superseded some that are waiting
+    # Remove a deployment that never ran from the environment's history.
+    has_run = state is State.SUCCEEDED or has_started(tx.db, key)
+    if not has_run and tx.db.execute(_TAKE_BACK, (*environment_key, tx.index)).rowcount:
+        tx.db.execute("UPDATE deployment SET begun = NULL, tests = NULL WHERE run_id = ? AND position = ?", key.id)
+
+    if environment_scopes.is_scoped(tx.db):
+        compare_again(tx, environment_key, age)  # this deployment may have superseded some that are waiting

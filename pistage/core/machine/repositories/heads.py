@@ -3,7 +3,8 @@
 Each ref update is applied exactly once, in the transaction that creates its runs.
 
 An update ("move") goes from the commit `before` to the commit `after`. "" means that the ref does not exist. The
-"causes" of a commit are the accounts that brought it to the ref.
+"causes" of a commit are the accounts that brought it to the ref. A repository's `fence` is the Raft log index of its
+last change, so a command with another fence was prepared from outdated settings.
 
 The column `skips` lists the pipeline files that got no run for the ref's commit, as a JSON object. If a file was
 skipped because an earlier run had already passed, its value is that run's id. Otherwise its value is "".
@@ -135,6 +136,8 @@ def _is_repeated_base_change(move: c.HeadMove, stored_commit: str, stored_base: 
 
     A move that was already applied is normally recognized because the stored commit differs from `move.before`. That
     fails for a move that only changes a pull request's base, since the commit stays the same.
+
+    Commands from before version 5 have no `skips`, and never count as repeated here.
     """
     if move.skips is None or move.pull_request is None:
         return False
@@ -154,9 +157,11 @@ def _edit(tx: Transaction, repository: StoredRepository, move: c.HeadMove, cause
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     tx.db.execute(_EDIT, (pull_request, skips, *key))
     if move.runs:
-        causes = (
-            push_attribution.of_past_commit(tx.db, *key, commit) if stored_causes else _causes_of(tx, repository, move)
-        )
+        causes: Causes | None
+        if stored_causes:
+            causes = push_attribution.of_past_commit(tx.db, *key, commit)  # reads the stored causes
+        else:
+            causes = _causes_of(tx, repository, move)
         run_ids = make_runs_of(tx, repository, move, causes)
         _record_event(tx, repository, cause, move, run_ids)
 
@@ -184,12 +189,12 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
         return
     pull_request = None if move.pull_request is None else codec.to_json(PullRequest, move.pull_request)
     files = None if move.files is None else codec.canonical_json(move.files)
-    skipped = move.skips or ()
+    skipped_files = move.skips or ()
     # A skipped file has a fingerprint if it was skipped because an earlier run, `relies_on`, had already passed.
-    passed = {one.file: one.fingerprint for one in skipped if one.fingerprint is not None}
-    relied = {one.file: "" for one in skipped}
-    relied |= {file: fingerprint.relies_on for file, fingerprint in passed.items()}
-    skips = None if move.skips is None else codec.canonical_json(relied)
+    fingerprints = {one.file: one.fingerprint for one in skipped_files if one.fingerprint is not None}
+    run_by_file = {one.file: "" for one in skipped_files}
+    run_by_file |= {file: fingerprint.relies_on for file, fingerprint in fingerprints.items()}
+    skips = None if move.skips is None else codec.canonical_json(run_by_file)
     former = tx.db.execute(_CREATED_AT, (repository.id, move.ref)).fetchone()
     if former is None:
         created_at = None
@@ -199,7 +204,7 @@ def _put(tx: Transaction, repository: StoredRepository, move: c.HeadMove) -> Non
         created_at, may_have_caches = former
     tx.db.execute(_PUT, (repository.id, move.ref, move.after, tx.at, pull_request, files, skips, may_have_caches))
     identities.note_creation(tx, repository, move.ref, created_at or tx.at)
-    task_results.note_skips(tx, move.ref, move.after, passed.values())
+    task_results.note_skips(tx, move.ref, move.after, fingerprints.values())
 
 
 def _claim_skips(tx: Transaction, repository: StoredRepository) -> None:

@@ -2,7 +2,11 @@
 
 Files are stored in blocks, each named by its SHA-256 digest. A `bundle` is the digest that identifies all files of one
 artifact or cache. An agent's request names its `attempt_id`, one execution of a task, and that attempt's `fence`, a
-token which shows that the attempt is still current. `request[AGENT]` is set only for an agent that used a join token.
+token which shows that the attempt is still current.
+
+An agent that used a join token has limited access, which `own_files` checks and grants. `request[AGENT]` is set only
+for such an agent, and holds its id. `invited_in(request)` is the same test, but returns the id with the agent's
+credential.
 """
 
 from __future__ import annotations
@@ -110,6 +114,7 @@ class AgentFileHandlers(Mutable, kw_only=False):
         async with self.replica.reader.snapshot() as snapshot:
             agent_id = request.get(AGENT)
             attempt = await file_queries.storing_attempt(snapshot, wanted.attempt_id, wanted.fence, agent_id)
+            # `older_than` excludes the caches that other runs have saved since that attempt was assigned.
             older_than = wanted.attempt_id if wanted.skips_concurrent else None
             found = await file_queries.best_cache(snapshot, attempt, wanted.key, wanted.files_hash, older_than)
             # A cache of the tools that the agent installs for a task has extra rules, which need two more facts.
@@ -118,10 +123,12 @@ class AgentFileHandlers(Mutable, kw_only=False):
             is_manual = is_tools and await file_queries.is_manual(snapshot, attempt.run_id)
         if agent_id is not None:
             await self.own_files.refuse_foreign_cache(wanted.attempt_id, wanted.key)
-        # With `--fresh` (`renews_layers`), a task does not restore the tools that another run cached.
-        if found is not None and task is not None and task.renews_layers and found["run_id"] != attempt.run_id:
-            # A manual run cannot store a replacement. It removes the old cache, so that later runs get fresh tools too.
-            if is_manual and not task.keeps_cached_tools:
+        wants_fresh_tools = task is not None and task.renews_layers  # `--fresh`
+        if wants_fresh_tools and found is not None and found["run_id"] != attempt.run_id:
+            # The task must not restore the tools that another run cached. A manual run cannot store a replacement, so
+            # it removes the old cache, and later runs get fresh tools too.
+            may_change_cache = task is not None and not task.keeps_cached_tools
+            if is_manual and may_change_cache:
                 await self._remove_if_own(found, attempt)
             found = None
         if found is None:

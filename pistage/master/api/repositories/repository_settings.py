@@ -48,7 +48,7 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         name = request.match_info["name"]
         sent = await bodies.read(request, RepositorySettingsBody, expected='{"comments": true}')
-        async with self.hook_setup.alone_with(project, name) as known:
+        async with self.hook_setup.alone_with(project, name) as known:  # locks and loads the stored repository
             if known is None:
                 raise PistageError(Code.NOT_FOUND, f"no repository {name[:100]!r}", hint="pistage repo ls lists them")
             if not known.settings.forge:  # only a cluster administrator may add or change one without a Git provider
@@ -86,7 +86,7 @@ class RepositorySettingsHandlers(ClientHandlers, kw_only=False):
         hooks = self.hook_setup
         forge = await hooks.remotes.load_forge(known.project, settings.forge)
         if forge.settings.hook_url:
-            settings = hooks.with_app_hook(settings, forge.settings, known)
+            settings = hooks.with_app_hook(settings, forge.settings, known)  # sets `hook_state`
             await hooks.change(known, settings)
             return await fetch_app_hook(forge, has_missed=settings.hook_state is HookState.MISSED)
         if forge.settings.install_url:
@@ -117,5 +117,6 @@ def _changed(known: Repository, sent: RepositorySettingsBody) -> Repository:
     fields = {key: value for key, value in asdict(sent).items() if key != "webhook"}
     marks = RepositoryBody(forge=known.forge, **fields)
     refuse_bad_marks(marks)
+    # A `hook_state` of None keeps the state that is stored when the change is applied.
     settings = replace(known, forks=ForkRule(sent.forks or known.forks), hook_state=None)
     return with_requested_marks(settings, known, marks)

@@ -2,7 +2,8 @@
 
 `nominal` is a scheduled time, and a backfill is a request to run a schedule for past dates. The table `fire` records
 what happened when a schedule was due, and `time_result` has the latest run of each scheduled time with its result.
-Results up to a schedule's `forgotten_until` may have been deleted.
+Results up to a schedule's `forgotten_until` may have been deleted. `retimed_at` is when its cron expression or time
+zone last changed.
 """
 
 from __future__ import annotations
@@ -38,11 +39,11 @@ class EnabledSchedule(Frozen, kw_only=False):
     id: str
     project: str
     name: str
-    fence: int
-    decided_until: int
+    fence: int  # the Raft log index of the schedule's last change; a decision made for another fence is rejected
+    decided_until: int  # all occurrences up to this time have been processed
     schedule: Schedule
     action: str | None
-    start_node: str | None
+    start_node: str | None  # `--from`: the task at which its runs start
     sha256: str  # hash of the pipeline file
     file: str | None = None  # path of the pipeline file, for a repository's schedule
     repository_id: str | None = None

@@ -87,7 +87,7 @@ RUN_TASKS_MAX: Final = 5_000  # tasks per run, including matrix jobs; any change
 
 # --- execution -------------------------------------------------------------------------------------------
 TASK_TIMEOUT_DEFAULT_S: Final = 3_600.0
-PROVIDER_WAIT_MAX_S: Final = 86_400
+PROVIDER_WAIT_MAX_S: Final = 86_400  # how long a task may wait while its Git provider has a temporary error
 TASK_TIMEOUT_MAX_S: Final = 7 * 24 * 3_600
 HOLD_MAX_S: Final = 24 * 3_600  # how long a paused step keeps its container and its reserved resources
 HOLDS_MAX: Final = 100  # debugging pauses per attempt
@@ -229,8 +229,8 @@ RELEASES_KEPT: Final = 5
 WAIT_MAX_S: Final = 90 * 86_400
 WAIT_PIPELINES_MAX: Final = 20
 WAIT_PROBES_MAX: Final = 20_000  # each probe leaves a log, which stays on disk as long as the run's other logs
-PROBES_KEPT: Final = 5
-OVERDUE_PROBE_CHECK_MS: Final = 60_000
+PROBES_KEPT: Final = 5  # the latest probes of a waiting task
+OVERDUE_PROBE_CHECK_MS: Final = 60_000  # how often a probe that is running past its deadline is checked again
 AWAITED_RUNS_MAX: Final = 2_000  # of one schedule; enough for a day if it fires every minute, or a month if hourly
 AWAITED_OUTPUTS_CHARS_MAX: Final = 128 * KIB  # per waiting task, divided equally among its pipelines
 #: The exit code with which a probe reports that its condition is not met yet: EX_TEMPFAIL of sysexits.h.
@@ -311,7 +311,7 @@ ANNOTATIONS_BYTES_MAX: Final = 32 * KIB  # their stored size
 RUN_PROBLEMS_MAX: Final = 200  # annotations and failed tests of a run in one API response
 SUMMARY_BYTES_MAX: Final = 64 * KIB  # per task, of the Markdown in $PISTAGE_SUMMARY
 SUMMARY_PAGE_BYTES_MAX: Final = 128 * KIB  # per API response
-RUN_SUMMARIES_BYTES_MAX: Final = MIB
+RUN_SUMMARIES_BYTES_MAX: Final = MIB  # total for all tasks of a run
 SPLIT_FILES_MAX: Final = 20_000  # per task with `split`; their durations then take 500 KB
 SPLIT_JOBS_MAX: Final = 200
 SPLIT_UNUSED_S: Final = 90 * 86_400  # durations and partitions are deleted once no run has renewed them for this long
@@ -329,7 +329,7 @@ STORED_REMOVALS_MAX: Final = 1_000  # artifacts or caches removed per Raft comma
 SESSION_MESSAGE_BYTES_MAX: Final = 8 * MIB
 LEASE_MAX_S: Final = 3_600  # the longest lease that an agent may request
 SLOTS_DEFAULT_PER_CPU: Final = 4
-REPORT_BATCH_MAX: Final = 256
+REPORT_BATCH_MAX: Final = 256  # attempt events in one message from an agent
 
 # --- shells ------------------------------------------------------------------------------------------------
 SHELLS_MAX: Final = 200  # open debug shells per cluster
@@ -344,7 +344,10 @@ DEBUGGERS_MAX: Final = 50  # users who opened a debug shell in one run
 # --- the replicated log ----------------------------------------------------------------------------------
 ENTRY_BYTES_MAX: Final = 8 * MIB  # enough for a plan and its pipeline file; masters send an entry in one message
 UNCOMMITTED_BYTES_MAX: Final = 64 * MIB  # above this, requests get 503 with Retry-After
-APPLY_BATCH_MAX: Final = 256
+APPLY_BATCH_MAX: Final = 256  # entries that a master applies to its state in one batch
+#: A finished run's details are compressed only up to this size. A single Raft command must compress all of them, and
+#: every read must unpack them again.
+COMPACTED_BYTES_MAX: Final = 8 * MIB
 RECENT_PLANS_BYTES_MAX: Final = 512 * KIB  # total size of the pipeline files whose parsed form the planner caches
 PEER_MESSAGE_BYTES_MAX: Final = 16 * MIB  # an append of 1 MiB, or of one entry that is larger
 PEER_QUEUE_BYTES_MAX: Final = 32 * MIB  # above this, messages to that master are dropped, and Raft resends them
@@ -356,8 +359,9 @@ REPOSITORIES_MAX: Final = 5_000  # per cluster
 REPOSITORY_SCHEDULES_MAX: Final = 100  # total for the pipeline files of one repository
 REPOSITORY_READERS_MAX: Final = 100  # waiting requests to list or start pipelines, per repository
 REPOSITORY_EVENTS_KEPT: Final = 100  # per repository
-REPOSITORY_PUSHES_KEPT: Final = 1_000  # per repository; runs store the accounts that they need themselves
-PUSH_COMMITS_MAX: Final = 250  # commits of one ref update whose merges are traced; with more, a starter is unknown
+REPOSITORY_PUSHES_KEPT: Final = 1_000  # records of who pushed, per repository; a run has its own copy of what it needs
+# Commits of one push that are searched for merges. With more, it is not fully known who caused the push's runs.
+PUSH_COMMITS_MAX: Final = 250
 PUSHER_WAIT_MS: Final = 15_000  # how long to wait, after a commit arrives, for the Git provider to report who pushed it
 PULL_REQUESTS_MAX: Final = 2_000  # open pull requests per repository
 COMMENT_BYTES_MAX: Final = 60_000  # of the comment on a pull request; GitHub accepts 65,536 characters
@@ -369,6 +373,3 @@ HEADS_MAX: Final = 50_000  # branches and tags per repository
 # Rate limit on a repository's events that start runs; its tags and its forks each have a separate allowance of this
 # size.
 EVENTS_A_MINUTE_MAX: Final = 120
-#: A finished run's details are compressed only up to this size. A single Raft command must compress all of them, and
-#: every read must unpack them again.
-COMPACTED_BYTES_MAX: Final = 8 * MIB

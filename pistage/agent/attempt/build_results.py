@@ -1,7 +1,10 @@
 """Connects an attempt's runtime and private engine to the built images and layers that the masters store.
 
 The private engine is the attempt's own Docker engine, in which its `build` steps run. That engine pulls and pushes
-images through the gateway, which is a registry that the agent serves.
+images through the gateway, which is a registry that the agent serves. The gateway's `store` connects to the runtime
+that runs the other steps: `store.adopt` gives that runtime a built image whose blobs are on the agent.
+
+A `key` identifies one execution of a step's command within the attempt.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ if TYPE_CHECKING:  # the gateway needs an HTTP server, which only some runtimes 
 
 # Journal key prefix. If a command rebuilt an unchanged image, the note holds the digest from the earlier build.
 _KEPT: Final = "kept-digest:"
-# Two keys of `BuildResults._errors`.
+# Two keys of `BuildResults._errors`. Each is a repository of the gateway, and whether the request was an upload.
 _BUILT_IMAGE_PULL: Final = (f"library/{BUILT_REPOSITORY}", False)
 _BUILT_IMAGE_UPLOAD: Final = ("image", True)
 
@@ -66,11 +69,14 @@ class BuildResults:
         self._warn = remark
         self._gateway: AttemptGateway | None = None
         self._layers: StoredLayers | None = None
-        # The last errors of the `BuildRegistry`. A key is a repository, and whether the request was an upload.
+        # The last error of each kind of request that the private engine has sent to the gateway.
         self._errors: dict[tuple[str, bool], Exception] = {}
 
     async def provide_images(self) -> None:
-        """Give the runtime the stored images from which the task starts containers."""
+        """Give the runtime the stored images from which the task starts containers.
+
+        `images.open` returns False for an image that the masters do not store, such as `node:22`, which is skipped.
+        """
         for name in used_images(self._assign.task):
             if isinstance(self._executor, GatewayHost) and await self.images.open(name):
                 store = self._executor.gateway().store
@@ -137,13 +143,14 @@ class BuildResults:
         """Store the image of a successful build, or upload it to its registries if the build pushes."""
         if self._gateway is None:
             return
-        await self._gateway.push(options)
+        await self._gateway.push(options)  # uploads nothing unless the build pushes
         if options.pushes:
             return
         store = self._gateway.store
         is_tagged = store.settings.keep_build_tags and self._assign.is_trusted
         name = await self._variable(step, "BUILD_IMAGE")
         await self.images.store(name, is_tagged=is_tagged)
+        # An image that the masters do not keep "stays on the agent", where later runs with the same owner can use it.
         runtime_needs_image = is_tagged or self.images.stays_on_agent
         if runtime_needs_image and not store.own.tags.source.is_remote:  # a remote runtime stores no images here
             await self.images.fetch(name)

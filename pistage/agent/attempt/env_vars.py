@@ -1,5 +1,8 @@
 """Builds the environment variables of a step: those in its `env` key, and those that Pistage sets to describe the run,
 the task and the attempt.
+
+`assign.git` describes the run's commit and Git event. A run can simulate another event, so the variables are built from
+`assign.git.as_seen`, which has the simulated event if there is one.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ def step_environment(
     """Return the step's environment variables, which are added to those of its image.
 
     PISTAGE_* names are reserved, and are ignored in the pipeline file's `env`. `has_failed` is whether an earlier step
-    has failed. `handed` contains the variables that earlier steps set in $PISTAGE_ENV.
+    has failed. `handed` contains the variables that earlier steps set in $PISTAGE_ENV. With `has_several_users`, even
+    an old version of Git is configured to accept a checkout that belongs to another Unix user than the step's.
 
     The variables are collected in two groups. `own` has the step's `env`, and the defaults that `env` may override.
     `built_in` is set by Pistage, and wins over `own`.
@@ -65,7 +69,8 @@ def step_environment(
     if step.compat is not None:
         own = _of_emulated_ci(assign, step.compat, built_in) | own
         built_in.pop("CI", None)  # GitHub Actions and GitLab CI let a pipeline override CI
-    return environment_of(replace(step, env=own)) | built_in
+    own_and_parameters = environment_of(replace(step, env=own))  # adds PISTAGE_PARAM_<NAME>
+    return own_and_parameters | built_in
 
 
 def _own_variables(
@@ -137,7 +142,10 @@ def _of_date(assign: Assign) -> dict[str, str]:
 
 
 def _of_plugin(assign: Assign, step: Step, now_ms: int, *, has_failed: bool) -> dict[str, str]:
-    """Return the variables that plugin images written for other CI systems expect."""
+    """Return the variables that plugin images written for other CI systems expect.
+
+    A task with `reuse` gets only `OF_STEPS`: those that depend on neither the run nor its commit, such as CI_WORKSPACE.
+    """
     created_ms = time_of(assign.run_id) if is_id(assign.run_id) else now_ms
     facts = PluginStepInfo(
         run_name=assign.run_name,

@@ -10,6 +10,8 @@ files that are in both of those artifacts.
 
 Symbolic links that point outside their artifact are created last. Until then they are collected in `links`, by
 workspace path. A later artifact removes from `links` the paths that it replaces.
+
+The argument `is_kept` of `FileTransfers` methods also caches the downloaded data on the agent's disk.
 """
 
 from __future__ import annotations
@@ -93,6 +95,7 @@ class ReceivedFiles:
                 is_mounted = mounted is not None and await self._mount(mounted, files, arrival, links)
                 if not is_mounted:
                     await self._copy(tree, files, arrival, links)
+        # These links give the directory of a matrix job the name that it had up to 0.5.0, such as `.NET8 -> %2ENET8`.
         await add_job_links(links, self._assign.files, tree)
         skipped_links = await restore_links(tree, links.values(), is_on_host=is_on_host)
         for reason, paths in skipped_links.items():
@@ -153,9 +156,9 @@ class ReceivedFiles:
         The files are copied from `first`. `find_conflict` has checked that they are equal in all of the artifacts.
         """
         bundles = {files.bundle for files in self._assign.files if files.is_foreign and files.source == first.source}
-        listings = []
+        listings = []  # the entries of each artifact, with the paths that they would have in the workspace
         for bundle in bundles:
-            _, bundle_entries = await self._transfers.read_placed(bundle, is_kept=True)
+            _root, bundle_entries = await self._transfers.read_placed(bundle, is_kept=True)
             listings.append(bundle_entries)
         if paths := common_paths(listings):
             await self._copy(tree, first, arrival, links, only=paths)
@@ -214,7 +217,7 @@ class ReceivedFiles:
         )
         if provided is None:
             return False
-        unpacked, _ = provided
+        unpacked, _moves = provided
         root = await self._transfers.read_root(bundle, is_kept=True)
         # Drop each earlier link at whose path this artifact has an entry. Implied directories do not count: an artifact
         # with the file `a/b` but no entry for `a` leaves an earlier link `a` in `links`.

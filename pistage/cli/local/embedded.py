@@ -50,7 +50,8 @@ class RuntimeChoice(Frozen):
 
     runtime: RuntimeName
     ignores_images: bool
-    # True if the runtime was chosen automatically. It must then accept every task that the sandbox runtime would run.
+    # True if `oci` was chosen automatically. It then runs a task even if the machine lacks a feature that the task
+    # requests, such as resource limits, so that it accepts every task that the sandbox runtime would run.
     is_best_effort: bool = False
     note: str = ""
     open_paths: tuple[str, ...] = ()  # host directories that steps may mount
@@ -107,8 +108,10 @@ async def cluster(
         cluster_key_file=_cluster_key_file(home),
         lost_cluster_keys=from_env.lost_cluster_keys,
     )
-    trees = partial(opened_trees, home.agent_dir)
-    async with Master(settings, token=cluster_token, takes_working_trees=True, opened_trees=trees) as master:
+    # Only a local cluster runs pipelines directly from the user's Git working trees. `opened_trees` lists the trees
+    # that the user has allowed the agent to copy.
+    read_trees = partial(opened_trees, home.agent_dir)
+    async with Master(settings, token=cluster_token, takes_working_trees=True, opened_trees=read_trees) as master:
         endpoint = Endpoint(
             url=master.url,
             pid=os.getpid(),
@@ -134,7 +137,9 @@ def _cluster_key_file(home: LocalDataDir) -> Path | None:
         from pistage.master.secrets import cluster_key, needed_keys
         from pistage.master.state.layout import find_states
 
-        if any(map(needed_keys.needed_keys, find_states(home.master_dir))):
+        databases = find_states(home.master_dir)  # every `state.db`, including those that are not current
+        has_encrypted_secrets = any(needed_keys.needed_keys(database) for database in databases)
+        if has_encrypted_secrets:
             return None
         cluster_key.make_key_file(home.cluster_key_file)
     return home.cluster_key_file

@@ -37,8 +37,8 @@ class AgentSession(Mutable, kw_only=False):
 
     agent_id: str
     name: str
-    epoch: int
-    incarnation: str
+    epoch: int  # identifies this registration of the agent
+    incarnation: str  # changes each time the agent's process starts
     socket: web.WebSocketResponse
     outgoing: asyncio.Queue[wire.ToAgent]
     run_of: dict[str, str] = field(default_factory=dict)  # run id by attempt id, for this agent's attempts
@@ -50,7 +50,7 @@ class AgentSession(Mutable, kw_only=False):
     is_ephemeral: bool = False  # the agent will not return once it has left
     is_idle: bool = False  # the agent is idle and wants to exit
     # The next two flags are set only while some master of the cluster runs an older release.
-    is_understated: bool = False  # registered without its features and `is_ephemeral`, unknown to the first release
+    is_understated: bool = False  # registered without features and `is_ephemeral`, which those masters cannot store
     is_early: bool = False  # registered without runtimes and slots, because its runtime needs newer masters
     lease_s: float = 0.0
     clock_offset_ms: int | None = None  # offset of the machine's clock, as reported by the agent
@@ -266,6 +266,8 @@ class SessionTraffic:
         access = self._own_files
         if check is None or access is None or not isinstance(event, Accepted | Finished):
             return event
+        # `without_files` saves the queries below for an attempt's first event, normally `Accepted`. The id is then
+        # dropped. A later `Finished` event needs those queries only if its result is reusable.
         if event.attempt_id in self._session.without_files:
             self._session.without_files.remove(event.attempt_id)
             return event
@@ -354,7 +356,7 @@ class SessionTraffic:
         try:
             answer = wire.HeartbeatAck(number=number, heard_at=heard_at, answered_at=wire.now_ms())
             self._session.outgoing.put_nowait(answer)
-        except asyncio.QueueFull:  # dropping a heartbeat is fine; `send` logs the slow agent and closes its session
+        except asyncio.QueueFull:  # dropping a heartbeat is fine: `Sessions.send` ends the session of a slow agent
             log.debug("agent=%s reads too slowly for its heartbeats", self._session.name)
 
     def _send(self, message: wire.ToAgent) -> None:

@@ -187,8 +187,10 @@ def _handler_of(route: declaration.Route, owner: object, context: ApiContext) ->
         handler = with_allow_list(route.template, handler, context.callers)
     answer = _answered_by(route, _confirmed(handler), context.masters)
     if route.method == "PUT" and route.by is By.LEADER:
+        # A PUT with `If-None-Match` may only create a resource. An older leader would ignore that header and replace
+        # the resource, so this wrapper refuses such a request instead of forwarding it.
         answer = with_leader_check(context.replica, answer)
-    before = route.before
+    before = route.before  # the route's own check, which runs on this master before any forwarding
     if before is None:
         return with_query_check(route, answer)
 

@@ -8,6 +8,9 @@ A `DeploymentVerdict` lets the deployment proceed unless it has one of these rea
 - `refusal` fails the deployment, and `superseded` cancels it.
 - `problem` postpones the decision.
 - `doubt` requires the confirmation of an admin, and `question` that of a user with the runner role.
+
+A refusal may have a "remedy", which says how to fix its cause. `refusal_problem` then holds both as JSON. Despite its
+name, that field is unrelated to `problem`.
 """
 
 from __future__ import annotations
@@ -40,8 +43,8 @@ class Deployer:
     """Decides whether each task that is waiting to deploy to an environment may proceed.
 
     Run `serve` while this master is the leader. Each environment has its own asyncio task, so a slow Git server does
-    not stall other environments. `contents_of` computes the digests of a deployment's release. Without it, each run is
-    a release of its own.
+    not stall other environments. `contents_of` returns the digest of a deployment's release, as a pair of which only
+    the first item is used. Without it, each run is a release of its own.
     """
 
     def __init__(
@@ -139,7 +142,11 @@ class Deployer:
     async def _rechecked_against_rollbacks(
         self, verdict: DeploymentVerdict, case: DeploymentCase, ancestry: Ancestry | None
     ) -> DeploymentVerdict:
-        """Decide again if the release has only just been identified, and a later rollback may have replaced it."""
+        """Decide again if the release has only just been identified, and a later rollback may have replaced it.
+
+        This recurses only once. The second time, the case has its `contents`, so `_with_release` adds none to the
+        verdict.
+        """
         # Despite its name, a higher `age` means a newer run.
         has_later_rollback = any(one.is_rollback and one.age > case.own.age for one in case.begun)
         if verdict.contents and has_later_rollback:
@@ -183,5 +190,6 @@ def _rollback_before(case: DeploymentCase) -> str:
     """Return the title of a rollback that would pause a deployment if all masters supported that, or ""."""
     if case.own.is_rollback or case.is_by_person:
         return ""
-    last = next((one for one in case.begun if one.has_task_of(case.own)), None)
+    made_by_same_task = (one for one in case.begun if one.has_task_of(case.own))
+    last = next(made_by_same_task, None)
     return last.title if last and last.is_rollback else ""

@@ -83,6 +83,8 @@ class TagLookups:
                     if found is not None:
                         logins[name] = RegistryLogin(username=auth.username, password=found.value.decode())
                         secrets.add(auth.password)
+        # A project's login (`StoredLogin`) may name an external source of its password, such as a credential helper.
+        # `read_login` completes it from there, after the database snapshot has been released.
         for name, login in logins.items():
             if isinstance(login, StoredLogin):
                 logins[name] = await self._sources.read_login(login, registry_of(name))

@@ -57,7 +57,8 @@ class PodExec:
         self._stderr = ""  # the end of stderr, as a suffix for errors
 
     async def write_in(self, data: bytes, limit: WaitLimit = nullcontext) -> None:
-        self._is_writing = True
+        """Write `data` to stdin. Each message is sent inside the context manager `limit()`, such as a timeout."""
+        self._is_writing = True  # stays set after a failed or cancelled write, so that `close` knows of it
         try:
             for at in range(0, len(data), _MESSAGE_BYTES):
                 async with limit():
@@ -90,6 +91,7 @@ class PodExec:
         return output.data
 
     def drop(self) -> None:
+        """Close the exec in a background task, without waiting for it."""
         self._namespace.begin(self.close())
 
     async def close(self) -> None:
@@ -143,10 +145,10 @@ class PodLink(SupervisorLink):
 
     @asynccontextmanager
     async def _within(self, most_s: float) -> AsyncIterator[None]:
-        """Limit a wait to `most_s`. If it times out, record whether the whole channel has been silent too.
+        """Limit a wait. Raise `KubernetesGoneError` after `most_s`, or as soon as the agent abandons the pod.
 
-        A working channel answers a ping during the wait, even if this link's process is slow. So a channel that has
-        received nothing at all is broken.
+        In that case, also record whether the whole channel has been silent. A working channel answers a ping during the
+        wait, even if this link's process is slow. So a channel that has received nothing at all is broken.
         """
         channel = self.streams.channel if isinstance(self.streams, ChannelProcess) else None
         received_before = None if channel is None else channel.received_bytes

@@ -6,6 +6,9 @@ Some short names recur:
 - `own` holds the settings of a task or step, and `far` holds the settings that it inherits.
 - `late` lists what a task's runtime expressions may read. A runtime expression is a template that is evaluated during
   the run, such as `{{ .needs.build.outputs.version }}`. `late` is None if there is nothing to read.
+- A "group", as in `names_of_group` and `of_group`, is a task.
+- `may_share` is true if a plan may store the parameters that a task's steps have in common once, on the task. It is
+  false while some master runs Pistage's first release.
 """
 
 from __future__ import annotations
@@ -73,8 +76,8 @@ from pistage.errors import closest_match
 from pistage.value import Frozen, replace
 
 NAMELESS: Final = "pipeline"
-#: The settings that a task in pipeline JSON passes on to its steps. They include `volumes` and `networks`, although
-#: these are reported as unknown keys on a task.
+#: The settings that a task in pipeline JSON passes on to its steps. `volumes` and `networks` are not valid keys of a
+#: task. If a task has them anyway, they are reported as unknown, but its steps still inherit them.
 _TASK_SETTINGS: Final = (
     *SETTINGS_AT[KeyPlacement.JSON_TASK],
     *(key for key in SETTINGS_AT[KeyPlacement.JSON_STEP] if key.name in {"volumes", "networks"}),
@@ -119,7 +122,8 @@ def plan_pipeline(
         readable = names_of_group(needed_outputs, needed_matrices, names_in_matrix(node.get("matrix")))
         # If the task has no outputs or matrix values to read, braces in its strings are literal text.
         reads_outputs = any(needed_outputs.values())
-        reads_matrices = bool(readable.with_legs or readable.matrix)  # of the tasks that it needs, or its own
+        # `with_legs` names the needed tasks that have a matrix, and `matrix` names the task's own matrix variables.
+        reads_matrices = bool(readable.with_legs or readable.matrix)
         late = readable if reads_outputs or reads_matrices else None
         made = planner.task(name, node, needs[name], far, late)
         needed_artifacts = {need: artifacts[need] for need in needs[name]}
@@ -326,8 +330,9 @@ class _Pipeline(Frozen, kw_only=False):
         env = {**_environment(node, report), **plugin.env}
         # The step's variables override inherited secrets of the same name.
         secrets = without(settings.secrets, env) | dict(plugin.secrets)
-        # Steps have no `with` here, so the step's scope is the same as the file's.
-        exported = builder.exported(self.given, of_file=self.given)
+        # A step gets all of the run's parameters, or only those that its task lists in `reuse.parameters`. Steps have
+        # no `with` here, so the step's scope is the same as the file's.
+        step_parameters = builder.exported(self.given, of_file=self.given)
         made = Step(
             id=step_id,
             name=name or f"step {step_id}",
@@ -336,21 +341,20 @@ class _Pipeline(Frozen, kw_only=False):
             command=command_line_field(report, node.get("command"), "command"),
             env=env,
             secrets=tuple(secrets.values()),
-            parameters=self.renderer.parameters(exported, report, node),
+            parameters=self.renderer.parameters(step_parameters, report, node),
             workdir=directory_field(report, node.get("workingDir"), "workingDir") or "/workspace",
             timeout_s=own.timeout_s,
             when=_when(node, report),
             retries=own.tries or 0,
-            # If `may_share` is false, the plan must be readable by Pistage's first release. That release cannot choose
-            # which kinds of failure are retried.
+            # Pistage's first release (see `may_share`) cannot choose which kinds of failure are retried.
             retried=own.retried if builder.budget.may_share else RETRIED_DEFAULT,
             may_fail=boolean_field(report, node.get("mayFail"), "mayFail"),
             cache=self._files_reader().of_step(node.get("cache")),
             is_plugin=node.get("settings") is not None,
             **settings.fields_of(Step),
         )
-        made = builder.sharing(made, made.parameters, report, node)
-        made = self.renderer.hide_secrets(made, exported)
+        made = builder.sharing(made, made.parameters, report, node)  # moves common parameters to the task
+        made = self.renderer.hide_secrets(made, step_parameters)
         made = builder.add_late_values(made, conditions=())
         self.budget.spend_step(made, report, node)
         return made

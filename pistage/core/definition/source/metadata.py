@@ -1,4 +1,10 @@
-"""Extraction of metadata from a pipeline file without planning it: inputs, description, name, `notify` and schedule."""
+"""Extraction of metadata from a pipeline file without planning it: inputs, description, name, `notify` and schedule.
+
+The readers add their errors and warnings to a `LintReport`, which has two options here:
+
+- `is_stored` makes a probable mistake, such as a misspelled key, a warning instead of an error.
+- `homes` says whether each key belongs to a file, task or step, so that a misplaced key is not reported as unknown.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +110,7 @@ def parse_schedule(said: Mapping[str, Any]) -> Schedule:
     found: Schedules = {}
     if document is not None:
         report = lint_report.for_document()
+        # `has_group` is whether the pipeline has a concurrency group. No pipeline file is read here.
         found = schedules_field(report, document.root.get("schedule"), "schedule", has_group=False)
     if lint_report.errors or not found:
         raise lint_report.refusal()
@@ -115,7 +122,11 @@ def parse_schedule(said: Mapping[str, Any]) -> Schedule:
 
 
 def _read(text: str | bytes) -> tuple[MapNode, Inputs | None]:
-    lint_report = LintReport(is_stored=True, homes=HOMES)  # the planner reports probable mistakes
+    """Return a file's root node and its inputs. Raise PistageError `invalid` if either cannot be read.
+
+    Probable mistakes are tolerated, because the planner reports them.
+    """
+    lint_report = LintReport(is_stored=True, homes=HOMES)
     document = read_document(text, lint_report)
     if document is None:
         raise lint_report.refusal()
@@ -124,6 +135,7 @@ def _read(text: str | bytes) -> tuple[MapNode, Inputs | None]:
     inputs = None
     with suppress(StopError):  # the error limit was reached
         report = lint_report.for_document()
+        # `has_time` lets an input's default read `.schedule`, the date and time that the run is for.
         inputs = inputs_field(report, root.get("inputs"), with_ if isinstance(with_, MapNode) else None, has_time=True)
     if lint_report.errors:
         raise lint_report.refusal()

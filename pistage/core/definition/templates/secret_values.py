@@ -1,4 +1,11 @@
-"""Types for the values of secret inputs. A plan holds only secret names, and the masters store the values."""
+"""Types for the values of secret inputs. A plan holds only secret names, and the masters store the values.
+
+A "leaf" is a scalar inside a list or mapping, and its "place" is its position there, such as "/0/1". `leaves_of` lists
+the leaves with their places, and `with_leaves` returns a copy with other leaves at the given places.
+
+A `RuntimeString` is a template that is evaluated during the run. `runtime_structure` wraps a list or mapping that
+contains one in a single `RuntimeString`, and returns None for any other value.
+"""
 
 from __future__ import annotations
 
@@ -91,7 +98,9 @@ def packed(structure: list[Value] | dict[str, Value], fuel: Fuel | None = None) 
         return structure
     if fuel is not None:
         text_of(structure, fuel)  # called only to charge the budget
-    value = with_leaves(structure, {place: unpacked(leaf) for place, leaf in leaves_of(structure)})
+    # A nested `SecretStructure` is a string, and so counts as a leaf. Unwrap it to reach the secrets inside it.
+    unwrapped_leaves = {place: unpacked(leaf) for place, leaf in leaves_of(structure)}
+    value = with_leaves(structure, unwrapped_leaves)
     if secrets_inside(value):
         return SecretStructure(value)
     return runtime_structure(value) or value
@@ -163,6 +172,8 @@ class SecretNames(Mutable, kw_only=False):
         variables = dict(self._secrets_in(step.env)) | dict(self._secrets_in(parameter_env))
         if not variables:
             return step
+        # A variable that is itself a secret leaves `env`. One that holds a list or mapping stays there with its secrets
+        # masked, because `variables` has those under longer names, such as `NAME/0`.
         env = {name: _public(value) for name, value in step.env.items() if name not in variables}
         others = (one for one in step.secrets if one.variable not in variables)
         return replace(step, env=env, secrets=(*others, *variables.values()))

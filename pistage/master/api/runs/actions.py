@@ -107,13 +107,16 @@ class ActionHandlers(ClientHandlers, kw_only=False):
                 # None leaves the setting unchanged.
                 allows_untrusted=http.is_set(request, "untrusted") if "untrusted" in request.query else None,
                 needs_acceptance=not is_admin and self.replica.command_version >= versions.GUARDED_CODE_SINCE,
+                # Set only if the request may not replace an action. It lets a retry of that request succeed.
                 create_key=create_key_of(request),
             )
         )
         answered = {"name": name, "version": outcome.value["version"], "is_new": outcome.value["is_new"]}
         answered["is_accepted"] = await self._is_accepted(project, name, int(str(answered["version"])))
-        warnings = [*map(finding_view, found.findings), *await missing_among(self.replica, found.approvers, project)]
-        return http.answer(answered | {"warnings": warnings}, status=201 if outcome.value["is_new"] else 200)
+        warnings = [finding_view(finding) for finding in found.findings]
+        unknown_approvers = await missing_among(self.replica, found.approvers, project)
+        status = 201 if outcome.value["is_new"] else 200
+        return http.answer(answered | {"warnings": [*warnings, *unknown_approvers]}, status=status)
 
     @Route(
         "POST", "/api/v1/actions/{name}/accept", Permission.ADMIN, By.LEADER, body=AcceptanceBody, answers={204: None}
@@ -299,6 +302,7 @@ class ActionHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
         found = await self.planner.lint(submission, project)
+        # `missing_among` warns of the entries of `approve.by` that match no user who can approve.
         findings = [*map(finding_view, found.findings), *await missing_among(self.replica, found.approvers, project)]
         if found.is_ok and found.has_calls:
             # Only a full plan shows whether an action is denied a secret that is bound to it ("not-isolated").
@@ -331,13 +335,14 @@ class ActionHandlers(ClientHandlers, kw_only=False):
     async def plan(self, request: web.Request) -> web.Response:
         project = self.callers.project_of(request)
         submission = parse_submission(await http.read_body(request), request.content_type)
-        if submission.is_remote:
+        if submission.is_remote:  # the file comes from a working tree that the user uploads to the cluster
             self.callers.require(request, Permission.EDITOR)
             remote = RemotePlanner(self.replica, self.planner, project, self.callers.owner_of(request))
             planned = await remote.preview(submission)
         else:
             planned, _ = await self.planner.plan(submission, project)
             if submission.is_of_working_tree:
+                # A run of a local working tree skips the steps whose secrets it cannot get, so its plan shows that too.
                 planned = await without_missing_secrets(self.replica, planned, project)
         findings = [finding_view(finding) for finding in planned.findings]
         return http.answer({"plan": plan_view(planned.plan), "findings": findings})

@@ -4,6 +4,8 @@ A "bundle" is the stored files of one artifact or cache, and is named by a diges
 which the next attempt can resume. A cache is identified by the nine columns of `CACHE_KEY`: project, pipeline,
 is_untrusted, stranger, action, repository_id, git_ref, key and files_hash. `stranger` keeps the caches of different
 untrusted runs apart, and is '' for a trusted cache.
+
+`@reads_details` makes a query also work for a run whose details history compaction has compressed.
 """
 
 from __future__ import annotations
@@ -244,7 +246,8 @@ async def best_cache(
 # ?1 project, ?2 pipeline, ?3 is_untrusted, ?4 stranger, ?5 action, ?6 key, ?7 files_hash, ?8 repository id, ?9 Git ref,
 # ?10 `older_than`. The conditions are, in order:
 # - A trusted cache (whose `stranger` is '') is readable by any run. An untrusted cache is readable only by untrusted
-#   runs of the same external contributor.
+#   runs of the same external contributor. The two `IN` tests alone would also admit an untrusted cache whose `stranger`
+#   is '', so the next line requires an untrusted cache to have exactly the attempt's `stranger`.
 # - Caches of image layers, whose `files_hash` starts with `LAYERS_KEY`, are left out.
 # - The cache belongs to the attempt's ref, or to the default branch.
 # - A `files_hash` is "PATHS:FILES", two hashes, and `substr` extracts "PATHS:". That part must be the same, or be
@@ -405,6 +408,8 @@ def _artifact_key(row: Row) -> ArtifactKey:
     return ArtifactKey(run_id=row["run_id"], position=row["position"], name=row["name"])
 
 
+# The parameters are the current time and the limit. `ARE_LOGS_NEEDED` protects artifacts as well as logs. It holds if
+# a pinned or unfinished run uses a task of their run, or their run deployed a release that a rollback may return to.
 _EXPIRED: Final = f"""
 SELECT artifact.run_id, artifact.position, artifact.name FROM artifact JOIN run ON run.id = artifact.run_id
 WHERE artifact.kept_until <= ? AND run.finished_at IS NOT NULL AND run.is_pinned = 0 AND NOT {ARE_LOGS_NEEDED}
@@ -434,6 +439,7 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     found: list[CacheKey] = []
     must_free_bytes = size > 0
     is_within_limits = not must_free_bytes and count <= 0
+    # `_LEAST_USED` sorts all caches, so skip it if there is nothing to evict.
     if is_within_limits and await snapshot.row(_IS_UNUSED, (unused_since,)) is None:
         return found
     bytes_to_free = size
@@ -446,6 +452,7 @@ async def least_used_caches(snapshot: Snapshot, size: int, *, count: int = 0, un
     return found
 
 
+# Finds any cache that has not been used after the given time.
 _IS_UNUSED: Final = "SELECT 1 FROM cache WHERE used_at <= ? LIMIT 1"
 # The parameters are `unused_since`, whether to measure bytes instead of counting caches, and the limit. Caches that are
 # unused since that time sort first, then untrusted ones. The next sort key is a running total for each project, from

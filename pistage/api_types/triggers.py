@@ -27,9 +27,9 @@ class Fire(TypedDict, total=False):
     """
 
     nominal: str  # the scheduled time, or the first of several
-    until: str | None
-    count: int | None
-    outcome: str
+    until: str | None  # the last of several scheduled times
+    count: int | None  # the number of scheduled times; None if there were too many to count
+    outcome: str  # ran, skipped, missed or failed
     reason: str
     run: RunReference | None
     at: str
@@ -166,12 +166,12 @@ class Webhook(_With, total=False):
     owner: str
     stopped: str  # why the webhook is stopped (its owner lost access), and how to take it over; "" if it is not stopped
     stop: OwnedStop | None  # set if it has stopped, or will stop when its owner's role lapses
-    inputs: dict[str, str]
-    when: dict[str, list[Any]]
-    untrusted: bool | dict[str, list[Any]]
-    events: list[str]
-    changes: list[str]
-    window_s: float
+    inputs: dict[str, str]  # for each input of the pipeline, a path in the payload, such as "head_commit.id"
+    when: dict[str, list[Any]]  # the accepted values, by path in the payload; every path must match
+    untrusted: bool | dict[str, list[Any]]  # runs are untrusted always, never, or if a path has one of these values
+    events: list[str]  # the events that start a run; all if empty
+    changes: list[str]  # if set, a push must change a file that matches one of these patterns
+    window_s: float  # how long duplicate deliveries are detected
     created_at: str
     changed_at: str
     deliveries: NotRequired[list[Delivery]]  # the most recent deliveries that started runs
@@ -205,7 +205,7 @@ class DeliveryTaken(TypedDict, total=False):
     is_new: NotRequired[bool]
     skipped: NotRequired[str]
     kept: NotRequired[str]
-    pong: NotRequired[bool]
+    pong: NotRequired[bool]  # the request was only a ping
 
 
 class AfterRun(TypedDict, total=False):

@@ -33,6 +33,7 @@ def masked(event: AttemptEvent, masks: Masks) -> AttemptEvent:  # noqa: PLR0911 
         case events.StepFinished() | events.StepHeld():
             return replace(event, result=results.masked(event.result, masks))
         case events.Finished():
+            # `event.reports` is JSON with test and coverage results, whereas `event.summary` is Markdown.
             reports = masked_summary(event.reports, masks)
             result = results.masked(event.result, masks)
             return replace(

@@ -68,6 +68,7 @@ class TreeFactsBody(Body):
     files: dict[_GitName, Annotated[str, Meta(max_length=limits.COMMIT_FILES_BYTES_MAX)]] = field(default_factory=dict)
     # A full commit id (SHA-1 or SHA-256), or empty.
     commit: Annotated[str, Meta(pattern="^([0-9a-f]{40}|[0-9a-f]{64})?$")] = ""
+    # The name by which the local agent finds the working tree. It is not a Git tree id.
     tree: Annotated[str, Meta(max_length=100, pattern="^[^/]*$")] = ""
     branch: _GitName = ""
     default_branch: _GitName = ""
@@ -100,10 +101,11 @@ class RunOptionsBody(RunSource):
     """The pipeline of a run that is to be started, with its parameters and options."""
 
     parameters: Parameters = field(default_factory=dict, name="with")
-    start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None
+    start_node: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] | None = None  # the task of `--from`
+    # Run only these tasks or matrix jobs, and the tasks that they need.
     only: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(max_length=100)] = ()
     untrusted: bool = False
-    fresh: bool = False
+    fresh: bool = False  # do not reuse the results of earlier runs
     hold_s: _HoldSeconds = 0
 
 
@@ -235,6 +237,7 @@ class PriorityBody(Body):
 class RetentionBody(Body):
     """The retention settings of a pipeline; null means no limit."""
 
+    # The first three limits apply to the logs of runs, and the `history_` limits to the runs themselves.
     age_s: Annotated[float, Meta(ge=0.001, le=AGE_MAX_MS / 1000)] | None = AGE_DEFAULT_MS / 1000
     bytes_max: Annotated[int, Meta(ge=1, le=COUNT_MAX)] | None = None
     runs_max: Annotated[int, Meta(ge=1, le=RUNS_MAX)] | None = None

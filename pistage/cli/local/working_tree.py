@@ -175,6 +175,10 @@ def _definitions(top: Path, paths: list[str]) -> Mapping[str, bytes]:
 
 
 def _content_of(file: Path) -> bytes:
+    """Return a file's content, or a placeholder with the reason why it is `unreadable`.
+
+    The placeholder is not valid YAML, so only the pipelines that use the file fail.
+    """
     try:
         return unreadable(IS_A_LINK) if file.is_symlink() else read_bytes(file, bytes_max=limits.COMMIT_FILES_BYTES_MAX)
     except PistageError as error:
@@ -182,6 +186,7 @@ def _content_of(file: Path) -> bytes:
 
 
 def _text_of(content: bytes) -> str:
+    """Decode a file's content. If it is not text, return a placeholder as `_content_of` does."""
     try:
         return decode_text(content)
     except NoTextError as error:

@@ -6,6 +6,11 @@ person or for another task, does not keep the lock. Such a test is superseded wh
 
 `tests_of` decides which of the tasks after a deployment are its tests. The column `deployment.tests` stores their
 positions between commas, as in ",3,4,". It is NULL if there are none, or once the deployment has been replaced.
+
+A task is identified by `key.id`, the pair (run id, position). Its column `leg_of` has the position of its matrix, and
+`call_of` that of the task which called its pipeline. Each is NULL if there is none.
+
+Tests are stored only if `is_scoped`, which means that all masters support the rules of environments.
 """
 
 from __future__ import annotations
@@ -33,20 +38,26 @@ task.run_id = deployment.run_id AND instr(deployment.tests, ',' || COALESCE(task
 _IS_IN_WAIT: Final = f"""
 task.state = 'pending' AND task.wait_until IS NOT NULL AND {COMMAND_VERSION} >= {versions.TEST_WAITS_SINCE}
 """
-#: SQL expression: whether a test of `deployment` holds the lock. In an unfinished run, a test does so in these cases:
+#: `task` is "due": it waits only for the leader to evaluate its expressions or its reuse key.
+_IS_DUE: Final = "'due' IN (late_state, reuse_state)"
+#: `task` belongs to a called pipeline, and any calling task of its run `tester` is due.
+_HAS_DUE_CALL: Final = """
+task.call_of IS NOT NULL AND EXISTS (SELECT 1 FROM task AS call INDEXED BY task_due
+  WHERE call.run_id = tester.id AND late_state = 'due' AND call.state = 'pending' AND call.call_kind NOT NULL)
+"""
+#: `task` is queued or running, or is pending on something that the leader is about to evaluate.
+_IS_ACTIVE: Final = f"""
+(task.state IN ('queued', 'running') OR task.state = 'pending' AND ({_IS_DUE} OR {_HAS_DUE_CALL}))
+"""
+#: SQL expression: whether a test of `deployment` holds the lock. In an unfinished run, a test does so in two cases:
 #: 1. The test is in a `wait`. This cannot block the environment forever, because a `wait` has a deadline.
-#: 2. The run is running, and the test is queued or running.
-#: 3. The run is running, and the test is "due": it waits only for the leader to evaluate its expressions (`late_state`)
-#:    or its reuse key (`reuse_state`).
-#: 4. The run is running, the test is a pending task of a called pipeline, and any calling task of the run is due.
-#: Cases 2 to 4 exclude a run that has not started, because it may itself be waiting for the run that wants the lock.
+#: 2. The test is active, and its run is running. A run that has not started is excluded, because it may itself be
+#:    waiting for the run that wants the lock.
 IS_BEING_TESTED: Final = f"""
 (deployment.tests IS NOT NULL AND EXISTS (
   SELECT 1 FROM run AS tester JOIN task ON task.run_id = tester.id
-  WHERE tester.id = deployment.run_id AND tester.finished_at IS NULL AND ({_IS_IN_WAIT} OR tester.state = 'running'
-  AND (task.state IN ('queued', 'running') OR task.state = 'pending' AND ('due' IN (late_state, reuse_state)
-    OR task.call_of IS NOT NULL AND EXISTS (SELECT 1 FROM task AS call INDEXED BY task_due
-      WHERE call.run_id = tester.id AND late_state = 'due' AND call.state = 'pending' AND call.call_kind NOT NULL))))
+  WHERE tester.id = deployment.run_id AND tester.finished_at IS NULL
+  AND ({_IS_IN_WAIT} OR tester.state = 'running' AND {_IS_ACTIVE})
   AND {IS_TEST}))
 """
 _TASKS: Final = """
@@ -141,6 +152,7 @@ def unfinished(tx: Transaction, key: TaskKey) -> list[TaskKey]:
 def take_unfinished(tx: Transaction, place: EnvironmentKey) -> dict[str, list[TaskKey]]:
     """Forget the tests of the earlier deployments to an environment, and return the unfinished ones by run id."""
     found: dict[str, list[TaskKey]] = {}
+    # `HERE` is the SQL condition for the deployments to `place`, which is a project, an environment name and a scope.
     for row in tx.db.execute(_UNFINISHED.format(HERE), place).fetchall():
         key = TaskKey(*row)
         found.setdefault(key.run_id, []).append(key)

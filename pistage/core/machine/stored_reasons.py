@@ -19,7 +19,7 @@ from pistage.core.reasons import Reason, ReasonCode, Wordings
 
 #: What masters store before command version 7. Never edit or extend this; views use `core.reason_sentences`.
 #: Each function gets the reason `r`. Two idioms add a text only if the field `x` is set: `text * bool(r.x)`, and
-#: `r.x and text`.
+#: `r.x and text`. For example, `" and 2 more" * bool(r.more)` is "" if `more` is 0. `*` binds more tightly than `+`.
 RELEASED_TEXT: Final[Wordings] = {
     ReasonCode.TASK_ENDED: lambda r: f"task {r.task!r}: {r.cause}",
     ReasonCode.ALLOWED_FAILURES: lambda r: f"{r.count} that may fail did: {', '.join(r.tasks)}",

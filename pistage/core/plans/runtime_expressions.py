@@ -4,7 +4,7 @@ A runtime expression is a template that can only be evaluated during the run, be
 value.
 
 `Since(6)` marks a field that only masters of command version 6 or later understand. `Since(6, predicate)` marks only
-the values for which the predicate is true.
+the values for which the predicate is true. With `needs`, such a value also requires an agent that has the feature.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pistage.value import Frozen, field
 
 def _has_structure_paths(late: Mapping[str, object]) -> bool:
     """Return whether `LateText.late` is keyed by paths within a list or mapping, instead of by parameter names."""
-    return any(name.startswith(INSIDE) for name in late)
+    return any(name.startswith(INSIDE) for name in late)  # `INSIDE` is "/", which no parameter name contains
 
 
 def _reads_state(template: str) -> bool:
@@ -86,8 +86,8 @@ class LateKind(StrEnum):
     ENV = "env"  # the variable `name` of the step or service `at`
     PARAMETER = "parameter"  # the parameter `name` of the step `at`, or of the task
     IMAGE = "image"  # the image of the container or service `at`
-    # The value that the agent label `name` must have, or a whole set of agent constraints. An id such as "a1" in `at`
-    # ties the constraints to their WHEN conditions.
+    # The value that the agent label `name` must have, or a whole set of agent constraints. If the constraints apply
+    # only under a condition, they and that WHEN value have the same id in `at`, such as "a1".
     AGENT = "agent"
     WHEN = "when"  # a condition of the step `at`, of the agent constraints `at` (such as "a1"), or of the task
     MATRIX = "matrix"  # the list `name` of the matrix, or its `include` or `exclude`
@@ -130,7 +130,8 @@ class Matrix(Frozen):
     fail_fast: bool = False
     only: Annotated[tuple[str, ...], Since(5)] = ()  # in a partial run, the labels of the matrix jobs to create
     split_jobs: Annotated[int, Since(6)] = 0  # with `split`, each combination becomes this many jobs
-    # The names of the lists that may end up with a single value, because of a template or of `exclude`.
+    # The names of the lists that may end up with a single value, because of a template or of `exclude`. When
+    # artifacts are matched to jobs, these lists still count as varying.
     computed: Annotated[tuple[str, ...], Since(8)] = ()
 
 

@@ -3,6 +3,9 @@
 A `Draft` is a dict that becomes a part of the generated pipeline file. A term is an evaluated `${{ }}` expression: a
 `KnownTerm` is known during the import, and a `RunningTerm` only while a step runs. `conversion.spend` charges work to
 a budget that limits the import's time, at one unit for every 100 characters of text.
+
+An `ExpressionScope` evaluates expressions once for each matrix job whose index is in its `jobs`. A step's scope may
+have fewer of them than its job's scope. `KnownTerm.texts` has the results by that index.
 """
 
 from __future__ import annotations
@@ -112,6 +115,7 @@ class ActionStep(Frozen):
         return self.given.pop(key, "").strip()
 
     def text(self, key: str) -> str:
+        """Like `source`, but evaluate the expressions now. Raise `VariesError` if matrix jobs get different results."""
         return self.scope.text(self.source(key)).strip()
 
     def lines(self, key: str, separators: str = "\n") -> list[str]:

@@ -14,6 +14,8 @@ _ON_OTHER_BRANCH: Final = ".git.event == 'push' and .git.branch != .git.default_
 _PATH_INPUTS: Final = frozenset({"paths", "paths_filter"})  # with these inputs, skipping is more than an optimization
 #: The values of `base` that mean the default branch, including the empty one.
 _DEFAULT_BRANCH: Final = r"|main|master|\$\{\{ *github\.event\.repository\.default_branch *\}\}"
+_BRACES_MAX: Final = 3  # pairs of braces in one pattern, each of which multiplies the number of patterns
+_ALTERNATIVES_MAX: Final = 20  # within one pair of braces; further alternatives are ignored
 
 
 def gate_steps(
@@ -63,6 +65,7 @@ def _path_filter_outputs(
             # `changed` cannot compare a push with the default branch, so the filter is always true on other branches.
             changed["unless"] = _ON_OTHER_BRANCH
         filters[filter_name] = changed
+        # `output_of` makes the output a string, which is empty if the step's `if` is false.
         outputs[key] = output_of(step, f"${{{{ filters.{filter_name} }}}}")
     others = "" if is_since_previous_push else "on other branches than the default, and "
     conversion.change(step, f"{action}: each filter is a task, and is true {others}in tag, scheduled and manual runs")
@@ -77,12 +80,12 @@ def _files_in(patterns: Any) -> list[str]:
     if isinstance(patterns, list):
         return [one for item in patterns for one in _files_in(item)]
     # In this action, `!docs/**` adds all other files, and excludes nothing that another pattern matches.
-    if not isinstance(patterns, str) or re.search(r"^!|[(|]|\$\{\{", patterns) or patterns.count("{") > 3:
+    if not isinstance(patterns, str) or re.search(r"^!|[(|]|\$\{\{", patterns) or patterns.count("{") > _BRACES_MAX:
         raise NotConvertedError(f"the filter '{shortened(str(patterns))}' is not converted: write 'changed' on a task")
     if found := re.search(r"\{([^{}]*,[^{}]*)\}", patterns):
         before = patterns[: found.start()]
         after = patterns[found.end() :]
-        alternatives = found[1].split(",")[:20]
+        alternatives = found[1].split(",")[:_ALTERNATIVES_MAX]
         return _files_in([before + one + after for one in alternatives])
     return [patterns]
 
@@ -101,6 +104,7 @@ def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:
         good = "success|skipped" if need in names["allowed-skips"] else "success"
         lines.append(f'case "{result}" in {good}) ;; *) echo "{need}: {result}"; exit 1 ;; esac\n')
     keys = {"name": "Check the results", **step.without("uses", "with").entries}
+    # The job's default `working-directory` applies only to scripts, so it must not apply to this former action.
     return node_of(keys | {"run": "".join(lines) or "true", "working-directory": "."}, step)
 
 

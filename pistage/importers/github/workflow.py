@@ -3,6 +3,10 @@
 The result is a "draft": the pipeline as plain dicts and lists. `conversion.todo` marks work that is left to the user,
 and `conversion.change` reports a difference from GitHub. "Housekeeping" jobs only maintain the project at GitHub, and
 are dropped.
+
+An `ExpressionScope` evaluates `${{ }}` expressions, and its `step` is the mapping that is being generated. Here that is
+the top level of the pipeline. An evaluated expression is a "term", and a `KnownTerm` is one whose value the importer
+could compute.
 """
 
 from __future__ import annotations
@@ -31,14 +35,16 @@ def converted_workflow(root: MapNode, conversion: Conversion) -> Draft:
 
     If the workflow needs no pipeline of its own, set `conversion.is_dropped` and return an empty draft.
     """
+    # A spare event has no equivalent in Pistage, and only starts the same jobs as a push or a pull request.
     root = without_spare_events(root, conversion)
     if events_in(root.get("on")).keys() == {"workflow_call"}:
         conversion.is_dropped = True
         conversion.is_only_called = True
         return {}
     jobs = as_mapping(root.get("jobs"))
-    has_work = without_housekeeping(jobs, conversion).entries or not jobs.entries
-    draft = _converted(root, conversion, None) if has_work else {"tasks": {}}
+    other_jobs = without_housekeeping(jobs, conversion)
+    is_only_housekeeping = bool(jobs.entries) and not other_jobs.entries
+    draft: Draft = {"tasks": {}} if is_only_housekeeping else _converted(root, conversion, call=None)
     are_all_jobs_dropped = bool(jobs.entries) and draft.get("tasks") == {}
     # An idle job has real work but no agent or event for it. The user should see that workflow, so it is kept.
     if are_all_jobs_dropped and not conversion.has_idle_jobs:
@@ -63,8 +69,8 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
         conversion=conversion, contexts=contexts, defaults={}, convert_called=_converted, call=call
     )
     converter.workflow = _inherited_by_jobs(root, call, is_env_by_task=is_env_by_task)
-    converter.taken = set(jobs.entries)
-    converter.uploads = call.uploads if call else []
+    converter.taken = set(jobs.entries)  # the task names that are in use
+    converter.uploads = call.uploads if call else []  # a called workflow shares its caller's list of artifacts
 
     def set_name(node: Node) -> None:
         draft["name"] = shortened(as_text(node), 100)
@@ -96,11 +102,11 @@ def _converted(root: MapNode, conversion: Conversion, call: WorkflowCall | None)
         "concurrency": set_concurrency,
         "jobs": set_tasks,
     }
-    conversion.apply(root, rules, draft, {})
+    conversion.apply(root, rules, draft, hints={})  # a key without a rule becomes a `todo`
     if call:
         draft["retry"] = 0  # a called workflow gets no automatic retry, whatever starts its caller
     _declare_variables(draft, contexts, conversion)
-    share_set_up(draft)
+    share_set_up(draft)  # writes the tasks' common set-up steps only once, as YAML anchors
     _finish_secrets(draft, root, conversion)
     _note_trailing_zeros(root, conversion)
     return draft
@@ -166,6 +172,7 @@ def _start_of(events: frozenset[str], contexts: WorkflowContexts, jobs: Workflow
     approve = {"self": True, "message": "Release {{ .git.tag }}?"}
     name = jobs.add_gate("approve-release", {"when": IS_TAG, "approve": approve})
     is_approved = f"{task_reference(name)}.state in ['succeeded', 'skipped']"
+    # `waits` has the tasks that a job must list in `needs`, and `earlier` has all tasks that come before it.
     return replace(start, exact=both([*conditions, is_approved]), waits=(name,), earlier=(name,))
 
 
@@ -173,7 +180,7 @@ def _declare_variables(draft: Draft, contexts: WorkflowContexts, conversion: Con
     """Declare the `vars` of a workflow in `with`, and block each task that reads one until the user has set it."""
     for name, at in sorted(contexts.variables.items()):
         draft.setdefault("with", {"vars": {}})["vars"][name] = ""
-        conversion.variables[name] = None
+        conversion.variables[name] = None  # this dict serves as an ordered set
         conversion.spend(len(repr(draft)) // 100)  # charges the search below to the import's work budget
         message = f"'vars.{name}': copy its value from GitHub's settings to 'with' at the top, and delete this todo"
         for one in (*draft.get("tasks", {}).values(), draft):
@@ -191,14 +198,16 @@ def _set_concurrency(node: Node, scope: ExpressionScope) -> None:
     plain = re.sub(r"\bgithub\.run_(?:id|number)\b", "github.sha", source).replace(".head.label", ".number")
     if plain != source:
         scope.conversion.change(node, "'concurrency': the group uses the commit or the pull request's number instead")
+    # `REF` is the conversion of `github.ref`, which appends "/merge" for a pull request. A group needs no such suffix.
     group = scope.template(plain).replace(REF, ".git.ref")
-    # A `KnownTerm` is a value that the importer could compute. Any other value becomes a template below.
+    # `texts` has one value for each matrix job. The top level has no matrix, so there is only job 0.
     always_cancels = isinstance(cancels, KnownTerm) and cancels.texts[0] == "true"
     overflow = "cancel-old" if always_cancels else "queue"
-    if not always_cancels or ".git." not in group:
+    cancels_per_ref = always_cancels and ".git." in group
+    if not cancels_per_ref:
         scope.conversion.change(
             node, "'concurrency': runs are queued, never dropped, unless a newer run of their ref cancels them"
         )
-    if not isinstance(cancels, KnownTerm):
+    if not isinstance(cancels, KnownTerm):  # decide in each run: `truth` is the term as a Pistage condition
         overflow = f"{{{{ 'cancel-old' if {scope.planned(cancels).truth} else 'queue' }}}}"
     scope.step["concurrency"] = {"group": group, "overflow": overflow}

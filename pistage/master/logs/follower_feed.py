@@ -2,6 +2,10 @@
 
 A feed sends the records that its follower lacks, in batches that are read from the files, never from memory. While one
 batch is in flight the next one grows, so under load a single fsync on the follower covers many frames.
+
+A "frame" is a chunk of a step's output, and a "record" is its entry in the run's log index. A batch has records, their
+log data, and "stubs", which point to the logs of archived attempts. The follower answers each batch with a `Fit`. If
+that `is_taken`, its `count` is the follower's new number of records. Otherwise `count` is the record to resend from.
 """
 
 from __future__ import annotations
@@ -37,7 +41,9 @@ class ReplicationTiming(Frozen):
     check_interval_s: float = 0.25  # between checks of members, overdue frames and postponed feeds
     retry_s: float = 0.3
     stragglers_s: float = 0.3  # extra wait for the remaining masters once enough have responded
-    slow_follower_s: float = 1.0  # after this long without progress, the other followers are fed too
+    # New logs go at first only to the followers that an acknowledgement needs. After this long without progress, the
+    # other followers get them too.
+    slow_follower_s: float = 1.0
     backoff_first_s: float = 0.1  # delay before resending a rejected batch; doubles up to `backoff_max_s`
     backoff_max_s: float = 2.0
     sweep_interval_s: float = 60.0  # between comparisons of the newest logs with the same follower
@@ -97,7 +103,7 @@ class ReplicatedRun(Mutable, kw_only=False):
 
     run_id: str
     caught_up: asyncio.Event = field(default_factory=asyncio.Event)
-    is_written: bool = False
+    is_written: bool = False  # a write or a repair was requested, so the run is to be opened once it has caught up
     is_open: bool = False
     is_catching_up: bool = False
     count: int = 0  # records that are durable on this master

@@ -39,7 +39,7 @@ class IndexBlock(Mutable, kw_only=False):
     at_min: int = 1 << 63  # later than any timestamp, so that the first record replaces it
     at_max: int = 0
     streams: dict[StreamKey, StreamAmount] = field(default_factory=dict)
-    gaps: int = 0
+    gaps: int = 0  # the number of records that only mark missing output
 
     def add(self, record: FrameRecord) -> None:
         """Include one more log index record in this summary's byte counts, line counts and time range."""
@@ -50,7 +50,7 @@ class IndexBlock(Mutable, kw_only=False):
         amount = self.streams.get(record.key)
         if amount is None:
             amount = self.streams[record.key] = StreamAmount()
-        amount.size += record.kept
+        amount.size += record.kept  # the bytes that are stored, so 0 for a gap
         amount.lines += record.lines
         if record.gap is not None:
             self.gaps += 1
@@ -97,20 +97,20 @@ def each_checked(path: Path) -> Iterator[tuple[IndexBlock, int, bytes]]:
     try:
         with path.open("rb") as file:
             while len(head := file.read(_HEAD.size)) == _HEAD.size:
-                stored_crc, check, gaps, count, at_min, at_max = _HEAD.unpack(head)
+                stored_crc, index_crc, gaps, count, at_min, at_max = _HEAD.unpack(head)
                 # A group cannot have more streams than records, so a larger count is damage.
                 if count > BLOCK_RECORDS:
                     return
                 body = file.read(count * _STREAM.size)
                 is_complete = len(body) == count * _STREAM.size
-                head_crc = zlib.crc32(head[_CRC_BYTES:])
-                if not is_complete or zlib.crc32(body, head_crc) != stored_crc:
+                actual_crc = zlib.crc32(body, zlib.crc32(head[_CRC_BYTES:]))  # of all that follows `stored_crc`
+                if not is_complete or actual_crc != stored_crc:
                     return
                 streams = {
                     (_id_of(attempt), str(step), stream): StreamAmount(size, lines)
                     for attempt, step, stream, lines, size in _STREAM.iter_unpack(body)
                 }
-                yield IndexBlock(at_min, at_max, streams, gaps), check, head + body
+                yield IndexBlock(at_min, at_max, streams, gaps), index_crc, head + body
     except FileNotFoundError:
         return
 

@@ -2,6 +2,12 @@
 
 Replicas of an index are compared the way Raft compares logs (§5.3). If two records have the same number and term, they
 are equal, and so are all records before them, because only one master appends in a term.
+
+The log data of an attempt is stored in one of three forms:
+
+1. Plain: one file for each stream, which can be appended to.
+2. Compacted (also "sealed"): one compressed file for all streams. "Unsealing" expands it into plain files again.
+3. Archived: only a "stub" is left, a small file that points to the compacted file in the archive.
 """
 
 from __future__ import annotations
@@ -93,8 +99,8 @@ class FrameRecord(Frozen, kw_only=False):
     def makes_room(self) -> bool:
         """Return whether this record marks output that was omitted because the log reached a size limit.
 
-        Only the middle of the log stream is omitted: the last bytes that the step prints are still stored after this
-        record.
+        Only the middle of the log stream is omitted, which "makes room" for its end: the last bytes that the step
+        prints are still stored after this record.
         """
         return self.kind is RecordKind.GAP_LIMIT and self.length > 0
 
@@ -178,7 +184,7 @@ _KINDS: Final = {int(kind): kind for kind in RecordKind}
 
 
 def _kind(number: int) -> RecordKind:
-    # An unknown kind is decoded as a barrier. It has a length, so `is_sound` rejects it.
+    # Decoding must not fail, so an unknown kind becomes a barrier. `is_sound` rejects a barrier whose length is not 0.
     return _KINDS.get(number, RecordKind.BARRIER)
 
 

@@ -8,7 +8,11 @@ replaces the records that conflict with its leader's. `store` describes the file
 collects the runs that an operation has written to, so that `_durably` can sync or discard those writes together.
 
 `run.count` is the number of records in a run's index. `record.kept` is the number of bytes that a record has in its
-stream's file, which is 0 for a record that only reports missing output (a "gap").
+stream's file, which is 0 for a record that only reports missing output (a "gap"). `run.write` only buffers a record in
+`run.unwritten`, from where `_make_durable` writes it to the index.
+
+To "seal" or "compact" an attempt is to replace its log files with one compressed file. To "unseal" or "expand" it is
+the reverse.
 """
 
 from __future__ import annotations

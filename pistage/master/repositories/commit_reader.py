@@ -3,6 +3,10 @@
 A mirror is this master's clone of a repository. `at_forge` is the repository's API at its Git provider, if it has one.
 A move (`HeadMove`) is the update of one ref. A merge queue branch is a temporary branch on which the provider tests a
 pull request, together with those ahead of it in the queue, before it merges them.
+
+One event can have several moves: a push updates a branch, and also the pull requests from that branch. `event.git_ref`
+is the Git ref from which their common commit is fetched. A Git context is "marked" if the repository's settings
+(`distrust`) make its run untrusted, although its code is not from a fork.
 """
 
 from __future__ import annotations
@@ -36,7 +40,7 @@ class CommitReader(Frozen):
     seen: Mapping[str, ObservedHead]
     default_branch: str
     sender: str  # default for refs without an entry in `senders`
-    senders: Mapping[str, str | None] = field(default_factory=dict)  # who pushed each ref
+    senders: Mapping[str, str | None] = field(default_factory=dict)  # who pushed each ref; None if unknown
     # Pull requests that were open at the previous poll. One of them may be merged during this poll.
     were_open: tuple[ObservedHead, ...] = ()
     distrust: UntrustedRules = field(default_factory=UntrustedRules)  # the branches and authors that are untrusted
@@ -101,7 +105,7 @@ class CommitReader(Frozen):
         files = await self.mirror.definitions_of(event.commit)
         facts = [self.facts_of(event, one) for one in event.moves]
         first, *others = facts
-        if first.branch:
+        if first.branch:  # if the event updates a branch, that move comes first
             facts = [*await self._with_merge_queue(event, first), *others]
         if self.finds_base_commits:
             facts = await self._with_base_commits(facts, event.commit)

@@ -52,6 +52,7 @@ def copy_verified(state_path: Path, to: Path, report: Report) -> tuple[int, tupl
         index = machine.position(db).index
         vacuum_mode, _pages, _free_pages, page_bytes = read_layout(db)
         can_copy_pages = vacuum_mode == INCREMENTAL and page_bytes == _PAGE_BYTES
+        # The checksums that the pages of this read transaction must match, or None if there are none.
         sums = PageChecksums(state_path).of_open_read() if can_copy_pages else None
         if sums is not None:
             _copy_pages(db, to, report)
@@ -65,7 +66,7 @@ def copy_verified(state_path: Path, to: Path, report: Report) -> tuple[int, tupl
             db.set_progress_handler(lambda: report(to.stat().st_size // 2), _STEPS_PER_REPORT)
             if db.execute("PRAGMA quick_check(1)").fetchone()[0] != "ok":
                 raise damaged(state_path, "quick_check found a fault")
-            index = machine.position(db).index
+            index = machine.position(db).index  # `rebuild` read the state later, so the copy may be newer
     return index, _hash_parts(to, page_check, report)
 
 

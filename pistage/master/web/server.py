@@ -41,6 +41,9 @@ async def listening(
     """Serve `routes` at `host`:`port` for the duration of the block, and yield the bound port.
 
     Port 0 lets the system choose. GET handlers also handle HEAD; see `http.HeadSent`.
+
+    With `tls`, the port is "mixed": it accepts both TLS and plain connections. Unless `tls.takes_plain`, a plain
+    request gets only an error that explains how to use TLS.
     """
     app = web.Application(client_max_size=limits.REQUEST_BODY_BYTES_MAX, middlewares=[_note_request, *middlewares])
     for method, path, handler in routes:
@@ -129,7 +132,7 @@ class _Connection(web.RequestHandler):
         )
         self._limit: asyncio.TimerHandle | None = None  # closes the connection if the headers take too long
         self._body: StreamReader | None = None  # the body of the latest request
-        self._has_next_header = False  # part of the next request's header has arrived
+        self._has_next_header = False  # the next request's headers have begun to arrive, but are incomplete
         self._is_answering = False
         self._is_from_proxy = False
 

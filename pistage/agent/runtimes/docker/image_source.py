@@ -1,7 +1,8 @@
 """Resolves image tags through the engine, so that its mirrors, certificates, proxies and insecure registries apply.
 
 As a shortcut, the agent may ask the registry itself whether a tag is unchanged (see `direct_checks`). Any other answer
-must come from the engine.
+must come from the engine. These "direct checks" of an image begin only after a "trial": a request in the background
+that has got the same digest as the engine.
 
 A "pin" is an immutable reference to an image. It is `NAME@DIGEST` for an image from a registry, and the image id for
 one that was built on this machine. `local` is the pin of the engine's current copy, or "" if it has none.
@@ -63,7 +64,7 @@ class _Images(Protocol):
 class EngineSource:
     """An `ImageSource` that resolves tags to digests through the container engine. Call `close` when done."""
 
-    is_remote = False
+    is_remote = False  # the images are stored in the agent's own engine, so it can see which are present
 
     def __init__(self, images: _Images, own: OwnImages, settings: AgentConfig) -> None:
         self._images = images
@@ -114,20 +115,22 @@ class EngineSource:
         """Look up an image tag in its registry, and return an immutable reference to its current version.
 
         If the engine has a local copy, the lookup is done by pulling, which costs only a HEAD request if the tag has
-        not moved. An image that was built locally is never replaced, because other pipelines rely on it.
+        not moved. This method never pulls over an image that was built locally, because other pipelines rely on it.
         """
-        if digest_in(local):  # the copy came from a registry: try the direct check, and pull if it fails or is slow
+        if digest_in(local):  # the copy came from a registry
             confirm = partial(self._confirm, name, auth, local, on_answer)
             update = partial(self._update_and_compare, name, auth, local, on_answer)
-            return await hedged(confirm, update)
+            # `update` starts only if `confirm` returns None or is slow. The first result wins.
+            return await hedged(quick=confirm, sure=update)
         if local and (digest := self._untraced.get(name)):
             if not await self._is_from_registry(name, auth, digest, on_answer):
                 return local
             return await self._update_and_compare(name, auth, with_digest(name, digest), on_answer)
-        return await self._fetch_pin(name, auth, known="", on_moved=on_answer)  # no copy from a registry to update
+        # There is no copy from a registry to update, so only ask for the digest. This pulls nothing.
+        return await self._fetch_pin(name, auth, known="", on_moved=on_answer)
 
     async def note_pulled(self, name: str, auth: RegistryAuth | None) -> None:
-        """Prepare direct checks of `name`, which the engine has just pulled with `auth`."""
+        """Start a trial of direct checks for `name`, which the engine has just pulled with `auth`, if one is due."""
         if self.direct.wants_trial(name, auth):
             copy = await self._inspect(name, self._known.get(name))
             if copy is not None:
@@ -225,7 +228,7 @@ class EngineSource:
                 await self._images.engine.pull(name, auth, timeout_s=self._timeout_s, on_line=on_line)
             except EngineError as error:
                 await self._raise_unless_current(error, statuses, name, auth, local)
-                progress.is_from_registry = False
+                progress.is_from_registry = False  # the local copy is used, so this does not count as a download
                 return local
             if statuses & _LAYER_STATUSES:
                 await self._note_download(name, local, progress)
@@ -251,9 +254,8 @@ class EngineSource:
         is_current = await self._is_current(name, auth, local)
         if is_current:
             return
-        has_registry_answered = is_current is not None
-        is_new_image = has_registry_answered or _DOWNLOAD in statuses
-        if not is_new_image:
+        is_registry_silent = is_current is None
+        if is_registry_silent and _DOWNLOAD not in statuses:  # nothing shows that the tag has moved
             raise error
         raise failed_pull(name, error.message, auth, is_shortage=is_shortage(error)) from None
 
@@ -295,10 +297,10 @@ def _guess_registry_status(error: EngineError) -> int:
     return _UNKNOWN_STATUS
 
 
-def _report_download(on_download: Callable[[], None], line: Mapping[str, Any]) -> None:
-    """Call `on_download` if a line of a pull announces a download. Until then, the lookup's timeout must apply."""
+def _report_download(on_answer: Callable[[], None], line: Mapping[str, Any]) -> None:
+    """Call `on_answer` if a line of a pull announces a download. Until then, the lookup's timeout must apply."""
     if line.get("status") == _DOWNLOAD:
-        on_download()
+        on_answer()
 
 
 def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:
@@ -310,7 +312,10 @@ def _is_alias_of_built(image: Mapping[str, Any], name: str) -> bool:
     if built_digest(name) or not tags:
         return False
     is_pulled = BUILT_REPOSITORY not in name and bool(_digests_of(image, name))
-    return not is_pulled and all(built_digest(tag.rpartition("/")[2]) for tag in tags)
+    if is_pulled:
+        return False
+    # A built image has the tag `pistage-build:HEX`. Ignore any registry and path that the engine puts before it.
+    return all(built_digest(tag.rpartition("/")[2]) for tag in tags)
 
 
 def _digests_of(image: Mapping[str, Any], name: str) -> list[str]:

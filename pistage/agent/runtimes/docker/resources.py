@@ -46,19 +46,27 @@ _KNOWN_FOR_S = 30.0
 
 
 class DockerResources:
-    """The connection to one engine and the agent's objects in it, shared by the runtime and all its executors."""
+    """The connection to one engine and the agent's objects in it, shared by the runtime and all its executors.
+
+    The subclass `DockerRuntime` sets `_background` in its method `open`.
+
+    A "private engine" is a container engine that serves only one attempt. The "gateway" is the agent's HTTP server that
+    acts as the registry of such engines.
+    """
 
     def __init__(self, settings: AgentConfig, agent_id: Callable[[], str]) -> None:
         self.engine = Engine(settings.engine)
         self.own_images = OwnImages(self.engine, settings.data_dir / "pulled_images.json")
         self.images = EngineImages(self.engine, timeout_s=settings.pull_timeout, own=self.own_images)
         self.image_source = EngineSource(self.images, self.own_images, settings)
+        # After each pull, first record the image's digest, and then test whether the agent can check its tag directly.
         self.images.on_pulled = partial(self.image_source.find_local, is_pulled=True)
         self.images.after_pull = self.image_source.note_pulled
         self.tags = TagResolver(self.image_source, settings.pull)
         files = ImageFiles(settings, lambda: ImagePlatform(architecture=self.engine.architecture))
-        own = GatewayImages(self.engine, self.own_images, self.tags, files)
-        self.gateway = GatewayStore(settings, own, files, RegistryClient(settings.registry_mirrors, files=files))
+        gateway_images = GatewayImages(self.engine, self.own_images, self.tags, files)
+        registries = RegistryClient(settings.registry_mirrors, files=files)
+        self.gateway = GatewayStore(settings, gateway_images, files, registries)
         self.shared_paths = SharedPaths(self.engine)
         self.objects = NetworksAndVolumes(self.engine, self.complete_call)
         self.binds = BindPolicy(

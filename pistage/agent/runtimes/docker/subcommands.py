@@ -81,6 +81,10 @@ class ChannelLink(SupervisorLink):
 
 
 async def _lacks_supervisor(engine: Engine, container: str) -> bool:
+    """Return whether the supervisor's binary is certainly missing from a running container.
+
+    The test is to request the file as a tar archive (`engine.packed`), which gives a 404 if it is missing.
+    """
     try:
         async with asyncio.timeout(_PROBE_S), engine.packed(container, supervisor.PATH, timeout_s=_PROBE_S):
             return False
@@ -106,7 +110,7 @@ async def _connect(engine: Engine, container: str) -> ShellExec:
     while True:
         try:
             async with asyncio.timeout(_CONNECT_S):
-                return await ShellExec.start(engine, container, "0", words=("channel",))
+                return await ShellExec.start(engine, container, user="0", words=("channel",))
         except TimeoutError:
             raise ChannelError("the engine did not start an exec in time") from None
         except EngineError:

@@ -64,7 +64,7 @@ def dev_verb(
     *,
     listen: str | None,
     demo: bool,
-    is_left: bool,
+    is_left: bool,  # the option --exit
     plain: bool,
     runtime: str | None,
     bind_paths: str,
@@ -85,6 +85,7 @@ def dev_verb(
         raise PistageError(Code.USAGE, f"--bind-paths: {error}") from None
 
     def choose() -> embedded.RuntimeChoice:
+        # With `may_wait`, a missing container engine is no error, because the cluster can wait for it.
         return asyncio.run(embedded.choose_runtime(runtime, may_wait=True, open_paths=open_paths, home=home))
 
     return signals.run(
@@ -124,11 +125,12 @@ async def _dev(
 
     def stop(failure: BaseException) -> None:
         stops.append(failure)
-        network.cut(failure)
+        network.cut(failure)  # aborts the demo's requests with this error
 
     async with AsyncExitStack() as stack:
         await _lock_data_dir(stack, home)
         choice = choose()
+        # `is_lasting` distinguishes this cluster from one that is started for a single command.
         service = embedded.cluster(home, choice=choice, listen=listen, token=configured_token, is_lasting=True)
         cluster = stack.enter_context(run_service_in_thread(service, when_failed=stop))
         _greet(home, cluster, choice, is_demo=has_demo)
@@ -154,7 +156,8 @@ async def _lock_data_dir(stack: AsyncExitStack, home: LocalDataDir) -> None:
     If a read-only command holds the lock, wait for it to exit. Raises PistageError `conflict` if another process
     already runs a cluster with an agent in the directory.
     """
-    while not stack.enter_context(home.lock()):
+    while not stack.enter_context(home.lock()):  # gives False if another process has the lock
+        # This waits until the other process has a cluster with an agent, or until it unlocks, which gives None.
         if endpoint := await home.endpoint(needs_agent=True):
             raise PistageError(
                 Code.CONFLICT,

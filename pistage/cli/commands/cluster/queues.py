@@ -101,7 +101,7 @@ def set_queue(
             allows_untrusted=allows_untrusted,
         )
 
-    queue = call_cluster(config, put, may_found=True)
+    queue = call_cluster(config, put, may_found=True)  # may create a local cluster in an unused data directory
     if queue["limit"] is None:
         most = "any number of runs"
     else:

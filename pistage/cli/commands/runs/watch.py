@@ -1,4 +1,8 @@
-"""The `watch` and `wait` commands, which follow a run until it finishes and exit with its result."""
+"""The `watch` and `wait` commands, which follow a run until it finishes and exit with its result.
+
+`references.with_run` resolves an abbreviated run name. `is_reading` tells it that the command is read-only, so that it
+accepts a bare pipeline name and asks for no confirmation.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,8 @@ async def _wait(config: Config[ClientConfig], name: str, timeout_s: float | None
     async with connect(config, needs_agent=True) as connection:
         run = await references.with_run(connection.client.fetch_run, name, is_reading=True)
         try:
-            with Workers(connection.client) as workers:
+            with Workers(connection.client) as workers:  # threads for concurrent API calls
+                # `is_alone` means that the cluster's only agent runs in this process.
                 return await run_follower.wait_until_finished(
                     workers, run, is_alone=connection.is_embedded, timeout_s=timeout_s
                 )

@@ -26,8 +26,8 @@ class KeyPlacement(Flag):
     flags.
     """
 
-    INSIDE_A_KEY = 0
-    DEFINITION = auto()
+    INSIDE_A_KEY = 0  # at no level, but nested in another key, such as `limit` in `retry`
+    DEFINITION = auto()  # the top level of a pipeline file
     TASK = auto()
     STEP = auto()
     JSON_PIPELINE = auto()
@@ -51,12 +51,12 @@ class KeySpec(Frozen, kw_only=False):
     more: str = ""  # Markdown that follows the help in the manual
     json_name: str = ""  # the key's name in pipeline JSON, which also accepts `name`
     spellings: tuple[str, ...] = ()  # alternative spellings of the key; keys of the `run`/`uses` syntax have none
-    # Where the key belongs, as shown in the error for a misplaced key. If `read` is set, this is derived from `places`
-    # instead.
+    # Where the key belongs, such as "a task", for the error about a misplaced key. A key with `read` normally needs no
+    # such text, because the error then lists its `places`.
     home: str = ""
     is_minor: bool = False  # if misplaced, warn instead of failing, because ignoring the key is harmless
-    # For a key with `sets`: whether the caller of an action could use the key to get at the action's secrets. See
-    # `isolation`.
+    # For a key with `sets`: whether it can change what a step's commands do, as `env` can. A caller that sets such a
+    # key could read an action's bound secrets, so these are then withheld. See `planner.isolation`.
     reaches_in: bool = True
     # The next three fields are documentation. The readers apply the defaults, and a test compares the two.
     default: Any = None  # the JSON value that has the same effect as omitting the key
@@ -105,7 +105,7 @@ def read_keys(report: DocumentReport, node: MapNode, keys: Iterable[KeySpec]) ->
     for key in keys:
         if key.name not in node.entries or key.read is None:
             continue
-        item = node.get(key.name)
+        item = node.get(key.name)  # None if the value is null
         value = None if item is None else key.read(report, item, key.name)
         if value is not None:
             yield key, value

@@ -4,8 +4,11 @@ Typos and keys of other tools are errors on submission, because the pipeline wou
 or in a way that its author did not intend.
 
 A "level" is a kind of mapping, such as a file, a task or a step. `homes` tells for each known key at which levels it
-belongs. A "note" is a key that the author probably wrote as documentation, so it gets only a warning. The tables of
-advice are at the end of this module.
+belongs: `home.level` names the first of file, task and step that accepts the key. `home.only` names all such levels, as
+in "a task or a step", and is set only for a key that is reported as misplaced anywhere else.
+
+A "note" is a key that the author probably wrote as documentation, so it gets only a warning. The sets of keys, such as
+`WORK` and `GUARDS`, and the tables of advice are at the end of this module.
 
 There are two dialects: YAML files with `tasks`, and "pipeline JSON", which has other names for some keys.
 `level.is_pipeline` is true for the levels of pipeline JSON. `level.has_work` is true for files, tasks and steps, which
@@ -112,7 +115,7 @@ def _severity_if_misplaced(key: str, home: KeyHome, level: Level, value: str) ->
     if key == "docker":
         # This is never an "error": releases without this key stored files that have it, and those must keep working.
         return "slip" if level.has_work else "warning"
-    if key == "wait":
+    if key == "wait":  # it may be a note, so judge it by its value, like a misspelling of `wait`
         return _severity_near(key, value)
     return "warning" if home.is_minor else "error"
 

@@ -2,7 +2,7 @@
 
 An `Origin` says who and what starts a run. Its `stranger` is the external contributor whose code the run executes. Runs
 with different values of `stranger` share neither caches nor concurrency groups. A "remote" run executes a working tree
-that a user has uploaded.
+that a user has uploaded. A `Draft` is a plan together with the database rows from which its run is created.
 """
 
 from __future__ import annotations
@@ -39,11 +39,12 @@ _SETTINGS: Final = "SELECT spec FROM repository WHERE id = ?"
 def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origin, Draft]:
     """Return the origin of a retry, and its plan as the project's current rules restrict it.
 
-    `head` is the original plan without its tasks. A retry can lose rights but never gains any. Raise PistageError if a
-    new run would be refused.
+    `head` is the original plan without its tasks, and not a Git head. A retry can lose rights but never gains any.
+    Raise PistageError if a new run would be refused.
     """
     origin = _origin_of(tx, command)
     if head.remote is not None:
+        # A remote run must not have the same name as the pipelines of a repository.
         uploaded_trees.refuse_if_name_taken(tx, origin.project, head.remote)
     if head.remote is not None and origin.stranger != untrusted.remote_contributor(tx.db, command.owner, head.remote):
         # One user uploaded the code, and another retries it. A unique `stranger` isolates the run from both of them.
@@ -62,6 +63,7 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
             origin = replace(origin, is_untrusted=origin.is_untrusted or git.is_untrusted)
             head = replace(head, git=git)
     if not command.rolls_back or command_version(tx.db) < versions.PAUSES_SINCE:
+        # Two runs must not work on the same scheduled time at once. From `PAUSES_SINCE` on, a rollback is exempt.
         schedule_results.refuse_if_running(tx, head.scheduled)
     origin, admitted = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])  # takes a list of runs
     _, draft = admitted[0]

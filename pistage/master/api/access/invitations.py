@@ -71,15 +71,16 @@ class JoinTokenHandlers(Mutable, kw_only=False):
     async def invite(self, request: web.Request) -> web.Response:
         expected = '{"agents": number, "age_s": seconds, "name": text, "labels": {label: value}, "projects": [name]}'
         sent = await bodies.read(request, InvitationBody, expected=f"{expected}, or nothing")
+        # An autoscaler's API token has a `scope`, which restricts the labels and projects of the agents that it adds.
         refuse_outside_pool(sent, self.callers.caller_of(request).scope)
         refuse_unknown_projects(self.directory, sent.projects)
         secret = secrets.token_urlsafe(_SECRET_BYTES)
         # A join token is stored with the digest of the current cluster token. Older masters cannot store that digest,
-        # so it is then left empty, and is filled in later.
-        knows_token = self.replica.command_version >= versions.SINCE[RevokeInvitation]
+        # so it is then left empty, and is filled in later. The field came in the same version as `RevokeInvitation`.
+        can_store_cluster_token = self.replica.command_version >= versions.SINCE[RevokeInvitation]
         age_ms = round(1000 * sent.age_s)
-        if (token := self.callers.caller_of(request).token) is not None:
-            age_ms = min(age_ms, token.ends_at - self.replica.now_ms())
+        if (api_token := self.callers.caller_of(request).token) is not None:
+            age_ms = min(age_ms, api_token.ends_at - self.replica.now_ms())
         command = InviteAgents(
             digest=digest_of(secret),
             owner=self.callers.owner_of(request),
@@ -90,7 +91,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
             projects=tuple(sent.projects),
             is_once=sent.is_once,
             maker=self._maker_of(request),
-            token=self.agent_credentials.token_digest if knows_token else "",
+            token=self.agent_credentials.token_digest if can_store_cluster_token else "",
         )
         made = (await self.replica.propose(command)).value
         members = self.replica.membership.members
@@ -159,9 +160,10 @@ class JoinTokenHandlers(Mutable, kw_only=False):
     async def join(self, request: web.Request) -> web.Response:
         sent = await bodies.read(request, JoinBody, expected="a join token from `pistage agent token`")
         invitation = digest_of(sent.invitation)
-        token = self.agent_credentials.token_digest
+        cluster_token_digest = self.agent_credentials.token_digest
         async with self.replica.reader.single() as snapshot:
-            is_known = await invitation_queries.is_known(snapshot, invitation, sent.digest, token)
+            # `sent.digest` is the digest of the agent's own secret, with which it authenticates from now on.
+            is_known = await invitation_queries.is_known(snapshot, invitation, sent.digest, cluster_token_digest)
         if not is_known:  # a guessed secret must not cause a Raft log entry
             await asyncio.sleep(limits.LOGIN_REFUSAL_S)  # delay failed attempts only
             raise displayed_error(used_invitation())
@@ -186,7 +188,7 @@ class JoinTokenHandlers(Mutable, kw_only=False):
         assigned.
         """
         async with self.replica.reader.single() as snapshot:
-            if await invitation_queries.is_name_of_other_agent(snapshot, agent_id, agent_id):
+            if await invitation_queries.is_name_of_other_agent(snapshot, word=agent_id, agent_id=agent_id):
                 raise PistageError(Code.CONFLICT, "this id is the name of another agent", hint="remove the file `id`")
             if await invitation_queries.is_revoked_with_work(snapshot, agent_id):
                 raise PistageError(Code.UNAVAILABLE, "a revoked agent with this id still has tasks assigned")

@@ -45,7 +45,7 @@ class AgentHandlers(Mutable, kw_only=False):
     resources. ?tasks=1 adds each agent's running tasks, for cluster administrators.""")
     async def list(self, request: web.Request) -> web.Response:
         if http.is_set(request, "tasks"):
-            refuse_unless_permitted(request[CALLER], Permission.OPERATOR, "", self.directory.projects)
+            refuse_unless_permitted(request[CALLER], Permission.OPERATOR, project="", projects=self.directory.projects)
         async with self.replica.reader.snapshot() as snapshot:
             items = await list_agents(snapshot, self._presence_of)
             if http.is_set(request, "tasks"):
@@ -107,8 +107,8 @@ class AgentHandlers(Mutable, kw_only=False):
                 hint="stop it first, or it will register again; to remove it anyway, use --force or ?force=1",
             )
         outcome = await self.replica.propose(RemoveAgent(agent_id=agent_id, is_forced=is_forced))
-        self.sessions.drop(agent_id)
-        self.sessions.forget(agent_id)
+        self.sessions.drop(agent_id)  # closes its connection
+        self.sessions.forget(agent_id)  # discards the time of its last contact
         given_up = outcome.value["lost"]
         return http.answer({"id": agent_id, "name": name, "was_connected": was_connected, "attempts_lost": given_up})
 
@@ -120,6 +120,7 @@ class AgentHandlers(Mutable, kw_only=False):
     @Route("POST", ORPHANS_PATH, Permission.AGENT, By.READ)
     @summary("Report which containers, networks and volumes of lost agents an agent can remove from its machine.")
     async def orphans(self, request: web.Request) -> web.Response:
+        # An "owner" is the run or attempt to which a container, network or volume on the agent's machine belongs.
         asked = unpack_fields(WorkOwners, await http.read_body(request, bytes_max=limits.MIB)).owners
         # After a restore, report no orphans, because the restored state may not know about work that is still running.
         is_restored = await unconfirmed_restore(self.replica.reader) is not None

@@ -11,7 +11,18 @@ A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is 
 - 'unprotected': the branch has lost its protection.
 - 'unanswered': the Git provider has not confirmed that it is still protected.
 
+Some queries rely on the alphabetical order of these values, which is the order '', commit ids, 'unanswered',
+'unprotected'. The row's `trusted_until` is the time up to which arriving commits are known to belong to the original
+branch, or 0 if none are.
+
 The table `suspension` has the suspensions of single secrets, which earlier command versions recorded instead.
+
+The queries use these fragments from `core.machine.suspensions`:
+
+- `NAMES_BRANCH`: a secret's `rule` lists the suspension's repository and the exact name of its branch.
+- `LACKS_PROTECTION`: the cause is 'unprotected' or 'unanswered'.
+- `MOVES`: the table `branch_suspension`, with an index for `IS_UNCONFIRMED`.
+- `IS_UNCONFIRMED`: the suspension is open, is of the repository ?1, and its cause is not a deletion.
 """
 
 from __future__ import annotations
@@ -43,7 +54,8 @@ renewed_at IS NULL AND NOT EXISTS (
 #
 # 1. The repositories in a secret's rule that are gone or have changed. `instr` tests whether the rule's JSON contains
 #    the repository's current id. If it does not, the rule is returned as `outdated_rule`, for the remedy. A valid
-#    binding gets a NULL `reason` here, and the query's last line drops it.
+#    binding gets a NULL `reason` here, and the query's last line drops it. `repository.standing` tells whether the URL
+#    still leads to the same repository at the Git provider.
 # 2. The suspensions of single secrets, from earlier command versions.
 # 3. The secrets whose rule names a suspended branch.
 _SUSPENDED: Final = f"""
@@ -80,8 +92,8 @@ ORDER BY branch
 _OF_RUN: Final = """
 one.repository_id = run.repository_id AND branch IN ('', IIF(git_ref GLOB 'refs/heads/*', substr(git_ref, 12), ''))
 """
-# When the commit of a run reached its branch, or NULL. If the run does not record this (`causes.at` is absent or 0),
-# the time comes from another run of the same commit and ref.
+# When the commit of a run reached its branch, or NULL. `run.causes` is JSON that records who pushed the commit, and
+# when (`at`). If `at` is absent or 0, the time comes from another run of the same commit and ref.
 _ARRIVED: Final = """
 COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
   SELECT NULLIF(MAX(json_extract(other.causes, '$.at')), 0) FROM run AS other
@@ -92,8 +104,11 @@ COALESCE(NULLIF(json_extract(run.causes, '$.at'), 0), (
 # - An open suspension always applies.
 # - A renewed suspension still applies if the run's commit arrived before the renewal, because an impostor who had taken
 #   the name may have pushed it. The commit to which the ref points at present is exempt.
-# If `_ARRIVED` is NULL, the fallback is the run's own `causes.at`. That is then 0, which counts as before the renewal,
-# or absent, in which case the time of the run's creation is used.
+#
+# COALESCE takes the time of arrival from the first of these:
+# 1. `_ARRIVED`, if any run has recorded it.
+# 2. 0, which is before any renewal, if the run has a `causes.at` of 0.
+# 3. The time of the run's creation, if it has no `causes.at` at all.
 _IS_BARRING: Final = f"""
 (renewed_at IS NULL
   OR COALESCE({_ARRIVED}, json_extract(run.causes, '$.at'), created_at) < renewed_at
@@ -114,6 +129,9 @@ _IS_BARRING: Final = f"""
 #
 # The second SELECT adds the suspensions that earlier command versions recorded for the secret ?2 alone. Their table
 # lacks the last four columns, so they get `is_move` = 0, `at` = 0, `is_named` = 1 and `lacks_protection` = 0.
+#
+# Callers report the first row that affects them. So the order puts the whole repository before a branch, a definite
+# cause before one with `is_move`, and an open suspension (NULL) before a renewed one.
 _BARRING: Final = f"""
 SELECT branch, one.reason, renewed_at, former_id NOT IN ('', 'unprotected') AS is_move, one.at, is_named,
   {LACKS_PROTECTION} AS lacks_protection

@@ -223,7 +223,7 @@ class FollowedRun(TypedDict, total=False):
 
     at: str
     after: RunReference
-    depth: int
+    depth: int  # the downstream run's number in a chain of runs that start one another
     outcome: str
     reason: str
     run: RunReference | None

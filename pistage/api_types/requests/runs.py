@@ -105,7 +105,7 @@ class RunOptionsBody(RunSource):
     # Run only these tasks or matrix jobs, and the tasks that they need.
     only: Annotated[tuple[Annotated[str, Meta(max_length=1000)], ...], Meta(max_length=100)] = ()
     untrusted: bool = False
-    fresh: bool = False  # do not reuse the results of earlier runs
+    fresh: bool = False  # ignore and replace reusable task results, cached tools and cached build layers
     hold_s: _HoldSeconds = 0
 
 

@@ -67,7 +67,7 @@ def admit_retry(tx: Transaction, command: c.RetryRun, head: Plan) -> tuple[Origi
         schedule_results.refuse_if_running(tx, head.scheduled)
     origin, admitted = admit(tx, origin, [(command.retry_of, draft_of(tx, head))])  # takes a list of runs
     _, draft = admitted[0]
-    if draft.plan.refusal:
+    if draft.plan.refusal:  # for example, the run is untrusted and uses an action that does not allow such runs
         hint = "start a new run without it, or open it with pistage action put FILE --untrusted"
         raise PistageError(Code.FORBIDDEN, f"{head.name} cannot be retried: {draft.plan.refusal}", hint=hint)
     return origin, draft

@@ -29,6 +29,9 @@ class ExportedVariables:
     A step exports a variable by writing a file in $PISTAGE_ENV.
 
     Does nothing unless the task's `hands_on_variables` flag turns this feature on.
+
+    `title_of` takes a secret's value, and returns a label for error messages, such as the secret's name. `added` holds
+    the values that steps have masked during the attempt, and keeps them out of the journal.
     """
 
     def __init__(
@@ -54,6 +57,7 @@ class ExportedVariables:
         for key, variables in self._entry.notes(_VARIABLES_KEY):
             for name, value in self._added.revealed(variables).items():
                 exporter = self._steps[key.removeprefix(_VARIABLES_KEY)]
+                # `Step.env` includes the task's `env`. A value that the exporter also had counts as inherited.
                 has_own_value = name in step.env and step.env[name] != exporter.env.get(name)
                 if not has_own_value:
                     received[name] = value
@@ -88,7 +92,7 @@ class ExportedVariables:
         except ValueError as refusal:
             raise ExecutionError(FailureClass.FAILURE, str(refusal)) from None
         for name in sorted(self._task.login_variables & variables.keys()):  # mask the passwords of registry logins
-            self._added.add_value(variables[name].strip(), {})
+            self._added.add_value(variables[name].strip(), since={})  # from now on, in every log stream
         if self._added.has_overflowed:  # the attempt is failing, and a password must not reach the journal
             return
         self._entry.write(_VARIABLES_KEY + step.id, await self._added.concealed(variables))

@@ -94,8 +94,11 @@ class AttemptEngine:
     async def prepare(self) -> None:
         """Choose the attempt's builder, if any. Call this before a container is created. Raises ExecutionError."""
         if self._loan is not None:
-            default_env = self._defaults.under(own={}, files={})
-            await self._loan.begin(self._executor, default_env)
+            await self._loan.begin(self._executor, self._default_env())
+
+    def _default_env(self) -> dict[str, str]:
+        """Return the agent's default variables for steps, such as its proxy settings, with none overridden."""
+        return self._defaults.under(own={}, files={})
 
     async def start(self, *, is_new: bool) -> None:
         """Start the engine or reattach to it, and wait until it is ready. Raises ExecutionError on failure."""
@@ -103,8 +106,7 @@ class AttemptEngine:
         builder = self._loan.builder if self._loan else None
         if not isinstance(self._executor, EngineHost) or not (builder or private_engine.engine_of(task)):
             raise refused("this agent's runtime cannot start a private engine for `build` or `docker: true`")
-        default_env = self._defaults.under(own={}, files={})
-        command = private_engine.engine_command(task, default_env)
+        command = private_engine.engine_command(task, self._default_env())
         command = replace(command, has_secrets=bool(self._defaults.secrets), is_resumed=not is_new)
         engine = builder.engine if builder else self._executor.private_engine()
         try:
@@ -200,6 +202,7 @@ class BuilderLoan:
         """Borrow a builder that runs with the environment variables `env`, unless the task has its own engine."""
         assign = self._entry.assign
         if private_engine.engine_of(assign.task) or not isinstance(executor, BuilderClient):
+            # An idle builder may still hold the task's layer cache, which the task's own engine needs.
             await self._builders.free_cache(assign)
             return
         if self.builder is None:

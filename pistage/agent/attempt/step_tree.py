@@ -7,6 +7,9 @@ An `async` step runs in the background, so later steps start immediately. A late
 A "stop" is a request to end the attempt early, such as a cancellation or a timeout. Cleanup steps may still run after
 a stop. A step is recognized as a cleanup step by its `cases`: its own `when` condition and those of its enclosing
 blocks.
+
+After an agent restart, the tree is walked again from its beginning. A step may therefore have begun or ended before
+the walk reaches it.
 """
 
 from __future__ import annotations
@@ -23,7 +26,11 @@ from pistage.core.plans.plan import Block, Node, Step, When
 
 
 class AttemptWalk:
-    """Runs the sequences and parallel blocks of an attempt's steps. Each instance is used once."""
+    """Runs the sequences and parallel blocks of an attempt's steps. Each instance is used once.
+
+    `steps` runs single steps and knows their progress. `brake.stop` is the attempt's stop, or None if it has none.
+    `holds` tracks the steps that are paused for debugging.
+    """
 
     def __init__(self, steps: StepRunner, brake: StopController, holds: AttemptHolds | None = None) -> None:
         self._holds = holds
@@ -102,6 +109,7 @@ class AttemptWalk:
         if self._stops.stop is None:
             return False
         is_condition_met = results.unmet_condition_reason(node.when, has_failed=has_failed) is None
+        # A node is "due" if it has an unfinished step that the plan does not skip.
         return is_condition_met and self._steps.is_due(node)
 
     def _reason_to_skip(self, when: When, *, has_failed: bool) -> str | None:

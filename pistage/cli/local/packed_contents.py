@@ -7,9 +7,15 @@ A file is normally sent as it is on disk. In three cases, the version that Git h
 - The file is "overlooked": it has the flag assume-unchanged or skip-worktree. `git push` would not reveal its edits.
 - The file has the attribute `eol=crlf`, but an editor may have saved it with LF.
 
-A listing maps each path to a row of the form `MODE TYPE OBJECT_ID`. Most files are equal to their staged blob
-(`BlobMatch.EQUAL`), so the agent can rebuild the blob from the file. Staging therefore computes only object ids at
-first. Git then stores only the other blobs, which must be sent in a pack.
+A listing maps each path to a row of the form `MODE TYPE OBJECT_ID`. A scan compares each file with its staged blob, and
+gives a `BlobMatch`:
+
+- `EQUAL`: the agent can rebuild the blob from the content that is sent.
+- `CONVERTED`: the blob is the file's LFS pointer, or has LF where the file has the CRLF that `eol=crlf` asks for.
+- `UNKNOWN`: a filter other than LFS has produced the blob, or the file has changed since it was staged.
+
+Most files are `EQUAL`, so staging computes only object ids at first. Git then stores only the other blobs, which must
+be sent in a pack.
 """
 
 from __future__ import annotations
@@ -206,12 +212,13 @@ class StagedFiles:
     def _has_blob(self, path: str, head: Listing) -> bool:
         """Return whether a file's staged blob is available without storing it: rebuilt by the agent, or in Git."""
         match = self._match(path)
-        if path in self._found.overlooked:
+        if path in self._found.overlooked:  # it was not staged again, so Git already has its blob
             return True
+        # A file with `eol=crlf` is written anew from its blob, so Git must have the blob even if the two are equal.
         if match is BlobMatch.EQUAL and path not in self._with_crlf:
             return True
         is_committed = head.get(os.fsencode(path)) == self._row(path)
-        if match is not BlobMatch.UNKNOWN:
+        if match is not BlobMatch.UNKNOWN:  # the staged id is right, and Git has that blob if HEAD has it
             return is_committed
         # The file cannot be compared with its blob. Trust the committed blob if the file was not read, or has a filter
         # other than LFS: running that filter again is slow, and an encrypting filter may give another result.

@@ -1,4 +1,9 @@
-"""Raft commands that submit, retry, cancel and reprioritize runs, and that resolve and expire tasks."""
+"""Raft commands that submit, retry, cancel and reprioritize runs, and that resolve and expire tasks.
+
+`owner` is the user or service account that sent a command, and `known_by` lists who else could have sent it. For
+example, Ada has seen the token that she created for the service account `deploy-bot`. A run that is submitted with that
+token is owned by `deploy-bot` and known by Ada, so she also counts as having started it.
+"""
 
 from __future__ import annotations
 

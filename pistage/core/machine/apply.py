@@ -1,4 +1,13 @@
-"""The entry point of the state machine: dispatches each Raft command to its module, inside a savepoint."""
+"""The entry point of the state machine: dispatches each Raft command to its module, inside a savepoint.
+
+Three modules add work around the module that applies a command:
+
+- `compaction.unpack_for` first unpacks the compacted history of the runs that the command reads.
+- `offboarding.apply_with_offboarding` then stops or transfers the triggers, credentials and other objects of each user
+  who has lost a role through the command.
+- `pusher_reviews.around` updates approvals if the command links a Git provider's account to a user. That user then
+  counts as having started the runs that the account has caused.
+"""
 
 from __future__ import annotations
 

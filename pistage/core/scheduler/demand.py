@@ -6,6 +6,11 @@ The scheduler keeps queued tasks in "lines". All tasks of a line have the same:
 - band: their project, user, queue and priority.
 - gate: the concurrency groups that their run and they themselves must pass.
 
+A line is sorted by "places". A place is a task's sort key: (creation time of its run, run ID, rank in the run).
+
+`view.gates` enforces the limits on concurrent runs. A run has "begun" once it counts towards them, and they then no
+longer hold back its tasks. A task with a `concurrency` of its own also needs a "slot" in that group.
+
 A "gang" is a set of tasks that must share one agent.
 """
 
@@ -26,10 +31,10 @@ from pistage.core.scheduler.task_queues import ConcurrencyGate, RunLimits, Waiti
 from pistage.core.scheduler.view import View
 from pistage.value import Frozen
 
-#: The most task queues (`WaitingLine`) to examine per set of agent requirements. There are more only if each run has
-#: its own queue or concurrency group. The rest are counted once the first have started.
+#: The most lines to examine per shape. There are more only if each run has its own queue or concurrency group. The rest
+#: are counted once the first have started.
 LINES_MAX: Final = 100
-_AGED_MAX: Final = 100  # tasks at the front of a queue among which the oldest is sought
+_AGED_MAX: Final = 100  # tasks at the front of a line among which the oldest is sought
 _UNGROUPED = ConcurrencyGate()
 
 
@@ -56,12 +61,13 @@ def shortages(view: View, now: int, *, is_detailed: bool = False) -> list[Shorta
     tasks.
 
     `is_detailed` adds two counts: tasks that share an agent with another task, and tasks whose run has started. These
-    counts cover at most `LEGS_MAX` tasks in each of the scheduler's internal queues.
+    counts cover at most `LEGS_MAX` tasks in each line.
     """
     lines: list[WaitingLine] = []
     for shape in view.shapes:
         if shape.pin is None:
             lines += islice(_open_lines(view, shape), LINES_MAX)
+    # The highest effective priority (`level`) comes first. Among equals, the place of the first task decides.
     lines.sort(key=lambda line: (-line.band.level(now), line.first))
     counts = _count_startable(view, lines)
     gangs: set[tuple[str, str]] = set()
@@ -123,12 +129,12 @@ def _quota_bounds(quota: Quota, used: Sequence[int], want: Sequence[int]) -> Ite
 
 
 def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, str]], examined: int) -> Shortage:
-    """Build the record that shows an autoscaler that `count` similar tasks are waiting for an agent.
+    """Describe the first `count` tasks of `line`, which wait only for an agent.
 
-    The tasks are the first `count` in the scheduler's internal queue `line`. Up to `examined` of them are inspected for
-    two further counts: tasks whose run has started, and tasks that need no extra agent because they must share the
-    agent of a task that was already counted. The set `gangs` remembers, across calls, the groups of tasks that share an
-    agent.
+    Only the first `examined` of them count towards `Shortage.begun` and `Shortage.followers`.
+
+    `gangs` holds the (run ID, gang) pairs of the tasks that were counted so far, in any line, and this function adds to
+    it. The first task of a gang needs an agent. The others are its followers.
     """
     followers = 0
     begun = 0
@@ -145,7 +151,10 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
     shape = line.shape
     front = (view.entry(task_at(place)) for place in islice(line, min(count, _AGED_MAX)))
     oldest = min((entry.task for entry in front if entry), key=lambda task: task.ready_at)
-    is_limited = oldest.group is not None or line.band.queue.limit is not None or shape.project.quota != Quota()
+    has_run_limit = oldest.group is not None or line.band.queue.limit is not None
+    has_quota = shape.project.quota != Quota()
+    needs_slot = bool(oldest.slot)
+    is_limited = has_run_limit or has_quota or needs_slot
     return Shortage(
         project=shape.project.name,
         demand=shape.demand,
@@ -153,7 +162,7 @@ def _shortage(view: View, line: WaitingLine, count: int, gangs: set[tuple[str, s
         followers=followers,
         begun=begun,
         ready_at=oldest.ready_at,
-        limited_task=(oldest.run_id, oldest.position) if is_limited or oldest.slot else None,
+        limited_task=(oldest.run_id, oldest.position) if is_limited else None,
     )
 
 
@@ -168,7 +177,7 @@ def _open_lines(view: View, shape: Shape) -> Iterator[WaitingLine]:
 
 
 def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str]) -> int:
-    """Count how many tasks in the internal queue `line` could start within the limits on concurrent runs.
+    """Count how many tasks of `line` could start within the limits on concurrent runs.
 
     The count is at most `most`. It is found by simulation: each run that could start is recorded as active in `gates`,
     which tracks the limits, so later calls take that run into account. The IDs of these runs are appended to `begun`.
@@ -179,7 +188,7 @@ def _let_through(gates: RunLimits, line: WaitingLine, most: int, begun: list[str
     has_run_limit = gate.group is not None or band.queue.limit is not None or band.project.quota.runs is not None
     if gate.is_begun or not has_run_limit:
         return most
-    for count, (_, run_id, _) in zip(range(most), line, strict=False):
+    for count, (_created_at, run_id, _rank) in zip(range(most), line, strict=False):
         if run_id not in gates.begun:
             if not gates.is_open(band, gate):
                 return count

@@ -4,6 +4,10 @@ A `NotConvertedError` within `conversion.attempt` becomes a `todo` note in the d
 user of a difference. Conditions are the source text of Pistage expressions, so "true" means always and "false" never.
 Of the variables, `written` holds the text from the file, and `given` holds an expression for each variable whose value
 the run decides.
+
+A GitLab job becomes several tasks if its rules have several outcomes. Each is a `GitLabJob`, whose `name` is the task's
+name, and whose `origin` is the job's name in the GitLab file. Its `is_optional` marks a manual job that later stages do
+not wait for.
 """
 
 from __future__ import annotations
@@ -97,7 +101,7 @@ def _convert_jobs(jobs: Sequence[GitLabJob], root: MapNode, conversion: Conversi
             sources[job.name] = _connect(job, jobs)
         with conversion.attempt(job.task, root.keys[job.origin], job.origin):
             convert_job(job)
-        job.task[ORIGINAL] = text_values(job.node)
+        job.task[ORIGINAL] = text_values(job.node)  # the job's source, which is written as a comment for a `todo`
     for job in jobs:
         _take_artifacts(job, sources.get(job.name, ()))
 
@@ -162,7 +166,7 @@ def _registry_variables(root: MapNode, draft: Draft, conversion: Conversion, wri
 
 def _set_workflow(draft: Draft, variables: JobVariables, node: Node | None) -> JobVariables:
     """Convert the `rules` of `workflow`, and return the global variables with those that the rules set."""
-    rules = rules_of(node, variables, usual="always") if node else [JobRule()]
+    rules = rules_of(node, variables, usual="always") if node else [JobRule()]  # `usual` is the default of `when`
     _set_changed_files(draft, rules, variables.conversion)
     condition = either(rule.condition for rule in rules)
     draft["when"] = None if condition == "true" else condition
@@ -235,7 +239,7 @@ def _by_needs(job: GitLabJob, jobs: Sequence[GitLabJob]) -> tuple[list[GitLabJob
     needed = [one for one in jobs if one.origin in item_by_name]
     sources = [one for one in needed if not _has_option(item_by_name[one.origin], "artifacts", "false")]
     for one in needed:
-        _check_need(job, one, is_optional=_has_option(item_by_name[one.origin], "optional", "true"))
+        _check_need(job, one, is_need_optional=_has_option(item_by_name[one.origin], "optional", "true"))
         if one.is_optional:
             # `one` is an optional manual job. Remove its `may_fail`, or `job` would run after `one` is rejected.
             one.task["may_fail"] = None
@@ -274,10 +278,11 @@ def _take_outputs(job: GitLabJob, sources: Sequence[GitLabJob]) -> None:
     job.variables = replace(job.variables, given=given)
 
 
-def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None:
+def _check_need(job: GitLabJob, needed: GitLabJob, *, is_need_optional: bool) -> None:
     """Tell the user if the task of `job` could run although the task of `needed` was skipped.
 
-    In GitLab, a job does not run without a job that it needs. In Pistage, a skipped task blocks nothing.
+    In GitLab, a job does not run without a job that it needs, unless that item of `needs` has `optional: true`
+    (`is_need_optional`). In Pistage, a skipped task blocks nothing.
     """
     conversion = job.variables.conversion
     name = shortened(needed.origin)
@@ -285,7 +290,7 @@ def _check_need(job: GitLabJob, needed: GitLabJob, *, is_optional: bool) -> None
     other = needed.rule
     if needed.task.get("when") == "failure" and job.task.get("when") != "always":
         conversion.todo(job.task, job.node, f"'needs': '{name}' runs only after a failure: make both jobs one task")
-    elif own and other and not is_optional:
+    elif own and other and not is_need_optional:
         # Stay silent if `needed` runs whenever `job` does.
         condition_without_rules = ".git.event != 'pull_request'"
         is_implied = other.condition in {"true", own.condition, condition_without_rules}

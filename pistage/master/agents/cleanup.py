@@ -35,6 +35,9 @@ class Cleanup:
 
     The callback `earliest_ms` returns a lower bound on the current time (ms UTC). Age is measured against that bound,
     so that a wrong clock removes nothing early.
+
+    After a restore from a backup, no run or credential is deleted until an administrator has reviewed the restored
+    state and run `pistage cluster confirm`.
     """
 
     def __init__(
@@ -76,7 +79,8 @@ class Cleanup:
     async def _remove_agents(self) -> None:
         now = self._earliest_ms()
         async with self._replica.reader.single() as snapshot:
-            lost = await agent_queries.lost_since(snapshot, now, now - self._lost_agents_kept_ms)
+            # A lost ephemeral agent is removed at once. Any other agent gets time to come back.
+            lost = await agent_queries.lost_since(snapshot, ephemeral=now, other=now - self._lost_agents_kept_ms)
         left, self._left = self._left, {}
         for agent_id, epoch in (left | lost).items():
             try:
@@ -134,9 +138,11 @@ class Cleanup:
         _project, pipeline_name = pipeline
         still_needed = 0
         after_run_id = ""  # the pagination cursor; "" starts at the oldest run
+        # `decide` counts `kept.runs` down for each run that exceeds the bounds. Without a limit on the number of runs,
+        # only the decrease matters, so the count may start at 0 and become negative.
         kept = RetainedTotals(runs=0, output_bytes=0)
         now = self._earliest_ms()
-        if bounds.runs_max is not None:  # only a limit on the number of runs needs the real totals
+        if bounds.runs_max is not None:
             async with self._replica.reader.single() as snapshot:
                 kept = await retention_queries.history(snapshot, pipeline, is_untrusted=is_untrusted)
         while True:

@@ -6,6 +6,9 @@ A `Context` is the plan's description of a step container. Such a container runs
 - A single-command container has the step's command as its main process. The supervisor's `feed` subcommand may still
   launch that command, but then replaces itself with it.
 
+A `SharedContainer` is created when it is first needed. Its supervisor then creates the directories `workdirs`, and
+makes them and the existing directories `own` writable for the `users`. `keys` identifies the commands that run in it.
+
 An attempt is "inherited" if it began before the agent restarted, so its containers may exist already. The `_create`
 methods return a container's id, or None if that container had already been started. Their parameter `vetted` lists the
 host paths that passed the agent's checks for bind mounts.
@@ -235,10 +238,10 @@ class DockerExecutor:
                 command = replace(service_command(service, index), is_resumed=command.is_resumed)
             was_supervised = await self._was_supervised(name)
             has_started = was_supervised is not None
-            if has_started:
-                is_supervised = bool(was_supervised)
+            if was_supervised is not None:  # a started container keeps running the way it was started
+                is_supervised = was_supervised
             else:
-                is_supervised = needs_supervisor(service, image) or self._needs_wrapper(service, command, image)
+                is_supervised = needs_supervisor(service, image) or self._has_secrets_or_limit(service, command, image)
             if is_supervised:
                 shared = self._shared_of_service(service, command.key)
                 supervised_service = ExecService(service, name, shared, image, self._notes)
@@ -341,7 +344,7 @@ class DockerExecutor:
         image = await self._images.ensure(context.image, context.auth)
         return (
             can_serve_workspace(self._assign.task)  # the agent reaches the workspace through this container
-            or self._needs_wrapper(context, command, image)
+            or self._has_secrets_or_limit(context, command, image)
             or is_too_long_for_variable(command)  # only the supervisor can pass such a script to its shell
             or self._needs_supervisor_as_init(command, image)
         )
@@ -357,7 +360,7 @@ class DockerExecutor:
             return False
         return not brings_init(command, image)
 
-    def _needs_wrapper(self, container: Context | Service, command: StepCommand, image: dict[str, Any]) -> bool:
+    def _has_secrets_or_limit(self, container: Context | Service, command: StepCommand, image: dict[str, Any]) -> bool:
         """Return whether a command needs the supervisor to receive secrets or to detect out-of-memory kills.
 
         On cgroup v2, engines miss a kill if the container exits and its cgroup is removed before they read the counter.
@@ -392,11 +395,12 @@ class DockerExecutor:
                 # The engine may have created the workspace directory as root, to mount a volume below it.
                 own=(*own_volumes(self._assign, context), WORKSPACE),
                 users=tuple(step.user or "" for step in steps),
+                # This callback marks the directories that only one user needs to write to.
                 marked=partial(marked_if_private, self._assign.task, context, self.known_user),
                 keys={step.id for step in steps},
                 archives=self._output_archives(context),
                 timed=lambda: self.pulls.time_pull_or_start(Phase.CONTAINER),
-                starts_early=can_serve_workspace(self._assign.task),
+                starts_early=can_serve_workspace(self._assign.task),  # before the checkout
                 main_key=steps[0].id if acts_as_main else "",
             )
         return self._shared[context.id]
@@ -565,6 +569,8 @@ class DockerExecutor:
         mounts += await self._programs.mounts(context, self.provisions.installer_env)
         if self._private is not None:
             mounts += self._private.mounts_of(context)
+        # A warm builder is an engine for `build` steps that outlives attempts. A container that uses one reaches it
+        # through this mounted socket, and gets no network.
         builder_mounts = socket_mounts(self._assign, context, self._notes.read(BUILDER))
         mounts += builder_mounts
         devices = await self._gpus.of(context)
@@ -766,6 +772,7 @@ class DockerExecutor:
         A resource that is created while the removal is in progress may remain. Calling `close` again removes that
         resource too.
         """
+        # Make the next attempt that wants this attempt's layer cache wait for its release below.
         self._resources.layers.expect_release(self._assign.attempt_id)
         await self._notes.flush()
         with translated_errors():

@@ -15,7 +15,7 @@ import asyncio
 import logging
 import re
 from collections.abc import Awaitable, Callable, Container, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeVar
 
@@ -63,8 +63,9 @@ class RegistryMirror:
     `is_nested` returns whether a registry runs inside the attempt. `remark` receives warnings for the user.
     """
 
-    is_remote = False
-    untraced: Container[str] = ()
+    # `ImageSource` requires these two attributes.
+    is_remote = False  # images are stored on this machine
+    untraced: Container[str] = ()  # the names that are pinned by image id; `find_local` returns only digests
 
     def __init__(
         self,
@@ -274,6 +275,7 @@ class RegistryMirror:
         find_auth = partial(self._logins.login_for, name, None)
         own_pin = await self._own.tags.source.find_local(name)
         if own_pin and not digest_in(own_pin):
+            # The runtime knows its copy only by its image id. A lookup may still find a digest for it at a registry.
             own_pin = (await self._own.tags.resolve(name, self.policy, find_auth, looks_up_missing=False)).pin
             if not digest_in(own_pin):
                 return _USE_OWN_COPY
@@ -290,6 +292,8 @@ class RegistryMirror:
 
         The own copy is an option only if the tag resolves to it and it can be exported. It is then used if the tag's
         lookup failed, if the policy is `pull: never`, or in the cases that `_manifest_or_export` describes.
+
+        `looks_up_missing=False` skips the lookup if no earlier version is known. The manifest is then fetched by tag.
         """
         found = await self._tags.resolve(name, self.policy, find_auth, looks_up_missing=False)
         is_exportable = bool(own_pin) and found.pin == own_pin and bool(await self._own.find_exportable(name))
@@ -315,16 +319,18 @@ class RegistryMirror:
         With `may_export`, return `_USE_OWN_COPY` instead if the fetch fails, or if the image is for a single platform
         and the policy is `pull: missing`.
         """
-        tolerated_errors = _FAILURES if may_export else ()
-        with suppress(*tolerated_errors):
+        try:
             content = await self._fetch_manifest(reference, digest_in(pin) or reference.tag)
             # Podman may know a multi-platform image only by the digest of one platform.
             is_single = read_document(ImageManifest, "its manifest", content).manifests is None
-            prefers_export = may_export and is_single and self.policy is PullPolicy.MISSING
-            if not prefers_export:
-                self._store.digests.put(_familiar(reference), digest_of(content))
-                return content
-        return _USE_OWN_COPY
+            if may_export and is_single and self.policy is PullPolicy.MISSING:
+                return _USE_OWN_COPY
+            self._store.digests.put(_familiar(reference), digest_of(content))
+        except _FAILURES:
+            if may_export:
+                return _USE_OWN_COPY
+            raise
+        return content
 
     async def find_local(self, name: str) -> str:
         """Return `name@digest` for the runtime's copy, or else for the manifest that was last served, or else ""."""
@@ -354,24 +360,31 @@ class RegistryMirror:
     ) -> T:
         """Request the tag or digest `wanted` with the retries of any pull, and with a build's login if necessary."""
         repository = await self._repository(reference, wanted)
-        registries = self._store.registries
         try:
             async with asyncio.timeout(_ANSWER_S):
                 try:
                     return await with_retries(partial(fetch, repository, wanted))
                 except RegistryError as error:
-                    auth = self._build_logins.get(reference.registry)
-                    with_build_login = registries.repository(reference, auth)
-                    # A build's login may have push rights, so it is never sent to a configured registry mirror.
-                    is_mirror = with_build_login.origin != registries.destination(reference, auth).origin
-                    if error.status not in _REFUSALS or auth is None or is_mirror:
+                    with_build_login = self._client_with_build_login(reference, error)
+                    if with_build_login is None:
                         raise
-                self._auths.add(auth)
                 found = await with_retries(partial(fetch, with_build_login, wanted))
         except TimeoutError:
             raise _timeout_error(reference) from None
         self._repositories[_repository_of(reference)] = with_build_login  # later requests use the login that worked
         return found
+
+    def _client_with_build_login(self, reference: ImageReference, error: RegistryError) -> ImageRepository | None:
+        """Return a client that can repeat a refused request with a build's login, or None if that is not an option."""
+        registries = self._store.registries
+        auth = self._build_logins.get(reference.registry)
+        client = registries.repository(reference, auth)
+        # A build's login may have push rights, so it is never sent to a configured registry mirror.
+        is_mirror = client.origin != registries.destination(reference, auth).origin
+        if error.status not in _REFUSALS or auth is None or is_mirror:
+            return None
+        self._auths.add(auth)
+        return client
 
     async def _repository(self, reference: ImageReference, wanted: str) -> ImageRepository:
         """Return the client from which to read the tag or digest `wanted`."""

@@ -34,6 +34,9 @@ Secret and untrusted parameters:
 - `secret_suffix` returns the suffix of the secret name that is generated for a supplied value.
 - `foreign` names the parameters that come from a webhook payload or a user with the runner role. Using them as code
   is an error. With a `commit`, so is any use that could select code.
+
+A request for a secret is "exposed" if the user who starts the run could read the value. The masters deny such a request
+any secret that is restricted to a registered action, so `with_exposed_secrets` takes these secrets away from a plan.
 """
 
 from __future__ import annotations
@@ -314,7 +317,9 @@ class _Planner:
     """One pass over a pipeline file. The caller sets the options, calls `plan`, and reads the other results afterwards.
 
     `is_strict` is true when planning a run, whose parameters are all known. In lint it is false, and values that
-    depend on the run stay unknown. The dialect "pistages" is the YAML syntax, and "pipeline" is pipeline JSON.
+    depend on the run stay unknown. It is unrelated to strict projects.
+
+    The dialect "pistages" is the YAML syntax, and "pipeline" is pipeline JSON.
     """
 
     def __init__(
@@ -385,6 +390,7 @@ class _Planner:
         else:
             is_triggered = self._is_unattended or self.renderer.keeps_parameters or scheduled
             self.renderer.is_manual = not is_triggered
+        # A scheduled run is the latest as long as the schedule's next time has not come yet.
         self.renderer.is_latest = scheduled is None or is_latest(scheduled, now_ms)
         self.renderer.upstream = None if upstream is None else upstream_parameter(upstream)
 
@@ -397,6 +403,7 @@ class _Planner:
         for errors even if a plan is returned.
         """
         try:
+            # `may_be_foreign`: also read another CI tool's file, even if it uses YAML features that Pistage rejects.
             self.document = read_document(
                 text, self.lint_report, bytes_max=self._bytes_max, may_be_foreign=True, parse=self.library.parse
             )
@@ -443,6 +450,7 @@ class _Planner:
         """Report all the changes needed to port pipelines written for other tools."""
         from pistage.core.definition.other_tools.porting import ported_draft  # noqa: PLC0415 - rarely needed
 
+        # No run will be created, so check the drafts as lint does.
         self.renderer.is_strict = False
         self.library.is_strict = False
         self.lint_report.findings_max = PORTING_FINDINGS_MAX
@@ -479,7 +487,8 @@ class _Planner:
         commit = self.library.commit
         is_strict = self.renderer.is_strict
         triggers = None
-        if self.dialect == "pistages" and not report.forgives_slips:
+        is_already_stored = report.forgives_slips  # such a file is not taken for a repository's because of its `on`
+        if self.dialect == "pistages" and not is_already_stored:
             triggers, _ = parts_of_on(root)
         # Without a commit, only lint concludes from the triggers in `on` that the file belongs to a repository.
         is_lint_with_triggers = not is_strict and triggers is not None
@@ -527,7 +536,7 @@ class _Planner:
             parameter = ScopedParameter(given, GIVEN_TO_RUN, input_text=input_text)
             return mark_tainted(name, parameter, ValueSupplier.STRANGER)
         if self.names_secrets:
-            given = with_stored_secrets(given, is_exposed=True)
+            given = with_stored_secrets(given, is_exposed=True)  # see "exposed" in the module docstring
         parameter = ScopedParameter(given, GIVEN_TO_RUN)
         return parameter if self.library.is_of_repository else mark_tainted(name, parameter, ValueSupplier.STARTER)
 

@@ -3,6 +3,8 @@
 "Late" means evaluated during the run. The renderer returns such a template as a `RuntimeString`. The builder stores it
 as a plain string, and adds a `LateValue` to the task. Its `at` is the id of the step, container, service or conditional
 constraint that the value belongs to, or "" for the task itself.
+
+A step's `reentry` and `failed` are its scripts from `on`. They run before each retry and after the last failure.
 """
 
 from __future__ import annotations
@@ -230,6 +232,7 @@ class TaskBuilder(Mutable, kw_only=False):
         size_before = self.shared.size
         step = self.shared.kept(step, around)
         self.budget.bytes -= self.shared.size - size_before
+        # The message to the agent gives each step its own copy again. `spread_bytes` is the size of all those copies.
         if self.shared.spread_bytes > limits.PARAMETERS_SPREAD_BYTES_MAX:
             message = f"the steps of this task are given {self.shared.spread_bytes // limits.MIB} MiB of parameters"
             report.error(

@@ -2,6 +2,13 @@
 
 The task is cancelled instead of failed, so that `may_fail` cannot let the run continue, and `when: failure` tasks do
 not try to repair work that never ran.
+
+These terms come from the module `approval_requests`:
+
+- The *starters* of a run are the users who caused it, for example by pushing. They are not independent approvers.
+- The *terms* of a request say who may decide it, and list the starters.
+- The *demands* are the approvers that the task's secrets and its environment require under their current rules.
+- A *review* updates the stored terms with the starters that have become known since, and returns the requirements.
 """
 
 from __future__ import annotations
@@ -83,7 +90,7 @@ def decide(tx: Transaction, command: c.DecideApproval) -> dict[str, object]:
     review = None
     if command_version(tx.db) >= versions.PUSHES_SINCE:  # only then do runs record who pushed
         review = approval_requests.review(tx, task)
-        asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))
+        asked = asked._replace(terms=codec.to_json(ApprovalTerms, review.terms))  # `asked` was read before the review
     who = _approver_json(_approver(tx, command, asked, review))
     change = secret_versions.change_of(tx.db, task) if command.is_approved else ""
     if change:
@@ -160,8 +167,10 @@ def _approver(
     demands = approval_requests.demands_of(
         tx.db, TaskKey(command.run_id, asked.position, command.task), asked.project, terms
     )
-    refusal = refusal_of(who, terms, demands, has_people=approval_requests.has_people(tx.db))
+    has_human_users = approval_requests.has_people(tx.db)  # as opposed to only service accounts
+    refusal = refusal_of(who, terms, demands, has_people=has_human_users)
     if refusal is not None:
+        # If too few users can give this approval at all, the hint says so and tells what to do.
         shortage = "" if review is None else approval_requests.shortage_of(tx, asked.project, review)
         if shortage:
             refusal.hint = shortage

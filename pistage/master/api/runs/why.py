@@ -132,8 +132,9 @@ class WhyHandlers(ClientHandlers, kw_only=False):
 
 def _needs_within(call: str | None, row: Row, facts: _RunFacts) -> list[str]:
     """Return the task's needs that are members of `call`. If `call` is None, return the needs outside of all calls."""
-    existing = (need for need in json.loads(row["needs"]) if need in facts.callers)
-    return [need for need in existing if facts.callers[need] == call]
+    tasks_of_run = facts.callers.keys()
+    needs = (need for need in json.loads(row["needs"]) if need in tasks_of_run)
+    return [need for need in needs if facts.callers[need] == call]
 
 
 def _pending_reason(row: Row, facts: _RunFacts) -> str:
@@ -185,6 +186,7 @@ def _wait_in_call(row: Row, facts: _RunFacts) -> str:
     if call is None:
         return ""
     if not _is_open_call(call):
+        # The call may itself be held back by an outer call. That is then the real cause.
         return _wait_in_call(call, facts) or f"waits for the call {call['name']!r} to start"
     if call["call_kind"] == CallKind.ITEMS and row["late_state"] == "waiting":
         return f"waits for other items of {call['name']!r}: at most {call['legs_max']} run at one time"
@@ -300,7 +302,7 @@ class _RunFacts(Frozen):
     """
 
     tasks: dict[int, Row]  # by position, like every mapping here with integer keys
-    callers: dict[str, str | None]  # by task name: the name of the call that the task is a member of
+    callers: dict[str, str | None]  # for every task's name, the name of the call that it is a member of, or None
     unfinished: Counter[int]  # the number of unfinished members of each call
     states: dict[str, State]
     attempts: dict[int, list[Row]]

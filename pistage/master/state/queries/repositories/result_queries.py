@@ -26,22 +26,21 @@ from pistage.value import Frozen
 
 # Whether a run's results are usable: it had no debug shell, and it is trusted unless the new run is untrusted too.
 _COUNTS: Final = "run.debugged IS NULL AND (run.is_untrusted IS NULL OR ?4)"  # ?4 is true if the new run is untrusted
-# A deployment counts as passed only while it is still the current one in its environment.
-#
-# The last line, here and in the next query, selects the tasks that belong to the result. The inner COALESCE gives a
-# task's own position, or that of its matrix if it is a matrix job. For the result of a whole file, `result.position` is
-# NULL, and so is the comparison. The outer COALESCE turns that NULL into true, which selects all tasks.
+# Whether `task` belongs to `result`. A task's result covers that task and its matrix jobs. The result of a whole file
+# covers every task: its `position` is NULL, so the comparison is NULL, and the outer COALESCE turns that into true.
+_BELONGS_TO_RESULT: Final = "COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1)"
+# Whether the result has a deployment that is no longer the current one in its environment. It then has not passed.
 _IS_UNDONE: Final = f"""
 EXISTS (SELECT 1 FROM task WHERE task.run_id = result.run_id AND {IS_REPLACED}
-        AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
+        AND {_BELONGS_TO_RESULT})
 """
-# Whether the task's summary has `contradictions`, which are shown as a warning. Skipping the task next time would drop
-# the warning. A task is skipped only if its definition is among the result's `definitions`, so `_LAST` prevents the
-# skip by returning an empty list there.
+# Whether a task of the result has a report that contradicts its success. This is shown as a warning, which would
+# disappear if the next run skipped the task. A task is skipped only if its definition is among the result's
+# `definitions`, so `_LAST` prevents the skip by returning an empty list there.
 _IS_CONTRADICTED: Final = f"""
 EXISTS (SELECT 1 {OF_LATEST_ATTEMPTS} WHERE task.run_id = result.run_id
         AND json_type(summary, '$.contradictions') NOTNULL
-        AND COALESCE(COALESCE(task.leg_of, task.position) = result.position, 1))
+        AND {_BELONGS_TO_RESULT})
 """
 # The latest result of each task. ?1 is the repository's id, ?2 the ref, ?3 the pipeline file, and ?4 whether the new
 # run is untrusted. The result of a whole file joins no task, so COALESCE takes the state of the run for it.
@@ -76,7 +75,8 @@ ORDER BY run_id DESC, project, pipeline, task, key
 class LastPass(Frozen):
     """The run, Git ref and commit in which a task last succeeded.
 
-    `ref` is empty if that run used a local working tree.
+    Its commit shows whether a path pattern that matches no file used to match some. A task without a pass of its own
+    may have been renamed, so the passes of other tasks are useful too. `ref` is empty for a local working tree.
     """
 
     task: str | None  # None if the record belongs to a pipeline or key other than the requested one

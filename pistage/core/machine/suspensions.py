@@ -19,7 +19,11 @@ A row of `branch_suspension` is open until `renewed_at` is set. Its `branch` is 
 - "unprotected": the branch has lost its protection.
 - "unanswered": the Git provider has not confirmed that it is still protected.
 
-Commits that arrived up to `trusted_until` (`:until`) keep their rights.
+Commits that arrived up to `trusted_until` (`:until`) keep their rights. `is_named` records that the branch was the
+default branch, or that a rule named it exactly. In the SQL, `:id` is the repository and `:at` the current time.
+
+For example, `main` loses its protection at 10:00 and regains it at 11:00. `note_protection` first opens a row with the
+cause "unprotected", which trusts the commits before 10:00. At 11:00 it sets `renewed_at`, and the row is retained.
 """
 
 from __future__ import annotations
@@ -41,15 +45,15 @@ NAMES_BRANCH: Final = """
 repository_id IN (SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.repository_ids'))
 AND branch IN (SELECT '' UNION ALL SELECT value FROM json_each(IIF(json_valid(rule), rule, '{}'), '$.branches'))
 """
-#: SQL table and condition that find the unconfirmed moves of the repository ?1. The condition matches every open
-#: suspension whose cause is not a deletion.
+#: SQL table and condition that find the open suspensions of the repository ?1 whose cause is not a deletion. These are
+#: its unconfirmed moves and, despite the names, also its "unprotected" and "unanswered" suspensions.
 MOVES: Final = "branch_suspension INDEXED BY unconfirmed_move"
 IS_UNCONFIRMED: Final = "repository_id = ?1 AND former_id != '' AND renewed_at IS NULL"
 #: SQL condition: whether a suspension is for a missing protection, or a missing answer about it. The `*` matches the
-#: suffix that `_ARCHIVE` adds.
+#: suffix that `_SET_ENDED_ASIDE` adds.
 LACKS_PROTECTION: Final = "(former_id GLOB 'unprotected*' OR former_id GLOB 'unanswered*')"
 # For earlier command versions: suspends each secret whose rule names the repository and the branch.
-_SUSPEND: Final = """
+_SUSPEND_SECRETS: Final = """
 INSERT INTO suspension (project, secret, repository_id, branch, reason)
 SELECT project, name, :id, :branch, :reason FROM secret
 WHERE project = (SELECT project FROM repository WHERE id = :id) AND json_valid(rule)
@@ -59,26 +63,30 @@ ON CONFLICT (project, secret, repository_id, branch) DO UPDATE SET reason = :rea
 """
 _OPEN: Final = "repository_id = :id AND branch = :branch AND renewed_at IS NULL"
 _OF_BRANCH: Final = "repository_id = :id AND branch = :branch"
-_PROTECT: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
+_REMEMBER_PROTECTION: Final = "INSERT OR IGNORE INTO protected_branch (repository_id, branch) VALUES (:id, :branch)"
 # Deletes the branch's open "unanswered" suspension.
-_ANSWER: Final = f"DELETE FROM branch_suspension WHERE {_OPEN} AND former_id = 'unanswered' RETURNING trusted_until"
+_DELETE_UNANSWERED: Final = (
+    f"DELETE FROM branch_suspension WHERE {_OPEN} AND former_id = 'unanswered' RETURNING trusted_until"
+)
 # Ends the branch's suspensions for a missing protection.
-_RESUME: Final = f"UPDATE branch_suspension SET renewed_at = :at WHERE {_OPEN} AND {LACKS_PROTECTION}"
+_END_PROTECTION_SUSPENSIONS: Final = (
+    f"UPDATE branch_suspension SET renewed_at = :at WHERE {_OPEN} AND {LACKS_PROTECTION}"
+)
 # Appends the Raft log index to the cause of an ended suspension: "unprotected" becomes "unprotected 4711". A new
 # suspension with the same cause then gets its own row instead of reopening the old row. That way, the commits that
 # arrived between the two suspensions keep their rights.
-_ARCHIVE: Final = f"""
+_SET_ENDED_ASIDE: Final = f"""
 UPDATE branch_suspension SET former_id = former_id || ' ' || :index
 WHERE {_OF_BRANCH} AND former_id = :before AND renewed_at IS NOT NULL
 """
 # Forgets that the branch was ever protected, if it is currently suspended for having lost its protection.
-_UNPROTECT: Final = f"""
+_FORGET_PROTECTION: Final = f"""
 DELETE FROM protected_branch WHERE {_OF_BRANCH}
 AND EXISTS (SELECT 1 FROM branch_suspension WHERE {_OPEN} AND former_id = 'unprotected')
 """
 # Selects the secrets that are currently suspended for a branch: those with a row in the older table `suspension`, and
 # those whose rule names the branch while it is suspended for a deletion.
-_SUSPENDED: Final = f"""
+_SUSPENDED_SECRETS: Final = f"""
 SELECT project, secret FROM suspension WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN}
 UNION SELECT project, name FROM secret, branch_suspension
 WHERE project = (SELECT project FROM repository WHERE id = :id) AND {_OPEN} AND former_id = '' AND {NAMES_BRANCH}
@@ -101,27 +109,27 @@ ON CONFLICT (repository_id, branch, former_id) DO UPDATE SET commit_id = :after,
   trusted_until = MIN(trusted_until, excluded.trusted_until), is_named = MAX(is_named, excluded.is_named),
   at = :at, renewed_at = NULL
 """
-# Makes the branch's unconfirmed move end at the commit :after.
-_EXTEND: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN} AND former_id != ''"
+# Makes the branch's unconfirmed move end at the commit :after. Version 6 has no other cause that is not "".
+_EXTEND_MOVE: Final = f"UPDATE branch_suspension SET commit_id = :after WHERE {_OPEN} AND former_id != ''"
 _UNCONFIRMED: Final = f"SELECT branch, former_id, commit_id FROM {MOVES} WHERE {IS_UNCONFIRMED} ORDER BY branch"
 # ?1 is the repository and ?2 the current time.
 _AWAIT_AGAIN: Final = f"UPDATE {MOVES} SET at = ?2 WHERE {IS_UNCONFIRMED}"
-_CONFIRM: Final = "DELETE FROM branch_suspension WHERE repository_id = ? AND branch = ? AND former_id = ?"
+_DELETE_MOVE: Final = "DELETE FROM branch_suspension WHERE repository_id = ? AND branch = ? AND former_id = ?"
 # Follows the pushes to the ref ?2 of the repository ?1 backwards from the commit ?3. For example, after the pushes
 # a -> b and b -> c, starting from c selects b and a.
-_EARLIER: Final = """
+_EARLIER_COMMITS: Final = """
 WITH RECURSIVE earlier (id) AS (
   SELECT former_id FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = ?3
   UNION SELECT former_id FROM earlier JOIN push ON repository_id = ?1 AND ref = ?2 AND commit_id = earlier.id)
 SELECT id FROM earlier
 """
 # The query of `branches_of`. `NOT MAX(…)` means that none of the branch's open suspensions is for a missing protection.
-_OF_SECRET: Final = f"""
+_BRANCHES_OF_SECRET: Final = f"""
 SELECT repository_id, branch FROM secret, branch_suspension
 WHERE project = ? AND name = ? AND renewed_at IS NULL AND {NAMES_BRANCH}
 GROUP BY repository_id, branch HAVING NOT MAX({LACKS_PROTECTION})
 """
-_RENEW: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secret = ? AND renewed_at IS NULL"
+_RENEW_SECRET: Final = "UPDATE suspension SET renewed_at = ? WHERE project = ? AND secret = ? AND renewed_at IS NULL"
 
 
 def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_until: int = 0) -> None:
@@ -132,13 +140,13 @@ def suspend(tx: Transaction, repository_id: str, ref: str, reason: str, trusted_
     """
     if not ref or ref.startswith(BRANCHES):
         parameters = {"id": repository_id, "branch": ref.removeprefix(BRANCHES), "reason": reason}
-        already_suspended = set(tx.db.execute(_SUSPENDED, parameters))
+        already_suspended = set(tx.db.execute(_SUSPENDED_SECRETS, parameters))
         if command_version(tx.db) >= versions.ENVIRONMENT_RULES_SINCE:
             deletion = {"before": "", "after": "", "until": trusted_until, "at": tx.at}
             tx.db.execute(_SUSPEND_BRANCH, parameters | deletion)
         else:  # earlier command versions suspend each secret instead
-            tx.db.execute(_SUSPEND, parameters)
-        newly_suspended = set(tx.db.execute(_SUSPENDED, parameters)) - already_suspended
+            tx.db.execute(_SUSPEND_SECRETS, parameters)
+        newly_suspended = set(tx.db.execute(_SUSPENDED_SECRETS, parameters)) - already_suspended
         for project, key in sorted(newly_suspended):
             secret = name_of_value(key)
             tx.decide("secrets.suspend", project, secret, repository_id=repository_id, reason=detail_of(reason))
@@ -152,11 +160,11 @@ def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_prot
     just_before_now = tx.at - 1  # commits that arrive at this very time are already affected
     parameters = {"id": repository_id, "branch": branch, "at": tx.at, "after": "", "until": just_before_now}
     # Remove an open "unanswered" suspension. If a new suspension is opened below, it inherits `trusted_until`.
-    for (until,) in tx.db.execute(_ANSWER, parameters).fetchall():
+    for (until,) in tx.db.execute(_DELETE_UNANSWERED, parameters).fetchall():
         parameters["until"] = until
     if is_protected:
-        tx.db.execute(_PROTECT, parameters)
-        tx.db.execute(_RESUME, parameters)
+        tx.db.execute(_REMEMBER_PROTECTION, parameters)
+        tx.db.execute(_END_PROTECTION_SUSPENSIONS, parameters)
         return
     was_ever_protected = tx.db.execute(f"SELECT 1 FROM protected_branch WHERE {_OF_BRANCH}", parameters).fetchone()
     if was_ever_protected:
@@ -166,7 +174,7 @@ def note_protection(tx: Transaction, repository_id: str, branch: str, *, is_prot
         else:
             kind = "unprotected"
             reason = f"branch {branch} lost its protection at the Git provider"
-        tx.db.execute(_ARCHIVE, parameters | {"before": kind, "index": tx.index})
+        tx.db.execute(_SET_ENDED_ASIDE, parameters | {"before": kind, "index": tx.index})
         tx.db.execute(_SUSPEND_BRANCH, parameters | {"before": kind, "reason": reason})
 
 
@@ -187,7 +195,7 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_defau
     if is_explained:
         return
     # If the branch has an open suspension that is not for a deletion, extend that one instead of adding another.
-    was_extended = tx.db.execute(_EXTEND, parameters).rowcount > 0
+    was_extended = tx.db.execute(_EXTEND_MOVE, parameters).rowcount > 0
     if not was_extended:
         reason = f"the Git provider reports no push that moved branch {branch} from commit {move.before[:7]}"
         just_before_now = tx.at - 1  # commits that arrive at this very time are already affected
@@ -195,10 +203,13 @@ def note_move(tx: Transaction, repository_id: str, move: RefSpan, *, stays_defau
 
 
 def confirm_moves(tx: Transaction, repository_id: str) -> None:
-    """End the suspensions for unconfirmed moves that the recorded pushes explain."""
+    """End the suspensions for unconfirmed moves that the recorded pushes explain.
+
+    The query also returns the suspensions for a missing protection. They stay, because their `before` is not a commit.
+    """
     for branch, before, after in tx.db.execute(_UNCONFIRMED, (repository_id,)).fetchall():
         if before in _earlier_commits(tx, repository_id, branch, after):
-            tx.db.execute(_CONFIRM, (repository_id, branch, before))
+            tx.db.execute(_DELETE_MOVE, (repository_id, branch, before))
 
 
 def await_moves_again(tx: Transaction, repository_id: str) -> None:
@@ -211,7 +222,7 @@ def branches_of(tx: Transaction, project: str, secret: str) -> set[tuple[str, st
 
     Branches that lack their protection are left out, so that rotating a secret does not end their suspension.
     """
-    return set(tx.db.execute(_OF_SECRET, (project, secret)))
+    return set(tx.db.execute(_BRANCHES_OF_SECRET, (project, secret)))
 
 
 def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
@@ -221,7 +232,7 @@ def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
     `not_found` if there is no such suspension.
     """
     parameters = {"id": repository_id, "branch": branch, "at": tx.at}
-    tx.db.execute(_UNPROTECT, parameters)  # the admin accepts the branch as it is
+    tx.db.execute(_FORGET_PROTECTION, parameters)  # the admin accepts the branch as it is
     updates = [f"UPDATE {table} SET renewed_at = :at WHERE {_OPEN}" for table in ("branch_suspension", "suspension")]
     renewed_count = sum(tx.db.execute(update, parameters).rowcount for update in updates)
     if renewed_count == 0:
@@ -231,9 +242,9 @@ def renew_branch(tx: Transaction, repository_id: str, branch: str) -> None:
 
 def renew(tx: Transaction, project: str, secret: str) -> None:
     """End the suspensions that an earlier command version recorded for one secret. The records are retained."""
-    tx.db.execute(_RENEW, (tx.at, project, secret))
+    tx.db.execute(_RENEW_SECRET, (tx.at, project, secret))
 
 
 def _earlier_commits(tx: Transaction, repository_id: str, branch: str, commit: str) -> set[str]:
     """Return the commits from which an unbroken chain of pushes moved a branch to `commit`. "" is its creation."""
-    return {one for (one,) in tx.db.execute(_EARLIER, (repository_id, BRANCHES + branch, commit))}
+    return {one for (one,) in tx.db.execute(_EARLIER_COMMITS, (repository_id, BRANCHES + branch, commit))}

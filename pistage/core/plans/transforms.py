@@ -65,6 +65,8 @@ def with_exposed_secrets(plan: Plan, why: str = "") -> Plan:
 
     The mark makes the masters deny the run any secret that is restricted to a registered action. `why` is the reason
     given for such a denial. It is stored in the request's field `shared`, unless that has a reason already.
+
+    Unlike `with_mounts`, this keeps the name of the action that makes a request (`action`).
     """
 
     def exposed(secret: StepSecret) -> StepSecret:
@@ -85,7 +87,10 @@ def with_fresh_results(plan: Plan) -> Plan:
 
 
 def with_fresh_layers(plan: Plan) -> Plan:
-    """Return the plan with its tasks set to ignore and replace their cached layers and tools."""
+    """Return the plan with its tasks set to ignore and replace their cached layers and tools.
+
+    A task without builds and tools has no such cache, so its flag stays unset.
+    """
     return with_each_task(plan, lambda one: replace(one, renews_layers=one.has_build or one.has_tools))
 
 
@@ -233,7 +238,10 @@ def without_computed_lists(plan: Plan) -> Plan:
 
 
 def without_caches(plan: Plan) -> Plan:
-    """Return the plan with caches removed, so that its steps neither restore nor save one. Tools are only restored."""
+    """Return the plan with caches removed, so that its steps neither restore nor save one.
+
+    A task with `tools` still restores them from their cache. `keeps_cached_tools` stops it from changing that cache.
+    """
 
     def uncached(step: Step) -> Step:
         build = replace(step.build, cache=BuildValue(text="false")) if step.build else None
@@ -248,7 +256,7 @@ def redacted(plan: Plan) -> Plan:
     """Return a copy of the plan that is safe to show to users.
 
     Registry credentials become asterisks, notification URLs are cut to their host, and secrets that were supplied with
-    the run lose their individual names.
+    the run lose their individual names. The run's `parameters` are removed.
     """
     notify = tuple(replace(one, url=redacted_url(one.url)) if one.url else one for one in plan.notify)
     return replace(with_each_task(plan, _redacted_task), notify=notify, parameters={})

@@ -19,6 +19,11 @@ _TOOLS: Final = re.compile(r"docker|docker-compose|kubectl|helm|npm|pnpm|yarn|bu
 #: A word that may precede the name of a command: a keyword, a wrapper, a wrapper's option or an assignment.
 _PREFIX: Final = re.compile(r"if|then|elif|else|do|while|until|!|\{|sudo|exec|time|env|-\w*|\w+=.*")
 _FILES_MAX: Final = 50  # the most scripts and recipes that are searched for one job
+# `conversion.spend` charges units of work to a budget that limits an import. One unit pays for this many characters.
+_PARSED_CHARS_PER_UNIT: Final = 20
+_READ_CHARS_PER_UNIT: Final = 500
+_VARIABLE_CHARS_MAX: Final = 200  # how much of a variable's value is inserted into a recipe
+_MANIFESTS_MAX: Final = 10 * _FILES_MAX  # the build files of modules are added only up to this many files in all
 _RECIPE_FILES: Final = {
     "make": ("Makefile", "GNUmakefile"),
     "just": ("justfile", "Justfile"),
@@ -78,7 +83,7 @@ def with_called_files(scripts: str, directories: list[str], conversion: Conversi
     """Append the shell scripts, Make recipes and npm scripts of the repository that `scripts` run."""
     texts = [scripts]
     for text in texts:  # the list grows during the loop, so the called files are searched too
-        conversion.spend(len(text) // 20)  # charges the import's work budget
+        conversion.spend(len(text) // _PARSED_CHARS_PER_UNIT)
         for words in _commands(text):
             for found in (one for directory in directories for one in _called(words, directory, conversion)):
                 if found not in texts and len(texts) < _FILES_MAX:
@@ -91,14 +96,14 @@ def _called(words: list[str], directory: str, conversion: Conversion) -> Iterato
 
     def read(name: str) -> str:
         text = conversion.read(posixpath.normpath(posixpath.join(directory, name))) or ""
-        conversion.spend(len(text) // 500)
+        conversion.spend(len(text) // _READ_CHARS_PER_UNIT)
         return text
 
     if words[0] in _RECIPE_FILES:
         yield from _called_recipes(words, read)
     elif words[0] in {"npm", "pnpm", "yarn", "bun"}:
         names = [one for one in words[1:] if one != "run" and not one.startswith("-")]
-        if names and names[0]:
+        if names and names[0]:  # a word is empty if it consisted only of quotes
             yield from _package_scripts(names[0], read("package.json"))
     elif not _PLAIN.fullmatch(words[0]):
         yield from _called_shell_scripts(words, read)
@@ -135,7 +140,8 @@ def _package_scripts(name: str, package_json: str) -> list[str]:
 def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
     """Yield the recipes of the targets in `arguments`, from `text`, the content of a Makefile, justfile or Taskfile.
 
-    The prerequisites of a target are yielded as a command, such as `make build lint`, which the caller follows in turn.
+    `program` is the command without its targets, such as `make` or `make -C web`. The prerequisites of a target are
+    yielded as a command, such as `make build lint`, which the caller follows in turn.
     """
     # Variables are lines such as `NAME = value` or `NAME := value`.
     variables = dict(re.findall(r"(?m)^(\w+)[ \t]*[:?]?=[ \t]*(.*)", text)) | {"MAKE": "make"}
@@ -148,7 +154,7 @@ def _recipes(program: str, arguments: list[str], text: str) -> Iterator[str]:
         rule = rf"(?m)^( *){re.escape(target)}(?: [^:=\n]*)?:(?!=)([^#\n]*).*((?:\n\1[ \t].*)*)"
         for _, needs, recipe in re.findall(rule, text):
             # Expand `$(NAME)` and `${NAME}`.
-            expanded = re.sub(r"\$[({](\w+)[)}]", lambda one: variables.get(one[1], "")[:200], recipe)
+            expanded = re.sub(r"\$[({](\w+)[)}]", lambda one: variables.get(one[1], "")[:_VARIABLE_CHARS_MAX], recipe)
             # In a Taskfile, `task: lint` and `deps: [a, b]` call other tasks. Rewrite them as `task` commands.
             yield re.sub(r"\b(?:task|deps): (.*)", lambda one: "task " + re.sub(r"[][,]", " ", one[1]), expanded)
             yield f"{program} {needs}" if needs.strip() else ""
@@ -170,14 +176,14 @@ def manifest_with(libraries: str, languages: list[str], directories: list[str], 
     files = [posixpath.normpath(posixpath.join(directory, name)) for directory in directories for name in names]
     for file in files:
         text = conversion.read(file) or ""
-        conversion.spend(1 + len(text) // 500)
+        conversion.spend(1 + len(text) // _READ_CHARS_PER_UNIT)
         # In go.mod, the comment `// indirect` marks a library that the project does not use itself.
         library = re.search(rf"(?i)({libraries})(?!.*// indirect)", text)
         if library:
             return f"{file} names {library[1]}"
         if file.endswith("pom.xml") or "settings.gradle" in file:
             # Append the build files of the project's modules, which this loop then reads too.
-            room = max(0, 10 * _FILES_MAX - len(files))
+            room = max(0, _MANIFESTS_MAX - len(files))
             files += _build_files_of_modules(file, text)[:room]
     return ""
 

@@ -60,6 +60,11 @@ class OutputRetention:
             await wait_at_most(self._wake_up, _CHECK_EVERY_S)
 
     async def _check(self) -> None:
+        """Drop the logs that exceed the limits. After a restore from backup, wait until an admin has confirmed it.
+
+        The limits apply to a pipeline's trusted and untrusted runs separately. "History" is the runs themselves, which
+        have limits of their own that are not applied here.
+        """
         if await unconfirmed_restore(self._replica.reader):
             return
         async with self._replica.reader.snapshot() as snapshot:
@@ -120,6 +125,8 @@ class OutputRemover:
         self._due: dict[str, None] = {}  # an ordered set of the runs whose logs are to be deleted
         self._has_due = asyncio.Event()
         self._sweep_at = _AT_ONCE  # when the next scan is due, in monotonic seconds
+        # Passes pages of dropped runs to `_remove_present`. `check_recent` covers the latest drops and the runs given
+        # to `mark`. `check_all` slowly covers all drops about once a day, and calls `on_pass` after each pass.
         self._drops = RunScan(
             store.directory,
             "log-removal",
@@ -170,7 +177,7 @@ class OutputRemover:
             try:
                 await self._store.remove(run_id)
             except PistageError:
-                self._drops.mark((run_id,))
+                self._drops.mark((run_id,))  # the next scan tries again
                 raise
             log.debug("run=%s logs removed", run_id)
 

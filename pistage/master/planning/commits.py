@@ -128,7 +128,8 @@ async def refusal_of_schedule(replica: Replica, schedule_id: str, refresh: Refre
 def scheduled_submission(commit: Commit, parameters: dict[str, Any]) -> Submission:
     """Return the planner's input for a schedule that is defined in a commit's pipeline file.
 
-    `parameters` are the values from the schedule's `with` key.
+    `parameters` are the values from the schedule's `with` key. The file's owner wrote them, so they may name stored
+    secrets (`names_secrets`). With `is_stored`, mistakes that were tolerated when it was stored remain warnings.
     """
     return replace(submission_of(commit), parameters=parameters, is_stored=True, names_secrets=True)
 
@@ -159,7 +160,9 @@ async def plan_of(planner: Planner, submission: Submission, project: str) -> Pla
     git = submission.commit.git
     errors = errors_in(made)
     plan = await _refused_plan(git, submission.text, _refusal_of(errors, git.file) if errors else f"{git.file}: {made}")
-    return replace(planner.with_errors(plan, errors), has_private_files="has_private_files" in made.details)
+    # The error may quote a called file of a private repository. The commit status must then not show the reason.
+    has_private_files = "has_private_files" in made.details
+    return replace(planner.with_errors(plan, errors), has_private_files=has_private_files)
 
 
 async def _lint_scheduled_files(
@@ -244,7 +247,8 @@ async def _errors_of_schedules(planner: Planner, commit: Commit, project: str) -
 async def _lint_or_none(planner: Planner, commit: Commit, project: str) -> Lint | None:
     """Lint a commit's pipeline file. Return None on an internal error, which must not stop polling the repository.
 
-    A `todo` is left out, because it does not keep the file from running.
+    The key `todo` marks work that `pistage import` has left to the user. Its findings are left out, because they do not
+    keep the file from running.
     """
     try:
         found = await lint_file(planner, commit, project)
@@ -269,6 +273,7 @@ def _schedules_in(repository: str, file: str, found: Lint | None) -> Iterator[Fi
         key = "" if name == found.name else name
         parts = (repository, name_by_file(file) or _NAMELESS, key)
         whole = "/".join(part for part in parts if part)
+        # Set the fields `parameters` and `written`, which together keep the exact spelling of a number such as 3.10.
         stored = replace(schedule, **to_stored(schedule.parameters, is_exact=True))
         yield FileSchedule(id=wire.new_id(), name=whole[:_NAME_CHARS_MAX].rstrip(), file=file, key=key, schedule=stored)
 

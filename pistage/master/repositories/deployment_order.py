@@ -14,6 +14,8 @@ have begun in the environment and that it is compared with, latest start first.
 Other terms:
 
 - In a `DeploymentCase`, `own` is the waiting deployment, and `begun` lists the environment's started deployments.
+  `head` is the latest commit of the run's ref, and `default_head` that of the default branch. `fence` is the version
+  of the environment's state that was read.
 - A deployment is *protected* if it is of the default branch, or if the environment's rule allows it. `home` is the
   repository of the last protected one.
 - `age` identifies a run with its retries. Despite its name, it is higher for a newer run.
@@ -110,9 +112,9 @@ async def _verdict_of_trusted_run(
     if superseded := _superseded_in_preview(case):
         return replace(verdict, superseded=superseded)
     if case.own.is_retirement:
-        return verdict  # a retirement is never protected, so previews can follow it
+        return verdict  # allowed, and with `is_protected` unset, so that other refs can still deploy there afterwards
 
-    case = replace(case, begun=since_retirement(case.begun))
+    case = replace(case, begun=since_retirement(case.begun))  # earlier deployments have been torn down
     rivals = await _with_current_names(case, ancestry)
     if is_protected and not has_rule:  # other refs never supersede the default branch
         rivals = [rival for rival in rivals if rival.is_protected]
@@ -220,7 +222,8 @@ def _set_command(case: DeploymentCase, more: Sequence[str]) -> str:
 def _superseded_in_preview(case: DeploymentCase) -> str:
     """Explain why a retirement is obsolete, or why it makes a deployment obsolete. Return "" if neither applies.
 
-    A retirement deploys no commit, so only the order in which the runs were created counts.
+    A retirement deploys no commit, so only the order in which the runs were created counts. For the retirement by a
+    closed pull request, `case.used_by` says who else still uses the environment.
     """
     if case.used_by:
         return f"{case.environment!r} is not retired, because {case.used_by} uses it"
@@ -276,19 +279,17 @@ async def _compare_with_rivals(
     is_ahead = False
     for at, rival in enumerate(rivals):
         is_same_task = rival.has_task_of(own)
-        is_later = _was_created_later(rival, case)
         is_overruled = _is_overruled(case, rival, before=rivals[at + 1 :])
-        may_be_newer = is_later or rival.is_rollback or not is_ahead
 
         # First find out whether the rival takes precedence. If so, `newer` describes the rival.
         newer = ""
         if is_overruled:
             newer = _started_later_text(rival)
-        elif rival.is_rollback and is_later:
+        elif rival.is_rollback and _was_created_later(rival, case):
             # `own` would not undo this rollback. But a rollback goes back in the Git history, so the reasoning behind
             # `is_ahead` does not hold for the deployments before it.
             is_ahead = False
-        elif may_be_newer and not own.is_rollback:  # a rollback's commit is meant to be older
+        elif _needs_ordering(case, rival, is_ahead=is_ahead):
             order, new_doubt = await _order_or_doubt(case, rival, ancestry, is_ahead=is_ahead)
             doubt = doubt or new_doubt
             if order is _CommitOrder.RIVAL_IS_NEWER:
@@ -308,6 +309,14 @@ async def _compare_with_rivals(
         if _ends_comparison(case, rival):
             break
     return replace(verdict, doubt=doubt, question=question)
+
+
+def _needs_ordering(case: DeploymentCase, rival: OrderedDeployment, *, is_ahead: bool) -> bool:
+    """Return whether `_order_of` must be asked if `rival` is newer than the waiting deployment."""
+    if case.own.is_rollback:  # its commit is meant to be older
+        return False
+    # `is_ahead` rules out only the ordinary deployments of runs that are not newer.
+    return _was_created_later(rival, case) or rival.is_rollback or not is_ahead
 
 
 def _ends_comparison(case: DeploymentCase, rival: OrderedDeployment) -> bool:
@@ -333,15 +342,19 @@ def _started_later_text(rival: OrderedDeployment) -> str:
 
 
 def _is_overruled(case: DeploymentCase, rival: OrderedDeployment, *, before: Sequence[OrderedDeployment]) -> bool:
-    """Return whether `rival` is a person's later decision against a deployment, whatever the order of their commits.
+    """Return whether `rival` takes precedence because of a rollback, whatever the order of the commits.
 
-    For example, a user has rolled a release back, and the waiting deployment would bring that release back. Or the
-    waiting deployment is a rollback, and a later run has deployed since. `before` lists the deployments that began
-    before `rival`.
+    There are two cases:
+
+    - `rival` is a later rollback, and the waiting deployment would bring back the release that it replaced.
+    - The waiting deployment is a rollback, and `rival` came after it was requested (at `case.asked_at`).
+
+    `before` lists the deployments that began before `rival`.
     """
     own = case.own
     is_later = _was_created_later(rival, case)
     # With older masters, a rollback does not pause the environment, so only this check holds an earlier run back.
+    # `has_pauses` says that all masters support pauses, not that the environment is paused.
     if not case.has_pauses:
         return is_later and (own.is_rollback or rival.is_rollback)
     if own.is_rollback:

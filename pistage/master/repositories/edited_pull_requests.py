@@ -9,7 +9,8 @@ repeats that run, because the run may deploy, and any reader of the repository c
 The push can therefore become "outdated". For example, a task runs only if the title contains "release", and that word
 is added after the push has run. The pull request then gets a failed run that asks for a new commit.
 
-A "refused" plan is one whose run fails at once, with the message `plan.refusal`.
+A "refused" plan is one whose run fails at once, with the message `plan.refusal`. A "version" of a pull request is the
+pull request as it was at one time. `a.with_edits_of(b)` is `a` with the title, draft state and labels of `b`.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ _OUTDATED: Final = "push a new commit: the push ran for another pull request tit
 
 
 class EditPlanner(Frozen, kw_only=False):
-    """Plans the runs for an `event` that changes a pull request, but not its commit."""
+    """Plans the runs for an `event` that changes a pull request, but not its commit.
+
+    `skipper` applies a run's `paths` filters. `finder` adds the changed paths to a commit, for its `changed` filters.
+    """
 
     replica: Replica
     planner: Planner
@@ -83,7 +87,10 @@ class EditPlanner(Frozen, kw_only=False):
         """If a file's push is outdated, return the run that the push would get now. Otherwise return None.
 
         `own` is the commit and file of the pull request's event. `former` is the pull request before the edit, or None
-        if the event is not an edit.
+        if the event is not an edit. A push to the default branch is never outdated.
+
+        The push is planned as it would run now. That plan is compared with the plans for the versions that have already
+        run, and then with the plan of the pull request's own run, which may do the missing work instead.
         """
         current = own.git.pull_request
         assert current is not None, "the event is of a pull request"
@@ -94,7 +101,7 @@ class EditPlanner(Frozen, kw_only=False):
         versions = _versions_already_run(current, former, last_push, last_own, open_refs)
         if not versions or push.branch == push.default_branch:
             return None
-        if last_push:
+        if last_push:  # plan it for the user who pushed, not for the one who caused this event
             push = replace(push, sender=last_push.sender)
 
         # Plan the push as it would run now: with the latest version of the pull request, plus the edits.
@@ -104,13 +111,7 @@ class EditPlanner(Frozen, kw_only=False):
         if not new_push:
             return None
 
-        # Find the tasks of that plan that no earlier version of the push had.
-        done: list[Task] = []
-        for version in versions:
-            old_commit = replace(own, git=replace(push, pull_request=version))
-            if old_push := await self._plan(old_commit, new_push.plan.scheduled):
-                done += old_push.plan.tasks
-        altered = replace(new_push.plan, tasks=tuple(one for one in new_push.plan.tasks if one not in done))
+        altered = await self._without_done_tasks(new_push.plan, replace(own, git=push), versions)
 
         # The push is outdated if it would now be refused, or if the pull request's own run lacks the altered steps.
         own_run = await self._plan(own, new_push.plan.scheduled)
@@ -119,13 +120,26 @@ class EditPlanner(Frozen, kw_only=False):
         is_newly_refused = new_push.plan.refusal and not was_refused and not is_own_run_refused
         return new_push if is_newly_refused or _has_other_steps(altered, own_run) else None
 
+    async def _without_done_tasks(self, plan: Plan, pushed: Commit, versions: tuple[PullRequest | None, ...]) -> Plan:
+        """Return `plan` without the tasks that the push of `pushed` has with any of these pull request `versions`."""
+        done: list[Task] = []
+        for version in versions:
+            old_commit = replace(pushed, git=replace(pushed.git, pull_request=version))
+            if old_push := await self._plan(old_commit, plan.scheduled):
+                done += old_push.plan.tasks
+        return replace(plan, tasks=tuple(one for one in plan.tasks if one not in done))
+
     async def _plan(self, commit: Commit, scheduled: ScheduledTime | None = None) -> FileRun | None:
         """Plan one file, or return None if it gets no run. Plans that are compared must share their `scheduled`."""
         run = await plan_file(self.planner, await self.finder.with_changes(commit), self.repository.project, scheduled)
         return None if isinstance(run, str) else run
 
     async def _with_former_trust(self, git: GitFacts) -> GitFacts:
-        """Mark a run as untrusted if the commit has run untrusted, because the rules may have been relaxed since."""
+        """Mark a run as untrusted if the commit has run untrusted, because the rules may have been relaxed since.
+
+        The history of two refs counts: the pull request's own (`git.ref`), and its branch (`event.git_ref`). A pull
+        request from a fork is left as it is.
+        """
         refs = () if git.is_of_fork else {git.ref, self.event.git_ref}
         async with self.replica.reader.snapshot() as snapshot:
             for ref in refs:
@@ -153,9 +167,9 @@ class EditPlanner(Frozen, kw_only=False):
         is_newly_refused = bool(run.plan.refusal) and not was_refused
         if not (is_newly_refused or await self._is_altered(run.plan, commit, former)):
             return None
-        outcome, _ = await self.skipper.apply(run, commit, [])
-        if isinstance(outcome, FileRun):
-            return outcome
+        run_or_skip, _skip_reason = await self.skipper.apply(run, commit, stands_for=[])  # it serves no other ref
+        if isinstance(run_or_skip, FileRun):
+            return run_or_skip
         # Only a run can replace the result of an earlier one, even if `paths` would skip the whole file.
         return None if last is None else run
 

@@ -2,6 +2,9 @@
 
 A branch "moves" when it points to a new commit. The move is "unconfirmed" until a push in the provider's history
 explains it. A repository, in contrast, moves when it is renamed or transferred to another owner.
+
+A repository's `standing` is the stored result of the last check of its identity, such as `SAME` or `REPLACED`. A `span`
+is a ref's move by one or more pushes, and is "traced" if all of these pushes are known.
 """
 
 from __future__ import annotations
@@ -49,26 +52,29 @@ class PushTracker:
     async def identify(self, repository: StoredRepository, at_forge: ForgeRepository) -> PistageError | None:
         """Check that the repository has not been replaced by a different one with the same address.
 
-        The id that the Git provider reports is compared with the recorded id. Returns None if the ids match, and raises
-        PistageError if they differ, or as `follow` does if the repository has moved. If the provider cannot report the
-        id, the provider's error is returned.
+        The id that the Git provider reports is compared with the recorded id:
+
+        - If they match, return None.
+        - If they differ, raise PistageError. If the repository has moved, raise as `follow` does.
+        - If the provider cannot report the id, return its error. But if the repository is already known to be replaced
+          or transferred, raise the error for that.
         """
         try:
             found = await at_forge.fetch_location()
         except PistageError as problem:
             if repository.standing is RepositoryStanding.TRANSFERRED:
                 self.is_replaced = True
-                raise _transferred_error(repository, "OWNER/NAME") from None
+                raise _transferred_error(repository, path="OWNER/NAME") from None  # a placeholder for the hint
             if self.is_replaced or repository.standing is RepositoryStanding.REPLACED:
                 self.is_replaced = True
                 raise replaced_error(repository) from None
             return problem
         is_id_unrecorded = not repository.forge_id
         if is_id_unrecorded or found.id == repository.forge_id:
-            await self._note_move(repository, found)
+            await self._raise_if_relocated(repository, found)
         await self._record_identity(repository, found)
         if self.is_replaced:
-            await self.follow(repository, at_forge)
+            await self.follow(repository, at_forge)  # raises a more specific error if the original has moved
             raise replaced_error(repository)
         return None
 
@@ -97,9 +103,9 @@ class PushTracker:
             log.debug("repository=%s cannot be found by its id: %s", repository.name, problem)
             return
         if found.id == repository.forge_id:
-            await self._note_move(repository, found)
+            await self._raise_if_relocated(repository, found)
 
-    async def _note_move(self, repository: StoredRepository, found: ForgeLocation) -> None:
+    async def _raise_if_relocated(self, repository: StoredRepository, found: ForgeLocation) -> None:
         """If the repository was renamed or transferred, record its new path and raise as `follow` describes."""
         if found.path.lower() in {"", repository.settings.path.lower()}:
             return
@@ -123,7 +129,7 @@ class PushTracker:
         """Record that the repository may have been replaced by a different one with the same address.
 
         Call this when refs have moved, but neither the Git provider's API nor a signed webhook delivery has confirmed
-        the repository's id.
+        the repository's id. The command expresses that with an empty `forge_id`.
         """
         self._is_doubted = True
         await self._replica.propose(
@@ -198,6 +204,7 @@ async def ask_who_pushed(replica: Replica, remotes: Remotes, run_id: str, task: 
             if causes is None:
                 return
             repository = await repository_queries.with_id(snapshot, causes.repository_id)
+            # The commits that these pushes added, except those already known to come from a merged pull request.
             commits = [
                 one
                 for span in causes.spans

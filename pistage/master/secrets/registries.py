@@ -38,7 +38,8 @@ async def store_registry_login(
     """Store or replace the credentials for a container registry. Call this on the leader.
 
     The callback `check` receives the old and the new access rule of the credentials, and can raise an error to prevent
-    the change.
+    the change. `source` says where to fetch the password at the time of use, such as `vault:team/app#password`, or is
+    "" if it is stored. A `create_key` identifies a request that may only create credentials.
 
     Raises PistageError `conflict` if this master has no cluster key to encrypt with, or if a request with a
     `create_key` would replace credentials.
@@ -94,12 +95,15 @@ async def login_for(
 
 
 def pull_login_in(value: bytes, rule: SecretRule) -> StoredLogin:
+    """Decode the JSON `value` that `store_registry_login` has stored."""
     login: RegistryLogin = codec.from_json(RegistryLogin, value)
     return StoredLogin(username=login.username, password=login.password, source=rule.source)
 
 
 async def push_login_for(store: SecretStore, snapshot: Snapshot, attempt: Row, name: str) -> StoredLogin:
     """Authorize and return the login `name`, with which a step of the running `attempt` pushes.
+
+    Unlike a login for pulls, this is a secret with a name such as `push:ghcr.io`, and the value USER:PASSWORD.
 
     Raises PistageError `not_found` if it is not stored, and `forbidden` if the attempt may not use it.
     """

@@ -69,7 +69,7 @@ class SplitResolver:
         await self._workers.serve()
 
     async def resolve_due(self) -> bool:
-        """Resolve one due task of each run, and return whether there was any."""
+        """Resolve one due task of each run, and return whether there was any. Simulations use this, not `serve`."""
         return any([await self._resolve(run_id) for run_id in await self._due()])
 
     async def _due(self) -> list[str]:
@@ -104,13 +104,13 @@ class SplitResolver:
                     return False
                 dependencies_read = await asyncio.to_thread(groups_read, row["spec"])
                 due = await load_due_task(snapshot, row, dependencies_read)
-                _plan_json, repository_id, project, pipeline_name = run
+                plan_json, repository_id, project, pipeline_name = run
                 pipeline = (repository_id, project, pipeline_name)
                 repository = await repository_queries.with_id(snapshot, repository_id) if repository_id else None
             resolution = await asyncio.to_thread(resolution_of, due)
             try:
                 if resolution.legs:
-                    git = codec.from_json(Plan, run["plan"]).git
+                    git = codec.from_json(Plan, plan_json).git
                     divider = _Divider(self._replica, _Source(self._contents, git, repository), pipeline)
                     resolution = await divider.with_shares(resolution, codec.from_json(Task, row["spec"]))
             except PistageError as problem:
@@ -140,6 +140,7 @@ class _Source:
     async def files_of(self, task: Task) -> tuple[list[str], str]:
         """Return the matching files of a job's checkout, and for `reuse` a digest of the whole checkout."""
         assert task.split is not None and task.checkout is not None, "the planner has checked this"
+        # A task with `reuse` checks out only the files in `reuse.paths`, so no others can be divided.
         patterns = task.reuse.paths if task.reuse else task.split.patterns
         if self._git.remote is not None:  # a working tree that was uploaded with `pistage run --remote`
             paths, digest = await self._read_upload(self._git.remote.bundle, task)

@@ -156,9 +156,9 @@ class PageChecksums:
 
         The exempt pages are those in the WAL. Return None if there are no checksums.
 
-        A checkpoint may run meanwhile, but it cannot copy anything newer than the open transaction. It empties the WAL
-        only after it has written the checksums. Reading the WAL first therefore ensures that each page that it copies
-        is either exempt or has its new checksum.
+        Call this while the read transaction is open. A checkpoint may run meanwhile, but cannot copy anything newer
+        than that transaction. The checkpoint writes the checksums, and then empties the WAL. This method reads the two
+        in the opposite order. So a copied page is either still found in the WAL, or already has its new checksum.
         """
         in_log, _ = self._pages_in_log()
         try:
@@ -212,7 +212,8 @@ class PageChecksums:
         self._page_size = self._page_size or int(db.execute("PRAGMA page_size").fetchone()[0])
         changed, min_pages = self._pages_in_log()
         if self._sums:  # there are no checksums before the first checkpoint
-            # The mark must not become durable before the data that it covers, and SQLite syncs the WAL only later.
+            # Store the new mark with the old checksums now, so that it is recorded even if the copy is prevented. The
+            # mark must not become durable before the data that it covers, and SQLite syncs the WAL only later.
             self._sync_log()
             self._write(mark)
         is_busy, wal_frames, copied_frames = db.execute("PRAGMA wal_checkpoint(FULL)").fetchone()
@@ -282,7 +283,8 @@ class PageChecksums:
         """Return the numbers of all database pages that appear in SQLite's write-ahead log (WAL), and the smallest
         number of pages that the database had after any of its transactions.
 
-        This includes leftover records that SQLite itself ignores.
+        This reads only the frames' headers, so it is cheap, but includes leftover frames that SQLite itself ignores.
+        After a crash, `verify` needs the exact set, and uses `_pages_sqlite_reads`, which verifies every frame.
         """
         pages: set[int] = set()
         min_pages = sys.maxsize
@@ -293,7 +295,7 @@ class PageChecksums:
                 # If the page size is not known yet, read its 4 bytes at offset 8 of the WAL's header.
                 page_size = self._page_size or int.from_bytes(os.pread(file.fileno(), 4, 8), "big")
                 while at + _FRAME_HEAD <= end:
-                    head = os.pread(file.fileno(), 8, at)  # the first two numbers of a frame's header
+                    head = os.pread(file.fileno(), 8, at)  # `_FRAME_NUMBERS`: two numbers of 4 bytes each
                     pages.add(int.from_bytes(head[:4], "big"))
                     pages_after_commit = int.from_bytes(head[4:], "big")
                     if pages_after_commit:

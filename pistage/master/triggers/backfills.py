@@ -1,6 +1,9 @@
 """The backfill trigger: the leader proposes the next run of each backfill that is below its concurrency limit.
 
 It has its own loop, so that planning runs for past dates never delays the regular runs of `schedules`.
+
+A `Period` is one occurrence of a schedule, such as one day of a daily schedule. Its `nominal` is its scheduled time. A
+period is "stored" if it was saved with a run. A timeline computes the other periods from the cron expression.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ class BackfillTrigger:
         self._replica = replica
         self._planner = planner
         self._refuse_unless_space = refuse_unless_space
+        # The loop calls `_fire_due`. `is_new` wakes it after each Raft command that has changed a schedule.
         self._work = DueWork(
             replica, self._fire_due, is_new=lambda outcome: bool(outcome.schedules), waiting="backfills are delayed"
         )
@@ -61,7 +65,8 @@ class BackfillTrigger:
         self._refuse_unless_space()
         record = due.record
         # A `Fire` tells the state machine what to do next. This one has no plan and no scheduled time (`nominal`), so
-        # it ends the backfill. To start a run instead, a copy with those fields is proposed.
+        # it ends the backfill. To start a run instead, a copy with those fields is proposed. With `fence` and `after`,
+        # the state machine checks that neither the schedule nor the backfill's progress has changed meanwhile.
         fire = Fire(schedule_id=record.schedule_id, fence=due.fence, after=record.cursor, nominal=0, backfill=record.id)
         try:
             period = await self._next_period(record, due.schedule)

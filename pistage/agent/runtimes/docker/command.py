@@ -48,13 +48,17 @@ _KILLED = frozenset({137, 143})  # exit codes for SIGKILL and SIGTERM
 class DockerContainer(SupervisedContainer):
     """A container whose main process is the supervisor, as `user` sees it."""
 
-    broken = ChannelError
+    broken = ChannelError  # the error by which the base class recognizes a broken connection
 
     def __init__(self, engine: Engine, container: str, user: str = "") -> None:
         self._engine = engine
         self.id = container
         self._user = user
         self._failures: list[float] = []  # when channels failed, since the last one that worked
+
+    def _as_default_user(self) -> DockerContainer:
+        """Return the same container, but with connections that do not run as this object's `user`."""
+        return DockerContainer(self._engine, self.id)
 
     async def connect(self) -> SupervisorLink:
         return ChannelLink(await start_subcommand(self._engine, self.id, "respond", user=self._user))
@@ -65,11 +69,11 @@ class DockerContainer(SupervisedContainer):
         `before` holds encoded requests that the supervisor must execute first.
         """
         if before:
-            await DockerContainer(self._engine, self.id).carry_out(before)
+            await self._as_default_user().carry_out(before)
         request = order(SupervisorOrder.EXEC, *about)
         link = ChannelLink(await start_subcommand(self._engine, self.id, "obey", key, user=self._user))
-        gate.begin()
-        return await link.kept_after(link.write_in(request))
+        gate.begin()  # the command may be running from now on, so a cancellation has to stop it
+        return await link.kept_after(link.write_in(request))  # returns `link`, or closes it if the write fails
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
         """Yield a command's output, from the wrapper's channel `link` if there is one, or else from the spool files.
@@ -83,7 +87,7 @@ class DockerContainer(SupervisedContainer):
                     stream, data = await link.receive()
                     yield SupervisorFrame(SupervisorAnswer(str(stream)), data)
         elif await self._has_detached(key):
-            link = await DockerContainer(self._engine, self.id).connect()
+            link = await self._as_default_user().connect()
             await link.kept_after(link.carry_out())  # without orders, this only checks that the supervisor answers
             self._failures = []
             async with contextlib.aclosing(super().follow(key, link, reader)) as frames:
@@ -112,6 +116,7 @@ class DockerContainer(SupervisedContainer):
             await self._engine.detach_exec(await self._engine.create_exec(self.id, body))
 
     async def diagnose(self, command: SupervisedCommand, last: SupervisorFrame, sink: Sink) -> Exit:
+        """Find out how a command has ended whose output, up to the frame `last`, included no exit status."""
         inspected = await self._engine.inspect(self.id) or {"State": {"Status": "gone"}}
         if await self._has_killed_for_memory(command.key, inspected):
             return OOM_EXIT
@@ -123,6 +128,7 @@ class DockerContainer(SupervisedContainer):
         return Exit(code=137)  # the wrapper ended without an exit status, which is reported like SIGKILL
 
     async def finish(self, command: SupervisedCommand, sink: Sink) -> Exit:
+        """Copy the command's output to `sink` until it has an exit status. If the engine is down, wait for it."""
         while True:
             try:
                 return await self._read(command, sink)
@@ -190,6 +196,8 @@ class DockerContainer(SupervisedContainer):
         A step may be able to redirect the download to a file that it may not read. In that case, only the exit status
         is used, and the unread output becomes a gap in the log.
         """
+        # An `OutputTail` receives the download in place of the log. The result has a scanner for stdout and one for
+        # stderr, which holds the exit status if that stream ended with one.
         target = OutputTail() if can_redirect_downloads(await self._engine.inspect(self.id)) else sink
         scanners = await spool.read_stopped(self._engine, self.id, command.key, command.nonce, target)
         for stream in scanners:

@@ -1,6 +1,9 @@
 """Resolves image tags and fetches image configurations (entrypoint, user) for the kubernetes runtime.
 
 Kubernetes does not expose an image's configuration, so it is fetched from the registry, and only when needed.
+
+A node can only pull from a registry. If a step builds an image and does not push it, the agent therefore uploads it to
+the "scratch registry". The name of such an image contains its digest. `built_digest` returns that, or "" for any other.
 """
 
 from __future__ import annotations
@@ -35,8 +38,8 @@ class NodeSource:
     copy, because nodes pull by digest and are likely to have that one.
     """
 
-    is_remote = True
-    untraced: Container[str] = ()
+    is_remote = True  # other machines pull and store the images
+    untraced: Container[str] = ()  # the names whose local copy may not come from a registry: none here
 
     def __init__(self, registries: RegistryClient, known: KnownDigests, settings: AgentConfig | None = None) -> None:
         self._registries = registries
@@ -44,12 +47,17 @@ class NodeSource:
         self._settings = settings
 
     async def find_local(self, name: str) -> str:
+        """Return a reference by digest to the image `name` without asking a registry, or "" if no digest is known."""
         if self._settings and built_digest(name):
             return f"{scratch_repository(self._settings, name)}@{built_digest(name)}"
         digest = digest_in(name) or self._known.get(name)
         return with_digest(name, digest) if digest else ""
 
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
+        """Ask the registry for the current digest of `name`, remember it, and return a reference by that digest.
+
+        `local` is the result of `find_local`. `on_answer` is called before any download, to end the lookup's timeout.
+        """
         digest = await self._registries.fetch_digest(parse_reference(name), auth, digest_in(local), on_answer)
         self._known.put(name, digest)
         return with_digest(name, digest)

@@ -59,7 +59,10 @@ def check_command(command: Node, report: DocumentReport) -> None:
 
 
 def _check_rows(run: ScalarNode, report: DocumentReport) -> None:
-    """Warn if a missing `|` makes YAML join several lines into one, or treat the text after ` #` as a comment."""
+    """Warn if a missing `|` makes YAML join several lines into one, or treat the text after ` #` as a comment.
+
+    `run.rows` are the lines of an unquoted value as written in the file, and `run.text` is what YAML makes of them.
+    """
     pairs = zip(run.rows, run.rows[1:], strict=False)
     if not all(_are_one_command(row, following) for row, following in pairs):
         message = f"YAML joins these {len(run.rows)} lines into one command: {shortened(run.text)}"
@@ -116,4 +119,6 @@ def _check_interpreter(run: Node, first: str, report: DocumentReport) -> None:
     if wanted in _LIKE_SHELL:
         report.warn(run, "other-interpreter", message, hint)
     else:
+        # A "slip" is an error in a new file, but a warning in one that is already stored, or in a called action. By
+        # default that warning ends in "it is ignored" (`effect`), but this script still runs.
         report.slip(run, "other-interpreter", message, hint, effect="")

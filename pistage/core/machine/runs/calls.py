@@ -49,7 +49,8 @@ _ENDS: Final = f"""
 SELECT name, IIF(may_fail IS 1 AND state IN ('failed', 'lost'), 'succeeded', state), reason, is_skip_planned
 {_MEMBERS} AND leg_of IS NULL ORDER BY finished_at, position
 """
-# An item's `late_state` is 'waiting' until it may start. While it is in progress, it is 'due' or 'known'.
+# An item's `late_state` is 'waiting' until it may start. It is then 'due' until the leader has evaluated the item's
+# runtime expressions, and 'known' afterwards. In both of these states, a pending item counts as in progress.
 # In `_PENDING_ITEMS`, ?3 is the `late_state` to select, and ?4 is the maximum number of items.
 _PENDING_ITEMS: Final = (
     f"SELECT position, name {_MEMBERS} AND state = 'pending' AND late_state = ?3 ORDER BY position LIMIT ?4"
@@ -66,6 +67,7 @@ UPDATE task SET (call_of, cancel_reason, cleanup_until, may_fail) = (
   FROM task AS call WHERE run_id = ?1 AND position = {POSITION_OF.format("?3")})
 WHERE run_id = ?1 AND position = ?2
 """
+# A call shares two columns with a matrix: `legs_max` holds its `max_parallel`, and `fails_fast` its `fail_fast`.
 _MARK_AS_CALL: Final = "UPDATE task SET call_kind = ?, legs_max = ?, fails_fast = ? WHERE run_id = ? AND position = ?"
 # The calls of a run whose items are created during the run, from a matrix.
 _EXPANDED: Final = """
@@ -154,7 +156,8 @@ class _EndedMember(NamedTuple):
 def _end_without_failure(tx: Transaction, members: Sequence[_EndedMember]) -> tuple[State, Reason | str]:
     """Return the end of a call whose members have each succeeded or been skipped.
 
-    The call is skipped if a rollback has left out a member, or if all members were skipped.
+    The call is skipped if all members were skipped. It is also skipped if a rollback, which repeats only part of a run,
+    has left out a member that blocks its dependents. The call must then block its own dependents too.
     """
     skipped = [one for one in members if one.state == State.SKIPPED]
     reasons = [loaded_reason(tx.db, one.reason) for one in skipped]

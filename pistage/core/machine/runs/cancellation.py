@@ -107,10 +107,12 @@ def cancel(tx: Transaction, command: c.CancelRun) -> dict[str, object]:
 
 
 def cancel_outdated(tx: Transaction, run_id: str, reason: Reason | str) -> None:
-    """Cancel a run without a person's request. Rollbacks, running deployments and their tests finish.
+    """Cancel a run without a person's request, but spare the tasks that only a person may cancel.
 
-    If such a task is spared, the run's cleanup tasks are spared too. They get no deadline, because the expiry of that
-    deadline would cancel the whole run. Before the command version `TEST_WAITS_SINCE`, they do get a deadline.
+    Those are all tasks of a rollback, and otherwise the running deployments and the tasks that test them.
+
+    Since the command version `TEST_WAITS_SINCE`, a run with such tasks also has its cleanup tasks spared. They would
+    otherwise get a deadline, whose expiry would cancel the whole run.
     """
     if spared := deployments.uninterruptible_tasks(tx, run_id):
         if command_version(tx.db) >= versions.TEST_WAITS_SINCE:
@@ -246,7 +248,7 @@ def cancel_other_items(tx: Transaction, failed: TaskKey) -> None:
 def cancel_unstarted(tx: Transaction, tasks: Sequence[TaskKey], reason: Reason | str) -> None:
     """Cancel unfinished tasks of which no attempt is running. The caller must then call `settle`."""
     for key in tasks:
-        cancel_matrix_jobs(tx, key, reason)
+        cancel_matrix_jobs(tx, key, reason)  # does nothing for a task without matrix jobs
         (old,) = tx.db.execute("SELECT state FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
         end_task(tx, key, State(old), State.CANCELLED, reason)
 
@@ -294,8 +296,10 @@ def _cleanup_until(tx: Transaction, run_id: str, task: str | None = None, *, is_
 def _cleanup_tasks(tx: Transaction, run_id: str, spared: Container[int]) -> frozenset[str]:
     """Return the tasks with `when: always` that depend, directly or indirectly, on a task that has started.
 
-    If one of them is a call, all its tasks are included. Tasks at the positions in `spared` are not being cancelled, so
-    they are left out. Otherwise a spared call would protect the very tasks within it that are to be cancelled.
+    If one of them is a call, all its tasks are included.
+
+    A task at a position in `spared` is not being cancelled, so its `when: always` is ignored. For example, one task
+    within a call with `when: always` is cancelled. If the call counted as cleanup work, that task would keep running.
     """
     rows = tx.db.execute(
         "SELECT name, needs, run_when, attempts, position FROM task WHERE run_id = ? ORDER BY position", (run_id,)

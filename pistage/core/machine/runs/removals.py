@@ -1,4 +1,8 @@
-"""Deletes finished runs from the state. Run numbers are not reused."""
+"""Deletes finished runs from the state. Run numbers are not reused.
+
+A run can show a task of an earlier run instead of running it: a retry carries tasks over, and `reuse` takes an earlier
+result. The table `kept_task` lists such tasks. `kept_from` is the earlier run, and only `reuse` sets `kept_position`.
+"""
 
 from __future__ import annotations
 
@@ -65,16 +69,16 @@ def _reason_to_keep(tx: Transaction, run_id: str) -> tuple[str, str] | None:  # 
     row = tx.db.execute(_RUN, (tx.at, run_id)).fetchone()
     if row is None:
         return "it is not there", "see pistage ps"
-    state, is_pinned, is_shown, is_followed, is_unposted, is_kept = row
+    state, is_pinned, is_shown_by_later_run, is_followed, is_unposted, has_unexpired_artifact = row
     if not State(state).is_terminal:
         return f"it is {state}", "pistage cancel ends it"
     if is_pinned:
         return "it is pinned", "pistage unpin lets it go"
-    if is_shown:
+    if is_shown_by_later_run:
         if (title := tx.db.execute(_REUSED_BY, (run_id,)).fetchone()) is not None:
             return f"{title[0]} reuses one of its tasks", "remove that run first"
         return "a retry of it shows tasks that were kept from it", "remove the retry first"
-    if is_kept:
+    if has_unexpired_artifact:
         return "an artifact of it has a time of its own ('keep')", "pistage artifact rm removes it"
     if is_followed:
         return "what comes after it has not begun yet", "try again in a second"
@@ -85,11 +89,13 @@ def remove_run(tx: Transaction, run_id: str, reason: str) -> None:
     """Delete a finished run unconditionally, even if it is pinned or still referenced."""
     # The notifier must be informed that these notifications are not pending any more.
     tx.deliveries.extend((run_id, position) for (position,) in tx.db.execute(_WAITING, (run_id,)).fetchall())
+    # A remote run is that of a user's uploaded working tree. Visitors of a public project do not hear of it.
     project, is_remote = tx.db.execute(f"SELECT project, {IS_REMOTE} FROM run WHERE id = ?", (run_id,)).fetchone()
     stored_bytes.count_for_run(tx, run_id, -stored_bytes.of_run(tx.db, run_id))
     commit_statuses.forget_run(tx, run_id)
     deployments.forget_run(tx, run_id)
     details.delete(tx.db, run_id)
+    # A bundle holds an artifact's files. Each master updates its block index for the bundles that lose an artifact.
     tx.bundles.extend(bundle for (bundle,) in tx.db.execute("SELECT bundle FROM artifact WHERE run_id = ?", (run_id,)))
     for sql in _ROWS:
         tx.db.execute(sql, (run_id,))

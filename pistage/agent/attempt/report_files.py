@@ -103,14 +103,16 @@ class ReportFiles:
         notes += await self._merge_sources(coverage)
         found = self._contradictions_in(tests, timings, is_strict=self._declared.is_strict)
         notes += self._record_contradictions(found, result)
-        # With `strict`, `checked` puts the contradictions into the result's reason, so they need no warnings.
+        # The user gets a warning for each note and each contradiction. With `strict`, `checked` puts the contradictions
+        # into the result's reason instead.
         warnings = {} if self._declared.is_strict else self.contradictions
         for note in (*starmap(contradiction_text, warnings.items()), *notes):
             self._warnings.add(note)
         if self._share and timings:
             self.of_share = await self._share.report(timings, result) if self._declared.junit else None
-            coverage.is_incomplete |= timings.is_partial
+            coverage.is_incomplete |= timings.is_partial  # this job ran only some of the task's test files
         task = self._entry.assign.task
+        # Make the source file of each failed test relative to the workspace.
         tests.failures = await locate_failures(tests.failures, task, self._executor, self._warnings.add)
         share = timings.share if timings else None
         return await asyncio.to_thread(summary_of, tests, coverage, notes, share, contradictions=warnings)

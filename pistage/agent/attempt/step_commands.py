@@ -1,4 +1,9 @@
-"""Builds the commands of steps, hooks and debug shells, with their variables and secrets."""
+"""Builds the commands of steps, hooks and debug shells, with their variables and secrets.
+
+`AttemptDefaults.under(own, files)` returns the variables `own`, plus the defaults that they do not override, such as
+proxy settings. `checkout.users_in` says who runs steps besides the workspace's owner: `NOBODY`, only `ROOT`, or
+`OTHERS`, who need wider file permissions.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +91,8 @@ class StepCommands:
         env = self._environment_of(step)
         files = self._secrets.files(step)
         # A step with the key `shell` or `compat` is "wrapped": its script is first written to a temporary file. If the
-        # step has secrets, that file is kept in memory.
+        # step has secrets, that file is kept in memory. This requires `reuses_script_file`, which leaves the runtime's
+        # own script file open for the wrapper.
         is_in_memory = has_secrets and script is None and is_wrapped(step)
         command = StepCommand(
             key=key,
@@ -108,7 +114,7 @@ class StepCommands:
         is_first_try = key == step.id
         logs_versions = is_first_try and bool(tools_note(self._entry, step))
         command = with_tools(step, command, logs_versions=logs_versions, paths=tools_paths(self._entry, step))
-        return with_client(self._assign.task, command)
+        return with_client(self._assign.task, command)  # with `docker: true`, adds the Docker client and engine address
 
     def _is_resumed(self, step: Step) -> bool:
         """Return whether the step's command was reported as started before the agent restarted."""
@@ -130,4 +136,5 @@ class StepCommands:
         )
         env = {**env, **share_variables(self._entry, step), **cache_variables(self._entry, step)}
         env |= self._secrets.variables(step)
+        # A variable may hold a list or mapping that contains secrets, as a plugin's settings do. Insert their values.
         return dict(with_inner_secrets(env, is_plugin=step.is_plugin))

@@ -2,6 +2,12 @@
 
 The masters issue the Git credentials for each attempt. In the `CheckoutAccess` that they grant, `stranger` identifies
 the external contributor of an untrusted run, and is empty for a trusted run.
+
+Checkouts that run at the same time share the Git server's answers. `answers.fetch` sends a request, such as for the
+list of tags, unless this checkout or a concurrent one already provides the answer.
+
+Each mirror has a `LastCheckout`: a copy on disk of the files and the `.git` data of its previous checkout. `move_to`
+updates that copy by writing only what has changed, and `add_to` then adds its files to the new checkout.
 """
 
 from __future__ import annotations
@@ -245,7 +251,10 @@ async def _fetch_history(work: _Collection, part: _Part, mirror: Mirror, access:
 
 
 async def _prefetch_tag_list(work: _Collection, part: _Part, access: CheckoutAccess) -> None:
-    """Request the list of tags while the checkout waits for its mirror and fetches its commit."""
+    """Request the list of tags while the checkout waits for its mirror and fetches its commit.
+
+    The answer stays in `work.answers`, where `_fetch_refs` finds it.
+    """
     if work.needs_refs(part):
         await _fetch_tag_list(work, part, access)
 

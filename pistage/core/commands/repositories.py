@@ -1,7 +1,12 @@
 """Raft commands for Git providers ("forges"), repositories, and the ref ("head") updates that trigger runs.
 
-Several commands share these fields. `sealed` holds encrypted credentials, and `new_key` is their data key if that is
-not stored yet. `fence` identifies the version of a record that the leader read before it proposed the command.
+`since=4` and `Since(8)` name the command version that introduced a command or a field. Several commands share these
+fields:
+
+- `at` is the time of the command, in milliseconds UTC.
+- `sealed` holds encrypted credentials, and `new_key` is their data key if that is not stored yet.
+- `fence` identifies the version of a record that the leader read before it proposed the command.
+- `create_key`, if set, makes the command fail if the object exists. It identifies the request, so that a retry passes.
 """
 
 from __future__ import annotations
@@ -100,7 +105,7 @@ class PutRepository(Tagged, tag="put_repository", since=4):
     new_key: DataKey | None = None
     is_move: Annotated[bool, Since(5)] = False
     forge_id: Annotated[str, Since(5)] = ""
-    known_by: KnownBy = ()
+    known_by: KnownBy = ()  # other users who created the request's API token, and so count as owners too
     create_key: CreateKey = ""
 
 
@@ -163,6 +168,7 @@ class NoteRepository(Tagged, tag="note_repository", since=4):
 
     - `problem` is the error from reading the repository, or "" if it is readable.
     - `cause` describes a webhook delivery that updated no ref. If set, an entry is added to the repository's history.
+    - `reason` is the explanation that this history entry shows.
     - `is_lost` is true while the Git server denies access to the repository.
     - `has_caught_up` is set after a restore, once all refs that changed since the backup have been recorded.
     - `pipelines` are the names of the pipelines on the default branch.
@@ -251,7 +257,7 @@ class IdentifyRepository(Tagged, tag="identify_repository", since=5):
     The first recorded id is never replaced. In the result, `standing` indicates whether the URL still leads to the
     original repository.
 
-    - `forge_id` is the provider's id, or "" if refs are changing but the provider reports no id.
+    - `forge_id` is the provider's id. "" records a doubt: refs have moved, but the id could not be confirmed.
     - `path` is set if the repository was renamed at the provider. The stored repository then takes the new path, unless
       that path has another owner.
     - `organization_id` is the provider's id of the organization that controls the repository, or "" if there is none.
@@ -307,7 +313,11 @@ class NoteProtection(Tagged, tag="note_protection", since=7):
 
 
 class RenewBranch(Tagged, tag="renew_branch", since=6):
-    """End the suspension of a branch, or of the whole repository if `branch` is "". See `machine.suspensions`."""
+    """End the suspension of a branch, or of the whole repository if `branch` is "". See `machine.suspensions`.
+
+    A branch is suspended if its name may have been reused, or if it has lost its protection. It then does not satisfy
+    the rules of secrets and environments that name it.
+    """
 
     at: int = 0
     repository_id: str

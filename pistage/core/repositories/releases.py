@@ -62,7 +62,7 @@ def previous_release(history: Sequence[OrderedDeployment]) -> OrderedDeployment 
 
     That is the last good release that differs from the current one and was neither rolled back nor reverted. For
     example, after the releases A, B and C, one rollback restores B and a second one restores A. A rollback or revert
-    that did not succeed is repeated.
+    that did not succeed is repeated. If the current deployment is protected, only protected ones are candidates.
 
     Several tasks may deploy different parts of an environment, such as a website and a database. `history` must have
     the deployments of only one part. It can still contain several tasks, if the part's task was renamed. Releases of
@@ -147,6 +147,7 @@ def _after_target(rollback: OrderedDeployment, earlier: Sequence[OrderedDeployme
     """Return the deployments that followed the release which `rollback` restores. `earlier` is oldest first."""
     target = _last_index_of(rollback.release, earlier)
     if target is None:  # the history does not reach back that far
+        # A release's id is on the same scale as `age`, so it stands in for the age of the missing deployment.
         return [one for one in earlier if one.age > rollback.release]
     return list(earlier[target + 1 :])
 
@@ -156,8 +157,11 @@ def _undone_by_revert(
 ) -> list[OrderedDeployment]:
     """If a deployment returns to an earlier release, return the deployments in between.
 
-    If that release `was_rejected`, the releases that preceded it are left out. For example, in A, B, A, B the last
-    deployment undoes a revert, and must not reject A.
+    For example, in A, B, A the last deployment rejects B.
+
+    `was_rejected` means that the deployment brings back a rejected release, as the last one does in A, B, A, B. The
+    deployment in between is then A, but B is newer than A and does not revert it. Releases that were deployed before
+    the earlier B are therefore spared.
     """
     target = _last_index_of(deployment.release, earlier)
     if target is None:

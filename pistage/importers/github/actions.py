@@ -3,10 +3,21 @@
 The actions themselves are never run.
 
 Each converter takes an `ActionStep`, and returns the script that replaces the action, if any. It must consume every
-input: `step.source`, `step.text`, `step.lines` and `step.ignore` all remove one from `step.given`, so a call whose
-result is unused only marks the input as handled. Versions are mappings from the number of a matrix job to its version.
-`step.scope.jobs` has those numbers. The version "*" means any. `step.say` tells the user how the result differs from
-the action.
+input in `step.given`. These methods remove inputs, so a call whose result is unused only marks the input as handled:
+
+- `step.source` returns an input as written, with its `${{ }}` expressions.
+- `step.text` returns it with the expressions evaluated, and `step.lines` returns it as a list.
+- `step.ignore` drops inputs.
+
+`step.word` converts text with expressions to shell text for use in double quotes. `step.need` adds a tool to the job.
+`step.provide` defines the action's outputs for later steps. `step.say` tells the user how the result differs from the
+action.
+
+`step.state` is the status of the job in which the step runs, such as `failure`. A step `is_certain` if it has no other
+condition for the matrix jobs that run it. It `is_unconditional` if, in addition, all matrix jobs run it.
+
+Versions are mappings from the number of a matrix job to its version. `step.scope.jobs` has those numbers. The version
+"*" means any.
 
 `filled` replaces the placeholders in a script with the step's inputs. `<args>` is the input `args`, `<work-dir:.>` has
 the default `.`, and `<workdir?cd >` puts `cd ` before the value if the input is given.
@@ -36,6 +47,7 @@ from pistage.importers.github.publishing import PUBLISHING_ACTIONS
 from pistage.importers.github.toolchains import USES_RUSTUP, php_extensions
 from pistage.importers.github.versions import series_of, version_in
 
+#: Each reason for dropping an action, with the names of the actions, separated by spaces.
 _REASONS: Final = {
     "it only uploads coverage; 'reports' shows coverage here": (
         "codecov/codecov-action coverallsapp/github-action codacy/codacy-coverage-reporter-action"
@@ -128,7 +140,8 @@ def _checkout(step: ActionStep) -> str:
     step.source("repository")
     step.ignore("sparse-checkout sparse-checkout-cone-mode", "all files are checked out")
     step.ignore("token ssh-key", "the agent checks out with the repository's credentials, which steps do not get")
-    if step.job.contexts.has_own_script or not step.is_unconditional:
+    follows_user_script = step.job.contexts.has_own_script
+    if follows_user_script or not step.is_unconditional:
         step.say("the files are checked out before the first step, whatever the condition")
     depth = _fetch_depth(step)
     _add_checkout(step, depth)
@@ -326,6 +339,7 @@ def _java(step: ActionStep) -> None:
     if step.given.get("java-package") == "jdk":
         step.source("java-package")
     _set_up(step, "java")
+    # GitHub's runners have Maven installed, so workflows use it without setting it up.
     step.job.tools.setdefault("maven", dict.fromkeys(step.job.scope.jobs, "3"))
 
 

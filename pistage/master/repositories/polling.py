@@ -4,10 +4,15 @@ Terms:
 
 - A `_Sight` is the raw result of one poll.
 - A "head" is a branch, tag or pull request with its commit, and a "move" is a change of that commit.
+- A head's `git_ref` is the ref that Git fetches. For a pull request from the same repository, that is its branch.
+- An "event" groups the moves of one `git_ref`. For example, a push to a branch with an open pull request is one event
+  with two moves. The branch comes first.
 - An "edit" changes a pull request's title, draft state or labels, but not its commit.
+- A "pusher" is the user who pushed a commit. A `CommitReader` calls these users `senders`.
 - `at_forge` is the API client for the repository at its Git provider, or None if it has no provider.
 - A repository's `fence` changes with its settings, so that commands from a poll with older settings are rejected.
 - A repository's `has_heads` is false until the first poll has recorded its refs.
+- A repository's `is_restored` means that its recorded refs come from a backup, so newer commits may have run already.
 - A repository's `standing` says whether its address still leads to the repository that was originally added.
 
 The `_knows_*` properties and other tests of `command_version` turn a feature off until all masters support it.
@@ -114,7 +119,8 @@ class RepositoryPoller:
         self._processed_fingerprint: object = None  # what the last poll saw, if it completed all its work
         self._last_result: _Sight | None = None
         self._remote: tuple[int, GitRemote] | None = None  # cached remote, with the fence at which it was read
-        #: Whether the server denied listing the repository in its latest response; None before the first response.
+        #: Whether the repository is no longer available at its address: the server denied listing it, or a different
+        #: repository is there now. None before the first response.
         self.is_lost: bool | None = None
         self._push_tracker = PushTracker(parts.replica)
         # By ref and commit: the monotonic time until which an event is put off, because its pusher is still unknown.
@@ -139,6 +145,7 @@ class RepositoryPoller:
         # The provider to ask for the repository's id and push history, once the state can record them.
         history_source = polled.at_forge if version >= versions.PUSHES_SINCE else None
         # If the fingerprint equals that of the last completely processed poll, the refs need no comparison.
+        # `_knows_edits` determines which details of the pull requests are compared.
         pulls = (hash(polled.pull_requests), self._knows_edits)
         fingerprint = (repository.fence, hashlib.sha256(polled.listing).digest(), pulls, version)
         # The repository is in place if it is confirmed to be the original one, and no request has found it moved.
@@ -164,7 +171,8 @@ class RepositoryPoller:
         """
         is_protection_awaited = await self._check_protection(repository, polled)
         if (self.is_behind or self._push_tracker.expects_pushes) and history_source is not None:
-            self.is_behind = False  # it stays false if the request below raises
+            # `catch_up` rereads the push history, and returns whether tasks may still be waiting for a push in it.
+            self.is_behind = False  # it stays false if `catch_up` raises
             self.is_behind = await self._push_tracker.catch_up(repository.id, history_source)
         return _unknown_protection_error() if is_protection_awaited else None
 
@@ -195,6 +203,7 @@ class RepositoryPoller:
         has_moved = await self._compare(repository, reader, cause)
         is_complete = provider_error is None and not self._pusher_deadlines
         self._processed_fingerprint = fingerprint if is_complete else None
+        # The provider's push history may not show the moves of this poll yet, so the next poll reads it again.
         self.is_behind = (has_moved or self.is_behind) and history_source is not None
         if is_protection_awaited and provider_error is None:
             provider_error = _unknown_protection_error()
@@ -309,10 +318,13 @@ class RepositoryPoller:
             ]
             unconfirmed_at = await suspension_queries.last_unconfirmed_at(snapshot, repository.id)
             self.is_behind = unconfirmed_at > 0  # it is 0 if no branch is unconfirmed
-        may_lack_pushes = None in recorded_pushers or self.is_behind or not repository.has_heads
+        has_unknown_pusher = None in recorded_pushers
+        may_lack_pushes = has_unknown_pusher or self.is_behind or not repository.has_heads
         moved_branches = {ref for ref in moved if ref in known and ref.startswith(BRANCHES)}
         if is_confirmed and may_lack_pushes:
             await self._record_history(repository, polled, moved, moved_branches)
+        # A branch that moved without a recorded push may have been deleted and created again by someone else.
+        # `note_moves` marks it as unconfirmed, unless the pushes recorded by now explain the move.
         unexplained = [
             RefSpan(ref=ref, before=known[ref], after=head.commit)
             for (ref, head), pusher in zip(moved.items(), recorded_pushers, strict=True)
@@ -327,13 +339,17 @@ class RepositoryPoller:
             were_open = () if is_confirmed else await repository_queries.pull_requests(snapshot, repository.id)
         is_genuine = is_confirmed or self._is_explained_by_webhooks(reader, moved, senders, were_open)
         if not is_genuine and repository.forge_id:
-            await self._push_tracker.doubt(repository)  # another repository may have taken this address
+            await self._push_tracker.doubt(repository)  # record that another repository may have taken this address
         return replace(reader, sender="", senders=senders)
 
     async def _record_history(
         self, repository: StoredRepository, polled: _Sight, moved: Mapping[str, ObservedHead], moved_branches: set[str]
     ) -> None:
-        """Record the provider's latest pushes, and who wrote and merged the pull requests behind the `moved` refs."""
+        """Record the provider's latest pushes, and who wrote and merged the pull requests behind the `moved` refs.
+
+        `hear` fetches the push history, and records it together with the entries in `beside`. `hear_merges` fetches and
+        records who opened and merged each commit's pull request.
+        """
         assert polled.at_forge is not None
         authors = [replace(one, after=moved[one.ref].commit) for one in polled.authors if one.ref in moved]
         await self._push_tracker.hear(repository.id, polled.at_forge, beside=authors)
@@ -353,6 +369,7 @@ class RepositoryPoller:
         the address could have made that edit. `were_open` holds the pull requests as they were before this poll.
         """
         is_edited = self._knows_edits and any(edits_between(were_open, reader.seen))
+        # A pull request is also explained by the push to its branch, which is its `git_ref`.
         knows_senders = all(senders[ref] or senders.get(head.git_ref) for ref, head in moved.items())
         return knows_senders and not is_edited
 
@@ -375,7 +392,7 @@ class RepositoryPoller:
         try:
             listed = await at_forge.fetch_pull_requests()
         except PistageError as problem:
-            if repository.is_restored or not repository.has_heads:
+            if repository.is_restored or not repository.has_heads:  # no current record of pull requests to fall back on
                 raise
             async with self._parts.replica.reader.single() as snapshot:  # pushes are processed even if the API is down
                 known = await repository_queries.pull_requests(snapshot, repository.id)
@@ -543,10 +560,12 @@ class RepositoryPoller:
             moves = await self._plan_moves(repository, reader, event)
             is_of_pull_request = not event.is_edit and any(move.ref.startswith(PULL_REQUESTS) for move in moves)
             if is_of_pull_request and self._parts.replica.command_version >= versions.PAUSES_SINCE:
+                # A preview is a pull request's own environment. It is shut down ("retired") if the base branch changes.
                 async with self._parts.replica.reader.single() as snapshot:
                     previews = await live_previews(snapshot, repository.project, repository.id, PULL_REQUESTS)
                 moves = await with_retirements(self._parts.planner, repository.project, reader, moves, previews)
             if self._parts.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE:
+                # List all commits that a move brings, because everyone who merged one counts as starting the run.
                 moves = [await reader.with_commits(move) for move in moves]
             await self._parts.replica.propose(replace(command, moves=tuple(moves)))
         except PistageError as refusal:
@@ -586,6 +605,7 @@ class RepositoryPoller:
         is_counted = any(move.runs for move in moves) and not repository.is_restored
         if not is_counted:
             return moves
+        # Events of forks have a separate limit. Every untrusted event counts toward that one.
         if self._rate.admits(is_of_fork=is_untrusted, is_tag=first.ref.startswith(TAGS)):
             return moves
         if event.is_edit:  # a later poll repeats the edit

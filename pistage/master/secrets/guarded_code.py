@@ -7,6 +7,12 @@ token that names a repository or an action.
 A *pin* identifies the version that a run uses: the SHA-256 of an action's text, or `AT_COMMIT` and a commit for a file
 that is called by a branch or tag of another repository. Such a file cannot be accepted. An action is *isolated* if it
 shares nothing with its caller, so that the run's other tasks cannot influence it.
+
+`use` is a step's request for a secret or token. `use.action` names the action that makes the request, but only if that
+action is isolated, and is otherwise "". An *asker* is an action on whose behalf the request is made: `use.action`, or
+an action that is the run's entire pipeline. An asker counts only if the run uses its newest version.
+
+Isolation is ignored if the secret or token depends on the run's repository, and not only on the action.
 """
 
 from __future__ import annotations
@@ -136,7 +142,7 @@ async def _unaccepted(
     is checked too. If that version is not accepted, the result is `(asker, None)`.
     """
     if found := await _influences(snapshot, attempt, is_isolated=is_isolated):
-        return min(found.items())
+        return min(found.items())  # any of them is a reason to refuse; report the first by name
     if asker and not await action_queries.is_accepted(snapshot, attempt["project"], asker):
         return asker, None
     return None

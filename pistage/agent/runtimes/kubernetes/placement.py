@@ -1,4 +1,13 @@
-"""Creates an attempt's pod and waits until it runs, reporting why it is still pending."""
+"""Creates an attempt's pod and waits until it runs, reporting why it is still pending.
+
+In a `PodState`, `end` says why Kubernetes is terminating the pod, and `blocker` is the init container or sidecar that
+the other containers are waiting for. In a `ContainerState`, `waits` and `ended` are the kubelet's reasons for waiting
+and for termination, such as `ErrImagePull`. Each is empty if it does not apply.
+
+In the `AgentNamespace`, `pending` is a semaphore that limits the number of pods that are not running yet. `admission`
+creates pods, and caches the values that admission control fills in, such as user ids. `anchor.owner` is the Kubernetes
+Job that owns the objects which the agent creates.
+"""
 
 from __future__ import annotations
 
@@ -302,7 +311,7 @@ class PodPlacement:
             failure = ExecutionError(FailureClass.PULL, f"image {container.image} could not be pulled: {message}")
             raise self._logins.explained(failure)
         if _lacks_user(known):
-            self._namespace.admission.forget()
+            self._namespace.admission.forget()  # the cached rules may be outdated, so fetch them again for the next pod
             raise ExecutionError(
                 FailureClass.LOST, f"Kubernetes admission assigned no user id to its pod: {known.message}"
             )

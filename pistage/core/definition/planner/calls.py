@@ -8,6 +8,10 @@ Throughout, `use` is the calling file, `group` is the calling task as it is writ
 call's members inherit. `inner.name` is the name of the call being planned, whereas `use.call.name` is that of the call
 around the calling file, or "" in the root file. A "late" value is an expression that is evaluated during the run. A
 call's "exports" are the outputs and artifacts of its members, under the names by which the caller reads them.
+
+- `use.chain` lists the names in each `call` or `dep` that leads to the calling file, outermost first.
+- `use.skipped(reason)` returns a copy of `use` in which everything is skipped, or `use` itself if `reason` is None.
+- `written_in(call, text)` records in a late expression the call in whose pipeline it was written.
 """
 
 from __future__ import annotations
@@ -53,7 +57,8 @@ _PER_ITEM_HINT: Final = f"write at most {limits.PLANNED_ITEMS_MAX} items in the 
 class CallPlanner(Frozen, kw_only=False):
     """Plans the calls of a run. Each method returns a call, followed by all the tasks within it.
 
-    `plan_file` plans the tasks of one pipeline, and returns here for the calls among them.
+    `plan_file` plans the tasks of one pipeline, and returns here for the calls among them. `graph` collects what all
+    pipelines of the run declare. For example, `graph.with_changed` names the tasks that have the key `changed`.
     """
 
     expander: Expander
@@ -203,11 +208,10 @@ class CallPlanner(Frozen, kw_only=False):
             )
             members = self._members(site.skipped(use.skip_reason or of_callee.skip_reason))
         _check_deployments(use, group, members)
-        # The call's direct members, by their short names. For example, the member `ci/test` of `ci` has the key `test`.
-        direct = {one.name[len(inner.name) + 1 :]: one for one in members if one.called_by == inner.name}
-        outputs = exports_of({key: [one.name for one in task.outputs] for key, task in direct.items()})
-        artifacts = exports_of({key: _artifact_names(task) for key, task in direct.items()})
-        declared = {(key, one.name): one for key, task in direct.items() for one in task.outputs}
+        direct = _direct_members(inner.name, members)
+        outputs = exports_of({key: [output.name for output in member.outputs] for key, member in direct.items()})
+        artifacts = exports_of({key: _artifact_names(member) for key, member in direct.items()})
+        declared = {(key, output.name): output for key, member in direct.items() for output in member.outputs}
         late = (replace(one, text=written_in(use.call.name, one.text)) for one in _conditions(of_caller, of_callee))
         task = Task(
             name=inner.name,
@@ -241,10 +245,12 @@ class CallPlanner(Frozen, kw_only=False):
             value = entry.value
             if isinstance(value, RuntimeString):
                 value = RuntimeString(written_in(use.call.name, value.late, reads_item=reads_item))
-            given[key] = replace(entry, value=value, is_binding=False)
+            given[key] = replace(entry, value=value, is_binding=False)  # a `with` in the called file may override it
         if definition is None:
             return None
         scope = self.expander.scope_of_callee(use, group.call, use.scope, definition, given)
+        # Unlike an action, a called pipeline may have runtime expressions, so `late` is empty rather than None.
+        # `has_given_text` says whether this run received free text as an input, so it holds in every file of the run.
         return replace(scope, late=RuntimeNames(), has_given_text=use.scope.has_given_text)
 
     def _members(self, site: CallSite) -> list[Task]:
@@ -274,11 +280,11 @@ class CallPlanner(Frozen, kw_only=False):
     def _plan_json(self, site: CallSite) -> list[Task]:
         """Plan a called file that is in the pipeline JSON dialect."""
         definition = site.definition
-        given = replace(site.scope, late=None)
+        scope = replace(site.scope, late=None)  # its templates can read no task outputs or matrix variables
         parts = plan_pipeline(
             definition.node,
             definition.report,
-            given,
+            scope,
             self.expander.renderer,
             self.expander.budget,
             gets_files=bool(site.call.files),
@@ -314,6 +320,11 @@ def _as_calling_task(
         called_by=use.call.name or None,
         is_template=use.call.is_template,
     )
+
+
+def _direct_members(call: str, members: Sequence[Task]) -> dict[str, Task]:
+    """Return the members of `call`, without those of nested calls, by short name: `ci/test` has the key `test`."""
+    return {one.name[len(call) + 1 :]: one for one in members if one.called_by == call}
 
 
 def _conditions(*verdicts: ConditionResult) -> list[LateValue]:

@@ -68,6 +68,8 @@ def evaluate_when(  # noqa: PLR0911  # one return for each form of `when`
         return ConditionResult(when=When(node.text))
     if renderer.is_late(node, scope):
         late = renderer.late_condition(node, scope, report)
+        # A template could render to `failure` or `always`, which must be known before the run starts. `as_when` marks
+        # it, so that such a result is an error.
         return ConditionResult(late=as_when(late) if late and is_template(node.text) else late)
     if hint := _hint_if_mistaken(node.text, scope, renderer):
         return _report_invalid(node, hint, report)
@@ -104,8 +106,10 @@ def decide_when(
     evaluate = evaluate_when_list if may_be_list else evaluate_when
     result = evaluate(node, scope, renderer, report)
     condition = node.items[-1] if isinstance(node, ListNode) and node.items else node
-    if isinstance(condition, ScalarNode) and report.action is None:
+    is_in_top_level_file = report.action is None
+    if isinstance(condition, ScalarNode) and is_in_top_level_file:
         renderer.conditions[condition.line, condition.column] = condition
+    # A literal keyword reads no Git values. But a template that does read them may have rendered to `failure`.
     is_keyword = isinstance(node, ScalarNode) and node.text in _WORDS
     may_skip = result.skip_reason is not None or result.late is not None or result.when is When.FAILURE
     is_decisive = may_skip and not is_keyword and not scope.is_skipped

@@ -4,7 +4,15 @@ Actions and templates are resolved later, by the planner.
 
 A file either has a mapping of tasks, or is itself a single step (a "leaf"). A task is written as a list of steps, as a
 mapping with `steps`, as a mapping with the command of its only step, or as a mapping with `call` or only `wait`.
-`report.slip` marks a probable mistake, which is an error in a new file but only a warning in a stored one.
+
+`report.slip` marks a probable mistake, which is an error in a new file but only a warning in a stored one
+(`report.forgives_slips`). `node.get(key)` is None if the key is absent or null, whereas `node.entries` has null values.
+
+These constants hold the keys that each form allows: `DEFINITION` for a file with tasks, `LEAF` for a single-step file,
+`GROUP` for a task with `steps`, `SHORT_GROUP` for a task with a command, `WITH_CALL` for one with `call`, and `STEP`.
+
+The fields named `settings` hold keys such as `env`, which are listed in `SETTINGS`. They are unrelated to the key
+`settings` of a plugin step.
 """
 
 from __future__ import annotations
@@ -186,7 +194,7 @@ def parse_pistages(
     check_keys(report, root, DEFINITION if tasks_key else LEAF)
     is_async = boolean_field(report, root.get("async"), "async")
     with_ = map_field(report, root.get("with"), "with")
-    inputs = inputs_field(report, root.get("inputs"), with_, has_time=True)
+    inputs = inputs_field(report, root.get("inputs"), with_, has_time=True)  # a default may read `.schedule`
     triggers, failure_hooks = parts_of_on(root)
     events = events_field(report, triggers)
     check_events(report, triggers, events)
@@ -590,6 +598,7 @@ def _check_command(node: MapNode, report: DocumentReport) -> bool:
 def _report_missing_command(node: MapNode, report: DocumentReport) -> None:
     """Report a step without a command, unless it has one under another CI tool's key, which is already an error."""
     unknown = [key for key in node.keys if key not in STEP.keys and node.get(key) is not None]
+    # `called` is Pistage's name for an unknown key. That key is an error only if slips are not forgiven.
     pistage_equivalents = (explain_unknown_key(key, STEP, homes=HOMES).called for key in unknown)
     is_already_reported = not report.forgives_slips and any(name in COMMANDS for name in pistage_equivalents)
     if not is_already_reported:

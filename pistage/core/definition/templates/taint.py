@@ -3,6 +3,7 @@
 A value is tainted if the script's author did not choose it. If a tainted value would become code, the outcome depends
 on who supplied the value. A value from a webhook payload or a user with the runner role is rejected. A value from a
 user with the editor role is allowed, but the run then gets no bound secrets that are restricted to the action.
+`ValueSupplier.STRANGER` stands for both of the rejected sources.
 
 The field `foreign` of a parameter lists the untrusted strings (`TaintedText`) in its value. For each, `text` is the
 string as it was supplied, `printed` is what a template made of it, and `at` is the offset of `printed` in the result.
@@ -32,14 +33,16 @@ def mark_tainted(name: str, entry: ScopedParameter, giver: ValueSupplier) -> Sco
     text = " ".join(texts_in(entry.value))
     if not text:
         return entry
-    own = TaintedText(name=name, giver=giver, text=text, has_syntax=bool(SYNTAX_IN_FRONT.search(text)))
+    has_syntax = bool(SYNTAX_IN_FRONT.search(text))  # the characters that are special in a command name, such as spaces
+    own = TaintedText(name=name, giver=giver, text=text, has_syntax=has_syntax)
     return replace(entry, foreign=(*entry.foreign, own))
 
 
 def unquoted_inputs_in(segments: Sequence[Segment], scope: Scope) -> Iterator[TaintedText]:
     """Yield the free-text inputs that a template may insert without the shell-quoting filter `q`.
 
-    This inspects only the template, because it serves lint, which does not know the input values.
+    This inspects only the template, because it serves lint, which does not know the input values. `scope.open_names`
+    are the parameters that a stranger can set to any string. `but_quoted` leaves out the uses that pass through `q`.
     """
     for name in (name for one in printed_in(segments) for name in names_printed_by(one, but_quoted=True)):
         if name in scope.open_names:
@@ -81,6 +84,7 @@ def _parts_of(segments: Sequence[Segment], scope: Scope, fuel: Fuel) -> Iterator
     """
     for segment in segments:
         try:
+            # Render the whole segment first, so that none of it has been yielded if an error occurs.
             yield from list(rendered_parts([segment], scope.values, fuel))
         except TemplateError as error:
             if error.code == "template-too-large":
@@ -92,6 +96,7 @@ def publishers_in(image: str, texts: Sequence[TaintedText]) -> Iterator[TaintedT
     """Yield the untrusted strings in `texts` that control who publishes the container image `image`.
 
     A string has that control if it was inserted at the start of the image name, or into the registry or namespace part.
+    A string that its input's pattern or type restricts (`is_restricted`) does not count.
     """
     # In "ghcr.io/shop/app:1", the publisher is everything before the last slash. Without a slash, it is empty.
     publisher, _, _ = image.rpartition("/")

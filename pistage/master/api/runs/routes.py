@@ -2,6 +2,13 @@
 
 `replica.command_version` is the newest version of Raft commands that all masters support. During an upgrade, a field
 that older masters do not know is left at its default, which is what the comparisons with `versions` decide.
+
+A `Submission` is a request to plan a run: a pipeline file or an action's name, with parameters and options. It is
+"direct" if a user sent it, rather than a trigger or a repository. A submission or run is "remote" if it is of a working
+tree that the user has uploaded.
+
+A caller who is not an editor has the `runner` role, and may only start registered actions, with fewer options.
+`Submission.of_runner` and `is_of_runner` apply these restrictions.
 """
 
 from __future__ import annotations
@@ -110,7 +117,7 @@ class RunHandlers(Mutable, kw_only=False):
     masters: Masters
     callers: Callers
     secrets: SecretStore
-    given_values: SecretInputStore
+    given_values: SecretInputStore  # the secret values sent with runs; its method `name` computes a keyed hash
     planner: Planner
     why_waiting: runs.WhyWaiting
     refuse_unless_space: Callable[[], None]
@@ -157,6 +164,7 @@ class RunHandlers(Mutable, kw_only=False):
         try:
             return await self._submit(sent, parse_script, view=script_finding_view)
         except PistageError as error:
+            # Line numbers refer to the pipeline file that is generated from the script, which the client never sees.
             raise without_lines(error) from None
 
     @Route(
@@ -343,6 +351,7 @@ class RunHandlers(Mutable, kw_only=False):
             owner=sent.owner,
             known_by=sent.known_by,
             plans=batch.plans,
+            # For each run, `plan_of` has the index of its plan in `plans`.
             runs=tuple(NewRun(run_id=wire.new_id(), plan=plan_index) for plan_index in batch.plan_of),
             source=batch.source,
             request_key=sent.key,
@@ -461,6 +470,8 @@ class RunHandlers(Mutable, kw_only=False):
 
         If the request contains a secret, a keyed hash is used. With a plain hash, someone who knows the rest of the
         body could use the digest to check guesses of the secret.
+
+        `KEPT_PASSWORD` starts the name of a stored registry password, which has replaced the password in `source`.
         """
         has_secret = bool(secrets) or KEPT_PASSWORD in source
         return self.given_values.name(sent.sha256) if has_secret else sent.sha256

@@ -26,7 +26,10 @@ def carry_out(
         case c.RaiseVersion():
             return raise_version(tx, command)
         case c.ConfirmRestore():
+            # A restore from a backup leaves two marks. `RESTORE` suspends the deletion of expired data.
             tx.db.execute("DELETE FROM meta WHERE key = ?", (meta.RESTORE,))
+            # `WAS_RESTORED` makes each new environment start paused, as it may have had deployments that the backup
+            # lacks. With `knows_environments`, the administrator confirms that there were none.
             if command.knows_environments:
                 tx.db.execute("DELETE FROM meta WHERE key = ?", (meta.WAS_RESTORED,))
             return {}

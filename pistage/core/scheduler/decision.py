@@ -16,7 +16,8 @@ Terms in the identifiers:
 - A shape stands for the tasks of a project that have the same requirements on an agent. It is "blocked" while no agent
   has room for them, and "due" if one of them may have become placeable since the last pass.
 - A gate is the concurrency group that tasks must pass.
-- A line is a queue of the tasks that have the same band, shape and gate.
+- A line is a queue of the tasks that have the same band, shape and gate. `band.lines[shape][gate]` is one line, and
+  `shape.lines` is the set of a shape's lines. `view.joined` lists the lines that have just gained tasks.
 - To "keep" an agent or a quota is to reserve it for a starving task.
 - `view.held` has the shapes that a project's quota holds back.
 - A gang is a set of tasks that must share an agent, for example for a volume. Once that agent is chosen, it is the
@@ -138,8 +139,9 @@ def _preferred(view: View, entry: QueuedTask, line: WaitingLine, best: AgentLoad
         return best
     want = line.shape.demand.resources
     placing = line.band.queue.placing
-    last_rank, last_load, _ = last.score(want, placing)
-    best_rank, best_load, _ = best.score(want, placing)
+    # The rank is worse for an agent whose GPUs the task would waste, or that is shared. The id only breaks ties.
+    last_rank, last_load, _last_id = last.score(want, placing)
+    best_rank, best_load, _best_id = best.score(want, placing)
     is_as_good = last_rank == best_rank and last_load == best_load
     return last if is_as_good else best
 
@@ -383,6 +385,7 @@ def _keep_quota_for_starving_tasks(view: View, now: int) -> None:
         lines = []  # the lines that the quota holds back, but no concurrency limit
         for shape in shapes:
             for line in shape.lines:
+                # `isinstance` is only for the type checker: `shape.lines` is declared with the base class.
                 if isinstance(line, WaitingLine) and view.gates.is_open(line.band, line.gate):
                     lines.append(line)
         lines.sort(key=lambda line: (-line.band.level(now), view.fleet.share_of(line.band.owner), line.first))

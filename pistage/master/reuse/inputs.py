@@ -108,7 +108,7 @@ class KeyMaker:
         """
         if task.reuse is None:
             return (), ""
-        key = "reuse.paths"
+        key = "reuse.paths"  # the key of the pipeline file that error messages name
         patterns = task.reuse.paths
         try:
             files = await self._files_of(task)
@@ -137,7 +137,8 @@ class KeyMaker:
     async def keyed(self, due: Row, task: Task) -> KeyedTask:
         """Compute a task's reuse key: a hash of its inputs, by which a reusable earlier result is found.
 
-        Raises PistageError, with a message for users, if the task cannot reuse results.
+        `due` is the task's database row, and `task` is `resolved_task(due)`. Raises PistageError, with a message for
+        users, if the task cannot reuse results.
         """
         run = self._run.row
         obstacle = next(obstacles_of(task), None)
@@ -159,10 +160,13 @@ class KeyMaker:
             aliases=tuple(one.alias for one in stored if one.alias),
             secrets=secrets,
             dates=self._dates_of(task),
+            # Release 0.5.0 stored artifacts without the symbolic links that lead out of them. This changes the key of
+            # every task with artifacts, so that those results are not reused.
             has_outer_links=bool(task.artifacts),
         )
         key = await asyncio.to_thread(key_of, inputs)
         is_of_tree = self._run.git is not None and _is_of_local_tree(self._run.git)
+        # `key.inputs` serves only to tell the user later what has changed, so adding to it leaves the hash as it is.
         key = replace(key, inputs={**key.inputs, **files.named})
         return KeyedTask(
             task=task,
@@ -213,6 +217,7 @@ class KeyMaker:
             found = await self._contents.of_upload(git.remote.bundle, self._run.patterns)
         has_submodules = False  # as in `_files_of`, this applies only to a local working tree
         for patterns, one in zip(self._run.patterns, found, strict=True):
+            # `checked_patterns` leaves out `one.empty`, and those that are never outdated, such as `!` exclusions.
             selecting = checked_patterns(patterns, without=one.empty)
             self._files[patterns, has_submodules] = _Files(digest=one.digest, empty=one.empty, selecting=selecting)
 

@@ -47,9 +47,10 @@ class MissExplainer:
     async def reason(self, keyed: KeyedTask) -> str:
         """Return a message for users that explains why the task has to run."""
         git = self._run.git
-        is_public = git is None or git.remote is None  # visitors may read the message, and must not see remote runs
+        # Visitors may read the messages of any run but a remote one. Those messages must not reveal a remote run.
+        is_remote = git is not None and git.remote is not None
         async with self._replica.reader.snapshot() as snapshot:
-            same = await reuse_queries.last_with_key(snapshot, keyed.key.key, hides_remote=is_public)
+            same = await reuse_queries.last_with_key(snapshot, keyed.key.key, hides_remote=not is_remote)
             last = await reuse_queries.last_result(snapshot, self._run.row["id"], keyed.task.name, self._refs)
         reasons = [] if same is None else [self._why_not_reusable(same)]
         if last is not None:
@@ -77,7 +78,7 @@ class MissExplainer:
             why = "one of its attempts failed"
         elif earlier["run_id"] > self._run.row["id"]:  # run ids sort by creation time
             why = "a run reuses only the results of older runs"
-        elif earlier["until"] is not None:
+        elif earlier["until"] is not None:  # the result is still stored, so only its expiry time is left as a cause
             why = "its result has expired (reuse.for)"
         else:
             why = "its result was removed, the task has failed on these files, or its inputs changed while it ran"

@@ -98,6 +98,8 @@ class AttemptAttachments:
         vetted = []
         for mount in context.mounts:
             if mount.kind == "bind":
+                # `pin` checks that the host path is allowed, and returns a path to it that the task cannot swap for a
+                # symbolic link after the check.
                 pin = self._resources.binds.pin
                 source = pin(self._assign.attempt_id, mount.source, is_read_only=mount.is_read_only)
                 vetted.append(source)

@@ -60,7 +60,8 @@ class AttemptGateway:
     `unrunnable` is the reason, if any, why the runtime cannot start containers from unpushed images.
     """
 
-    #: Whether the engine may have contacted a registry itself with a build's login. BuildKit then caches the login.
+    #: Whether the engine may have contacted a registry itself with a build's login. BuildKit then caches the login, so
+    #: the agent must not keep this engine for another attempt.
     has_lent_login = False
     #: Removes the configuration that gateways have written in an engine.
     reset_script = (
@@ -169,7 +170,9 @@ class AttemptGateway:
         servers = {host: url for host, url in mirrors if URL(url).raw_authority == host}
         self._hosts |= {*servers, *self._pushes.registries}
         direct = shlex.join([BUILD_REGISTRY, *self._insecure])
-        script = f"mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} || exit{_SET_MIRROR}mkdir -p {direct}"
+        script = f"mkdir -p {_CONFIGURATION} && cd {_CONFIGURATION} || exit"
+        script += _SET_MIRROR  # begins and ends with a newline
+        script += f"mkdir -p {direct}"
         for host in sorted(self._hosts):
             text = self._hosts_toml(host, server=servers.get(host, ""))
             file = shlex.quote(f"{host}/hosts.toml")
@@ -203,7 +206,8 @@ class AttemptGateway:
             await self._pushes.expect(options, self._insecure)
             self.has_lent_login |= any(one in self._insecure for one in options.logins)
         pull = next((one.pull for one in reversed(self._steps.values()) if one), None)
-        self._mirror.policy = pull or self._store.own.tags.default
+        runtime_images = self._store.own  # the image store of the agent's runtime, which knows the agent's policy
+        self._mirror.policy = pull or runtime_images.tags.default
         async with self._configuring:
             await self.connect()
 
@@ -281,6 +285,7 @@ class AttemptGateway:
         The script must print nothing, because success is detected by the output of an `echo` after it. Raises
         ExecutionError if it cannot start.
         """
+        # The supervisor's subcommand `feed FILE COMMAND…` runs the command with the file as its stdin.
         pipes = await self.start(["feed", "/dev/null", "/bin/sh", "-c", f"exec 2>/dev/null; {script} && echo"])
         try:
             return bool(await pipes.read())

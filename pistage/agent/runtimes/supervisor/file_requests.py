@@ -1,6 +1,12 @@
 """Lists, reads and writes a container's files by sending requests to the step supervisor in it (attend.c).
 
 The supervisor is the small program that Pistage runs in every container. An "endpoint" opens connections to it.
+
+- `endpoint.broken` is the exception class of a failed connection. `endpoint.lost(error)` converts such an exception to
+  the error for an operation that is not retried.
+- `endpoint.persist(job)` calls `job`, and calls it again each time that a failed connection has recovered.
+- A "link" is one connection. `link.carry_out` sends encoded requests, also called "orders", and waits until they are
+  done. `link.turn_into` starts a subcommand, whose input and output the link carries from then on.
 """
 
 from __future__ import annotations
@@ -19,6 +25,8 @@ from pistage.agent.runtimes.supervisor.listed_files import ListedTree
 from pistage.agent.runtimes.supervisor.requests import PIECE_BYTES, file_orders
 from pistage.core.paths.selection import Selection
 from pistage.wire.bundles import BundleEntry
+
+_READ_RETRY_WAIT_S = 2.0
 
 
 class EndpointTree(ListedTree):
@@ -83,7 +91,7 @@ class EndpointTree(ListedTree):
                             yield piece
                 return
             except self._endpoint.broken as gone:
-                await self._endpoint.recover(gone, 2.0)  # waits before the retry, or raises if the container is lost
+                await self._endpoint.recover(gone, _READ_RETRY_WAIT_S)  # raises if the container is lost
 
     async def write(self, entries: Sequence[BundleEntry], contents: AsyncIterator[ContentChunk]) -> None:
         try:

@@ -40,7 +40,7 @@ async def list_forges(client: Client, *, fmt: str) -> None:
     forges = await all_items(client.fetch_forges)
     stdio.print_items(forges, columns, fmt=fmt, name="name")
     for forge in forges:
-        for pattern in forge.get("followed", ()):
+        for pattern in forge.get("followed", ()):  # such as `shop/*`, whose new repositories are added automatically
             stdio.print_message(f"following {forge['name']}/{pattern}")
     for forge in forges:
         for warning in forge.get("warnings", ()):
@@ -126,6 +126,7 @@ def add_forge(
     }
     if is_move:  # older masters reject the key
         body["move"] = True
+    # With `lasting`, the call fails with that explanation if the cluster would end together with this command.
     added = call_cluster(
         config, lambda client: client.put_forge(name, body), lasting="a Git provider can start runs at any time"
     )

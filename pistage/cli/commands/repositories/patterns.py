@@ -67,8 +67,9 @@ async def _add(client: Client, one: AvailableRepository, body: Mapping[str, Any]
     """Add one repository, and wait out the provider's rate limit. `waits` counts the waits so far."""
     if one["problem"]:
         raise PistageError(Code.CONFLICT, one["problem"])
+    name = one["name"] or one["path"]  # only a repository that was added earlier has a name in the project
     try:
-        added = await client.put_repository(one["name"] or one["path"], {**body, "path": one["path"]})
+        added = await client.put_repository(name, {**body, "path": one["path"]})
     except PistageError as error:
         wait_s = error.details.get("wait_s")
         if not isinstance(wait_s, int | float) or waits == _WAITS_MAX:
@@ -83,7 +84,7 @@ async def _add(client: Client, one: AvailableRepository, body: Mapping[str, Any]
 
 def _notes_of(added: AddedRepository) -> list[str]:
     """Return what the user should know about an added repository: webhook problems, warnings and errors in files."""
-    hook = added["hook"]
+    hook = added["hook"]  # its webhook; `has_arrived` means that a test delivery has reached the masters
     polled = [f"the masters poll it: {hook['problem']}", hook["hint"]] if hook and not hook["has_arrived"] else []
     errors: list[str] = []
     for file in added["files"]:

@@ -56,7 +56,13 @@ def ported_workflow(root: MapNode, report: DocumentReport) -> Node:
 
 # Most functions below are rules, which the tables `_TOP` and `_STEP` at the end assign to Woodpecker's keys. A rule
 # gets one key, with its `value` and the mapping that contains it (`owner`). It reports what the author must change, and
-# returns the Pistage keys that replace the key.
+# returns the Pistage keys that replace the key. Three methods of the key do both; despite their names, none is a test:
+#
+# - `is_called(name, hint, value)` reports that Pistage calls the key `name`. It returns `{name: value}`, or no keys if
+#   there is no `value`.
+# - `is_condition(condition, notes)` reports how to write the key as `when`, and returns that `when`. If `condition` is
+#   None, the author must translate it, and no keys are returned.
+# - `changes(hint, why)` reports that the key cannot stay as it is, and returns no keys.
 
 
 def _steps(key: ForeignKey) -> Entries:
@@ -80,6 +86,7 @@ def _step(node: Node, report: DocumentReport) -> Node:
         return ported_step(node, _STEP, report)
     # In older files, a plugin's settings are on the same level as its image.
     step_keys = {*_STEP, *STEP.keys, "privileged"}
+    # Any other key is a setting, unless it matches `NOTE`, as `x-comment` does. Pistage ignores such keys.
     own = [key for key in node.entries if key not in step_keys and not re.match(NOTE, key)]
     hint = f"move {shortened(', '.join(own), 200)} into 'settings'" if own else "write settings: {}"
     report.error(node, "no-run", "a step without commands needs 'settings' to run as a plugin", hint)
@@ -112,7 +119,7 @@ def _when(key: ForeignKey) -> Entries:
     if len(alternatives) == 1 and alternatives[0].entries.keys() == {"status"}:
         statuses = sorted(texts_of(alternatives[0].get("status")))
         return key.is_condition(_STATES.get(tuple(statuses)))
-    is_of_file = work_key_of(key.owner) is not None
+    is_of_file = work_key_of(key.owner) is not None  # only the top level has a key that lists the steps
     filters = {name for entry in alternatives for name in entry.entries}
     notes = []
     if "status" in filters:

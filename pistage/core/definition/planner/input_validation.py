@@ -6,6 +6,10 @@ counts as unknown, so that one mistake causes only one diagnostic.
 `given` is a scope with the parameters as they were supplied. `admitted` is the scope after validation, with converted
 values and defaults. `whose` is a phrase for messages, such as " of the action 'Deploy'". A "fault" is a validation
 error, and `fault.at` is the path to the invalid value, starting with the input's name. `fuel` limits the total work.
+
+An input's `domain` describes the values that it accepts, and its `declared` is its whole declaration as JSON. An entry
+of a scope has a `value`. Its `input_text` is the name of the free-text input that the value comes from, or "". For
+example, after `with: {title: '{{ .message }}'}`, the entry `title` can have the `input_text` "message".
 """
 
 from __future__ import annotations
@@ -41,7 +45,8 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     """
     if inputs is None:
         return given
-    inputs = inputs.for_manual_run() if renderer.is_manual else inputs
+    if renderer.is_manual:  # some inputs are required only if a person starts the run
+        inputs = inputs.for_manual_run()
     declared = inputs.entries
 
     def on_fault(fault: InputFault) -> None:
@@ -55,11 +60,12 @@ def validate_run_inputs(inputs: Inputs | None, given: Scope, report: DocumentRep
     given = _with_sample_dates(needed, given, renderer)
     given = _with_times(inputs, given, renderer)
     admitted = _admitted(inputs, given, renderer.fuel, on_fault, origin="default of the input", later=needed)
-    if renderer.keeps_parameters:
+    if renderer.keeps_parameters:  # the parameters will be stored as they were supplied
         why = ", but a schedule's parameters are stored where others can read them"
         _refuse_plain_secrets(
             inputs, given, on_fault, why, f"store it with pistage secret set NAME, and pass {_STORED}"
         )
+    # The warnings about conditions use each input's list of options.
     options = {name: _text_options(one) for name, one in declared.items()}
     # The inputs that accept any text at all, without a pattern or a list of options.
     open_names = frozenset(name for name, one in declared.items() if _takes_any_text(one))
@@ -352,7 +358,7 @@ def _chars_to_match(inputs: Inputs, given: Mapping[str, Value]) -> int:
 
 
 def _report_fault(report: DocumentReport, at: SourcePosition, fault: InputFault) -> None:
-    if fault.is_of_type:
+    if fault.is_of_type:  # lets the planner tell a value of the wrong type from other errors
         report.lint_report.mistyped.add((report.action, str(at.path)))
     report.error(at, fault.code, fault.message, fault.hint)
 

@@ -3,6 +3,10 @@
 Usually all jobs of a matrix share one plan, and `{{ .matrix.NAME }}` is filled in during the run. Some keys need their
 values at planning time, however. The task then gets one "variant", a separately planned copy, for each combination of
 the values that those keys read. A variant's "key" is its combination as JSON, such as `[{"os": "linux"}]`.
+
+The renderer learns from its `LiteralMatrix` which pass is running. While a task is planned as a whole, `may_defer` lets
+it leave a template to the variants. It then sets `is_needed`. `names` has the matrix variables whose values are all
+literals. While a variant is planned, `parameter` holds that variant's values.
 """
 
 from __future__ import annotations
@@ -39,7 +43,9 @@ def plan_with_variants(expander: Expander, use: CallSite, group: TaskSource, pla
     """
     renderer = expander.renderer
     report = use.definition.report
-    whole = LiteralMatrix(may_defer=group.matrix is not None or bool(group.has_matrix_of_action))
+    # A task whose only step calls an action inherits that action's matrix.
+    has_matrix = group.matrix is not None or bool(group.has_matrix_of_action)
+    whole = LiteralMatrix(may_defer=has_matrix)
     renderer.matrix = whole
     task = plan(use, group)
     variants = list[Task]()
@@ -73,10 +79,16 @@ def _label_action_uses(expander: Expander, first_use: int, *, variant_index: int
 
 
 def _keys_of(task: Task, names: frozenset[str]) -> list[str]:
-    """Return the keys of all variants that a job may need. A matrix that is too large is reported elsewhere."""
+    """Return the keys of all variants that a job may need. `names` are the matrix variables that make up a key.
+
+    A matrix that is too large is reported elsewhere, so planning all its variants would be wasted. It gets only its
+    first key, or no key if it has too many combinations even to list them.
+    """
     if task.matrix is None:
         return []
     late = {one.name for one in task.late if one.kind is LateKind.MATRIX}
+    # A list is unknown if it is computed during the run. It is stored as "[]" if it had an error, or in lint if it
+    # depends on an unknown parameter.
     unknown = {name: [_UNKNOWN] for name, text in task.matrix.lists if name in late or text == "[]"}
     legs, _ = legs_of(replace(task.matrix, split_jobs=0), unknown)
     keys = list(dict.fromkeys(variant_key(leg.values, names.intersection(leg.values)) for leg in legs))
@@ -90,7 +102,8 @@ def _variant(expander: Expander, use: CallSite, group: TaskSource, plan: _Planne
     if group.matrix is not None:  # reading the whole matrix for each variant would take quadratic time
         row = {name: values.get(name, _UNKNOWN) for name in names_in_matrix(group.matrix)}
         group = replace(group, matrix=read_json(dumps({"include": [row]})))
-        use = replace(use, scope=own.bound(use.scope))
+        scope_with_matrix = own.bound(use.scope)  # adds `values` as the parameter `matrix`
+        use = replace(use, scope=scope_with_matrix)
     bytes_left = expander.budget.bytes
     variant = plan(use, group)
     expander.budget.bytes = bytes_left - sparse_size(variant)

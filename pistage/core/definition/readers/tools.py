@@ -39,10 +39,11 @@ def tools_field(report: DocumentReport, node: Node, label: str) -> ToolSet | Non
             message = f"'{label}' is not a mapping of names to versions and is ignored"
             report.warn(node, "unknown-key", message, "write tools: {node: 22, jq: '*'}")
         return None
-    if not report.forgives_slips:
+    was_accepted_before = report.forgives_slips  # true for a stored file or a called action
+    if not was_accepted_before:
         return _read(report, node, label)
-    # A stored file or an action was already accepted, and must keep working. Its errors are therefore reported as
-    # warnings, and the whole key is ignored if there are any.
+    # Such a file must keep working, so the whole key is ignored if it has errors. `of_former_note` collects them in
+    # `lenient`, and passes them on to `report` as warnings.
     with report.of_former_note() as lenient:
         tools = _read(lenient, node, label)
         return None if lenient.lint_report.errors else tools
@@ -68,6 +69,7 @@ def with_default_for_tools(contexts: Iterable[Context], steps: Iterable[Step]) -
     with_tools = {step.context for step in steps if step.tools and step.skip_reason is None}
 
     def adapted(context: Context) -> Context:
+        # `language` is set only if the pipeline file names no image.
         has_default = context.language is not None and context.image == DEFAULTS[SHELL].image
         return replace(context, image=TOOLS_IMAGE) if has_default and context.id in with_tools else context
 

@@ -122,7 +122,8 @@ KNOWN_BY: Final = {
     DependentKind.AFTER: "SELECT known_by FROM after_rule WHERE project = ? AND definition = ?",
     DependentKind.RECEIVER: "SELECT known_by FROM receiver WHERE project = ? AND name = ?",
 }
-#: Selects the Git providers whose `followed` list mentions a user name, which is passed as a JSON string.
+#: Selects the Git providers whose `followed` list mentions a user name, which is passed as a JSON string. That list has
+#: patterns such as `shop/*`, whose new repositories are added automatically. Each pattern names its `owners`.
 _FOLLOWING: Final = """
 SELECT spec FROM forge WHERE json_valid(spec) AND INSTR(json_extract(spec, '$.followed'), ?) ORDER BY spec
 """
@@ -213,7 +214,8 @@ def first_to_stop(tx: Transaction, project: str, maker: str, kind: DependentKind
     """Return the first owner of a trigger or notification channel whose missing role stops it, or "" if it may act.
 
     The owners are its creator, `maker`, and the users in `known_by_of`. A repository keeps working without an owner's
-    role if `organizations.is_kept` exempts it.
+    role if `organizations.is_kept` exempts it: the repository belongs to an organization, and the owner's role from a
+    group of that organization has merely expired.
     """
     for owner in (maker, *known_by_of(tx, project, kind, name)):
         if has_role(tx, owner, project, Role.EDITOR):

@@ -92,6 +92,7 @@ def lose(tx: Transaction, command: c.LoseAgent) -> dict[str, object]:
 
 
 def _lose_attempts(tx: Transaction, agent_id: str, reason: str) -> list[str]:
+    """End an agent's unfinished attempts as lost, and give up the volumes on it. Return the ids of the attempts."""
     live = attempts.live_attempts_of(tx.db, agent_id)
     for attempt_id in live:
         attempts.end(tx, attempt_id, Result(state=State.LOST, failure=FailureClass.LOST, reason=reason))
@@ -178,10 +179,13 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
     # A "gang" is a group of tasks that must run on one agent, because they share its networks or volumes.
     if command.keeps_gangs and tx.db.execute(_IS_NEEDED, (command.agent_id,)).fetchone():
         raise PistageError(Code.CONFLICT, f"agent {name} has networks or volumes that unfinished tasks need")
+    # A removed agent keeps running its tasks until its lease expires. Even a forced removal is therefore rejected if
+    # one of them is a deployment, or holds a slot of a concurrency limit.
     deployments.refuse_to_abandon(tx, name, live)
     if live:
         task_slots.refuse_to_abandon(tx.db, command.agent_id, name)
-    if live or not command.keeps_gangs:
+    may_have_needed_volumes = not command.keeps_gangs  # otherwise the check above has found none
+    if live or may_have_needed_volumes:
         _lose_attempts(tx, command.agent_id, f"agent {name} was removed")
     tx.db.execute("DELETE FROM agent WHERE id = ?", (command.agent_id,))
     one_task_agents.revoke(tx.db, command.agent_id, tx.at)
@@ -191,7 +195,8 @@ def remove(tx: Transaction, command: c.RemoveAgent) -> dict[str, object]:
     return {"lost": live}
 
 
-#: Selects the agent data that the scheduler needs.
+#: Selects the agent data that the scheduler needs. `ONCE` is NULL for an ordinary agent. For an agent that may run only
+#: one task, it is 'fresh' at first, and 'spent' once the agent has had its task.
 AGENTS = f"""
 SELECT info, epoch, state, is_draining, drain_until, drain_phase, reason, projects, {one_task_agents.ONCE}
 FROM agent LEFT JOIN agent_projects ON agent_projects.agent_id = agent.id

@@ -5,6 +5,9 @@
 - The "starters" caused the run, for example by pushing its commit, and are not independent approvers. If a starter is
   unknown, any approver might be that person, so the task may need two approvers.
 
+For example, Ada pushes a commit whose task needs approval, and uses a secret with `approved_by: [ada, bob]`. That list
+is a demand. Ada is a starter, so Bob must approve. The run's "causes" are the pushes from which its starters are found.
+
 A check of `command_version` enables a behavior only once all masters have it, so that they all store the same rows.
 """
 
@@ -119,6 +122,7 @@ WHERE run.project = ?1 AND run.state IN ('pending', 'queued', 'running') AND app
 ORDER BY +run.id, position
 """
 _IS_WAIVED: Final = "SELECT 1 FROM repository WHERE id = ? AND json_extract(spec, '$.waives_second_approval')"
+# Deletes a request. Because of RETURNING, callers fetch the rows even if they need none, which completes the statement.
 _FORGET: Final = "DELETE FROM approval WHERE run_id = ? AND position = ? RETURNING message"
 _WITHDRAW: Final = """
 UPDATE approval SET state = 'withdrawn', decided_at = ? WHERE run_id = ? AND position = ? AND state = 'waiting'
@@ -165,6 +169,8 @@ def hold_back(tx: Transaction, key: TaskKey, first: TaskKey) -> bool:
             change = _outdated_by(tx, key, approvers, request)
         if not change:  # the existing request still stands
             return bool(request.state != ApprovalState.APPROVED)
+        # The new request will cover the secrets' current values, so its message must mention any that have changed.
+        # A changed secret alone is handled when somebody approves, through `ask_again`.
         change_of_secrets = secret_versions.change_of(tx.db, key)
         change = "; ".join(filter(None, (change, change_of_secrets)))
         tx.db.execute(_FORGET, key.id).fetchall()
@@ -195,7 +201,8 @@ def _environment_approvers(db: sqlite3.Connection, task_id: tuple[str, int]) -> 
 def _outdated_by(tx: Transaction, key: TaskKey, approvers: tuple[str, ...], request: _Request) -> str:
     """Explain why a deployment's approval request does not meet the rule of its environment, or return "" if it does.
 
-    `approvers` are the environment's current approvers.
+    `approvers` are the environment's current approvers. To check an approved request, this function first updates its
+    stored terms with `review`.
     """
     is_same_rule = set(approvers) == set(json.loads(request.environment_approvers))
     change = "" if is_same_rule else "the approvers of the environment have changed"
@@ -314,7 +321,10 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
     """
     project, state, terms_json, first_approver = tx.db.execute(_ASKED, key.id).fetchone()
     terms: ApprovalTerms = codec.from_json(ApprovalTerms, terms_json)
-    note_causes(tx, key.run_id, causes_of(tx.db, key.run_id))
+    latest_causes = causes_of(tx.db, key.run_id)  # includes the pushes that were reported since the last review
+    note_causes(tx, key.run_id, latest_causes)
+    # If a rollback repeats a task that has succeeded before, the starters of the original run no longer count. For any
+    # other task, `rollback_starters` is None.
     rollback_starters = starters_of_rollback(tx.db, key.id)
     starters = rollback_starters or starters_of(tx.db, key.run_id, at=tx.at, is_of_fork=terms.is_of_fork)
     terms = replace(terms, starters=tuple(sorted(starters.names.union(terms.starters))))
@@ -324,7 +334,9 @@ def review(tx: Transaction, key: TaskKey) -> ApprovalReview:
         starters = Starters(starters.names)  # no independent approver is needed, so unknown starters do not matter
     tx.db.execute(_REVIEW, (codec.to_json(ApprovalTerms, terms), starters.unknown, *key.id))
     # `starters.unknown` explains why some starters may be unknown. It is "" if all are known.
-    takes_two = bool(starters.unknown) and (is_strict(tx.db, project) or _needs_proof(tx.db, starters, terms, demands))
+    takes_two = bool(starters.unknown) and (
+        is_strict(tx.db, project) or _takes_two_unless_strict(tx.db, starters, terms, demands)
+    )
     about_starters = starters.unknown
     if takes_two:
         about_starters += _about_two_approvers(first_approver, is_waivable=not is_strict(tx.db, project))
@@ -351,14 +363,18 @@ def _about_two_approvers(first_approver: str | None, *, is_waivable: bool) -> st
     return about_starters
 
 
-def _needs_proof(
+def _takes_two_unless_strict(
     db: sqlite3.Connection, starters: Starters, terms: ApprovalTerms, demands: dict[str, tuple[str, ...]]
 ) -> bool:
     """Return whether an unknown starter calls for a second approver in a project that is not strict.
 
-    There are two exceptions: the repository waives the second approval, or every rule allows just one named user. The
-    second exception must hold for all rules. Otherwise a pusher could trigger it by adding a rule with one user,
-    through the task's `by` or its secrets.
+    It does, except in these cases:
+
+    - Some master is too old for this rule.
+    - The run's causes name no Git provider, which could report who pushed.
+    - The repository waives the second approval.
+    - Every rule allows just one named user. If one such rule were enough, a pusher could add it, through the task's
+      `by` or its secrets.
     """
     if command_version(db) < versions.POSITIVE_ANSWERS_SINCE or not starters.causes.forge_url:
         return False
@@ -400,7 +416,9 @@ def shortage_of(tx: Transaction, project: str, asked: ApprovalReview) -> str:
     users = approver_pools.approvers_in(tx.db.execute(approver_pools.USERS, (project, named, tx.at)).fetchall())
     is_old = command_version(tx.db) < versions.SELF_LINKS_SINCE  # then the wording must match that of older masters
     pool = ApproverPool(project=project, users=users, has_people=has_people(tx.db), has_released_wording=is_old)
-    return pool.shortage_for(asked.terms, asked.demands, takes_two=asked.takes_two and is_strict(tx.db, project))
+    # In a project that is not strict, a user who cannot be the unknown starter may approve alone.
+    always_takes_two = asked.takes_two and is_strict(tx.db, project)
+    return pool.shortage_for(asked.terms, asked.demands, takes_two=always_takes_two)
 
 
 def review_all(tx: Transaction, project: str, repository_id: str, refs: Collection[str] | None) -> None:

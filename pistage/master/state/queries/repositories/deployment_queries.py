@@ -44,7 +44,8 @@ deployment.project = turn.project AND deployment.environment = turn.environment 
 #
 # - No running deployment holds the lock. There is one exception, which prevents a deadlock: the lock's holder is
 #   ignored if its run (`run`) waits for a slot that the run of the queued deployment (`own`) occupies.
-# - No deployment to the environment is being tested.
+# - No deployment to the environment is being tested. Its tests are later tasks of its run, which keep the lock so that
+#   they do not run against another deployment.
 # - The deployment is not paused, except by a restore. `PAUSES` lists the kinds of pauses, each followed by a space.
 _HAS_TURN: Final = f"""
 turn.state = 'queued' AND NOT EXISTS (
@@ -215,7 +216,8 @@ async def due_cases(snapshot: Snapshot, project: str, name: str, scope: str | No
     """
     key = await key_in(snapshot, project, name, scope)
     fence, rule, home = await snapshot.row(_ENVIRONMENT, key) or _NEW_ENVIRONMENT
-    begun = (await load_history(snapshot, key))[: limits.DEPLOYMENTS_KEPT]
+    history = await load_history(snapshot, key)
+    begun = history[: limits.DEPLOYMENTS_KEPT]  # beyond these, the history has gaps: only retained releases remain
     # The history may lack deployments for two reasons: a backup was restored, or the history was cut off at the limit.
     # Each reason gives a time before which deployments are unknown. The time is 0 if the reason does not apply.
     (restored_at,) = await snapshot.row("SELECT value FROM meta WHERE key = ?", (meta.RESTORED_AT,)) or (0,)

@@ -245,7 +245,7 @@ class CallPlanner(Frozen, kw_only=False):
             value = entry.value
             if isinstance(value, RuntimeString):
                 value = RuntimeString(written_in(use.call.name, value.late, reads_item=reads_item))
-            given[key] = replace(entry, value=value, is_binding=False)  # a `with` in the called file may override it
+            given[key] = replace(entry, value=value, is_binding=False)  # a nested `with` may override it
         if definition is None:
             return None
         scope = self.expander.scope_of_callee(use, group.call, use.scope, definition, given)

@@ -47,6 +47,7 @@ deployment.project = turn.project AND deployment.environment = turn.environment 
 # - No deployment to the environment is being tested. Its tests are later tasks of its run, which keep the lock so that
 #   they do not run against another deployment.
 # - The deployment is not paused, except by a restore. `PAUSES` lists the kinds of pauses, each followed by a space.
+#   A restore's pause is let through, because the decision then asks an admin to confirm the deployment.
 _HAS_TURN: Final = f"""
 turn.state = 'queued' AND NOT EXISTS (
   SELECT 1 FROM deployment JOIN run ON run.id = deployment.run_id JOIN run AS own ON own.id = turn.run_id

@@ -9,6 +9,9 @@ is a "demotion". Where a project is expected, "" stands for the whole cluster.
 
 Some repositories and their runs are "kept": they continue to work when their owner's role merely lapses, but not after
 a demotion. See `organizations.kept_ids`.
+
+The column `known_by` lists the users, other than the owner, who have seen an object's credential. The object depends on
+the roles of all these "credential holders". `tx.decide` adds an audit log entry for a change that no user requested.
 """
 
 from __future__ import annotations
@@ -148,11 +151,13 @@ def _revoke_left_behind(tx: Transaction) -> None:
 def _demoted_in(command: c.Command, after: Account, found: Iterable[Sequence[Any]]) -> list[str]:
     """Return the projects in which an admin's command leaves the owner of a repository without the editor role.
 
-    `found` holds the rows of the user's dependents. Two cases count although the command seems to change nothing:
+    `found` holds the rows of the user's dependents.
 
-    - The user's role had already lapsed. A kept repository still works in that case, and the demotion must stop it.
-    - The repository is not kept, because its organization is not confirmed yet. The confirmation may come later, and
-      must not make the repository work again.
+    The role before the command does not matter. Even if it had already lapsed, a kept repository still works, and the
+    demotion must stop it.
+
+    Nor does it matter whether a repository is kept now. It may become kept later, when its organization is confirmed,
+    and that must not make it work again.
     """
     repositories = [one for one in map(Dependent.of, found) if one.kind is DependentKind.REPOSITORY]
     projects = {one.project for one in repositories if not one.is_allowed_to(after)}
@@ -263,7 +268,10 @@ def _end(tx: Transaction, one: Dependent, reason: str) -> None:
 
 
 def _hand_over(tx: Transaction, one: Dependent, heir: str, reason: str) -> None:
-    """Transfer a dependent to `heir`. A kind that `takeovers` cannot transfer is stopped instead, except for a run."""
+    """Transfer a repository, schedule or `after` rule to `heir`. Stop any other dependent, except for a run.
+
+    Only those three kinds are safe to transfer as they are, because the leaver knows no credential of them.
+    """
     if one.kind in takeovers.KINDS:
         takeovers.hand_over(tx, one.kind, one.project, one.name, heir)
     elif one.kind is not DependentKind.RUN:  # a run continues, because the trigger that created it is transferred

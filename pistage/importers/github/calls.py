@@ -2,6 +2,12 @@
 
 A call passes only parameters and files. Whatever else the workflow gets from its caller, such as secret names and
 permissions, is written into its file, so callers that differ in these get separate files.
+
+A `Term` is the translated value of a GitHub expression. A `KnownTerm` is computed during the import, and has one value
+for each job of the matrix. A `PlannedTerm` is a Pistage expression, such as `.needs.build.outputs.tag`.
+
+`substituted(node, resolve, at=None)` replaces references such as `inputs.os` in a YAML tree. With `at=None`, the nodes
+keep their own line numbers.
 """
 
 from __future__ import annotations
@@ -138,7 +144,7 @@ def outputs_of(name: str, call: WorkflowCall, scope: ExpressionScope) -> dict[st
     for key, node in call.outputs.entries.items():
         with suppress(NotConvertedError):
             written = as_text(as_mapping(node).get("value"))
-            value = scope.planned(scope.joined(scope.terms(written))).expression
+            value = _as_pistage_expression(written, scope)
             if _reads_hidden_values(value):
                 continue
             text = _OUTPUT.sub(exported, value)
@@ -149,12 +155,20 @@ def outputs_of(name: str, call: WorkflowCall, scope: ExpressionScope) -> dict[st
     return outputs
 
 
+def _as_pistage_expression(text: str, scope: ExpressionScope) -> str:
+    """Translate a GitHub string, which may mix literal text and `${{ }}`, into a single Pistage expression."""
+    parts = scope.terms(text)
+    whole = scope.joined(parts)
+    return scope.planned(whole).expression
+
+
 def _reads_hidden_values(expression: str) -> bool:
     """Return whether an expression reads what the caller cannot see: the called file's parameters or task states.
 
     Outputs and string literals are removed first. Any remaining reference, which starts with a dot, must be to `.git`.
     """
     rest = re.sub(r"'[^']*'", "", _OUTPUT.sub("", expression))
+    # A dot after a word, `]` or `)` only selects a field. Any other dot starts a reference.
     return re.search(r"(?<![\w\])])\.(?!git\.)", rest) is not None
 
 
@@ -178,7 +192,9 @@ def _exports(draft: Draft, conversion: Conversion, key: str) -> Exports:
         name: _exports(called_draft, called_conversion, key)
         for name, (called_draft, called_conversion) in conversion.called.items()
     }
-    return exports_of({name: nested.get(name, task.get(key, ())) for name, task in draft.get("tasks", {}).items()})
+    # A task that is itself a call offers the names that its file exports. Any other task offers those that it declares.
+    names_by_task = {name: nested.get(name, task.get(key, ())) for name, task in draft.get("tasks", {}).items()}
+    return exports_of(names_by_task)
 
 
 def _pass_inputs(

@@ -48,7 +48,10 @@ _READ: Final = re.compile(
     r"\$(?:\{[#!]?(?P<braced>[A-Za-z_]\w*)(?P<operator>:?[-=+?])?|(?P<bare>[A-Za-z_]\w*))",
     re.ASCII,
 )
-#: Text in which `$` has another meaning: comments, literal here-documents, and programs in other languages.
+#: Text in which `$` has another meaning. The alternatives are, in order:
+#: - A comment line.
+#: - A here-document with a quoted delimiter (group 1), as in `<<'EOF'`, up to the line `EOF` or the end of the text.
+#: - A command such as `awk` or `jq`, up to the end of its single-quoted arguments.
 _NOT_SHELL: Final = re.compile(
     r"""^[ \t]*#[^\n]*|<<-? *["'\\](\w+).*?(?:^[ \t]*\1$|\Z)"""
     r"""|\b(?:g?awk|jq|yq|perl|php|sed|envsubst)\b(?:[^'"\n;&|$]{0,200}'[^']*')+""",
@@ -85,7 +88,7 @@ class _UnsetRead(NamedTuple):
     """A place where a script reads a variable that may be unset."""
 
     command_index: int
-    handling: str  # see `_handling_of`
+    handling: str  # the syntax that copes with an unset variable, such as `-n`, `:-` or `+=`; "" if there is none
 
     @property
     def is_handled(self) -> bool:
@@ -179,8 +182,10 @@ def _is_for_one_command(setting: re.Match[str]) -> bool:
     text = setting[0]
     follows_keyword = script.endswith(("export ", "readonly ", "let "), 0, setting.start())
     is_declaration = follows_keyword or setting["declared"]
-    # Plain assignments have no `local` or `declare` and no parenthesis, and end with a blank.
-    is_plain = not text.startswith(("local ", "declare ")) and "(" not in text and text.endswith((" ", "\t"))
+    starts_with_keyword = text.startswith(("local ", "declare "))
+    may_end_inside_value = "(" in text  # in `A=(x y)`, the match ends before `y`, which is not a command
+    ends_with_blank = text.endswith((" ", "\t"))
+    is_plain = not starts_with_keyword and not may_end_inside_value and ends_with_blank
     next_char = script[setting.end() : setting.end() + 1]
     is_command_next = re.match(r"[\w./]", next_char) is not None
     return is_plain and not is_declaration and is_command_next
@@ -199,6 +204,7 @@ def _first_settings(script: str) -> dict[str, range]:
             continue
         for one in _ASSIGNMENT.finditer(script, *command.span("assigned")):
             found.setdefault(one[1], range(*one.span(2)))  # group 1 is the name, and group 2 the value
+        # Every word counts as a name, so `read -r A` records `read` and `-r` as well as `A`.
         for name in (command["declared"] or "").split():
             found.setdefault(name, range(command.end(), command.end()))
     return found

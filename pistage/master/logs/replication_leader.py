@@ -11,7 +11,11 @@ That query is called a "survey". After a run's survey, the leader catches up. If
 "unstored" while it waits for that, and "unreplicated" from its local write until enough masters have it.
 
 A "frame" is a chunk of a step's output, and a "record" is its entry in the run's log index. An `Extent` tells how much
-of a run's log one master has. A "feed" sends logs to one follower.
+of a run's log one master has. A "feed" sends logs to one follower. As in Raft §5.3, a follower's position has `match`,
+the number of records that it has stored, and `next`, the next record to send.
+
+A `fit` tells whether a batch of records continues a master's copy of a log. If it does (`is_taken`), `count` is the
+copy's new length. Otherwise `count` is the record from which to try again.
 """
 
 from __future__ import annotations
@@ -161,7 +165,8 @@ class ReplicationLeader:
                 raise self._unavailable("this master may lack part of this log") from None
         if self.is_closed:
             raise not_leader_error()
-        return max(run.found_count, run.replicated_count)
+        count_of_earlier_terms = run.found_count  # what this master had when it had caught up
+        return max(count_of_earlier_terms, run.replicated_count)
 
     def drop(self, run_ids: Sequence[str]) -> None:
         """Stop sending the logs of these runs to other masters, because the logs were deleted."""
@@ -421,6 +426,7 @@ class ReplicationLeader:
                     ours = await self._fetch_missing(run.run_id, best, theirs[best], ours.count)
             is_opening = run.is_written  # read once, because a write may be requested during the next await
             if is_opening and self._others:
+                # If the log has records of earlier terms, this appends a record that marks the start of this term.
                 ours = await self._store.begin_term(run.run_id, self.term)
         except PistageError as refusal:
             self._last_error = str(refusal)
@@ -481,8 +487,9 @@ class ReplicationLeader:
     async def _serve_follower(self, feed: FollowerFeed) -> None:
         """Send new logs to a follower, and periodically compare the older logs and repair any differences."""
         name = f"logs-of-{quote(feed.node_id, safe='')}"
-        oldest = self._inventory.after_oldest if self._inventory else None
-        scan = LogScan(self._store.directory, name, partial(self._compare_with, feed), oldest=oldest)
+        # The scan also checks the oldest runs once, since an interrupted catch-up leaves those undone.
+        find_oldest_page = self._inventory.after_oldest if self._inventory else None
+        scan = LogScan(self._store.directory, name, partial(self._compare_with, feed), oldest=find_oldest_page)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(feed.serve())
             tasks.create_task(scan.check_all())

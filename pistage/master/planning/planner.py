@@ -3,7 +3,12 @@
 A submission is a pipeline file or the name of a registered or predefined action, plus parameters.
 
 During an upgrade, some masters of the cluster run an older release. A plan must then not contain what they cannot
-store. The callbacks of `Planner`, such as `knows_captions`, tell whether all masters support a feature.
+store. The callbacks of `Planner`, such as `knows_captions`, tell whether all masters support a feature. A callback also
+stands for the other features of the same release. For example, masters that store warnings can also fail a single task
+that could not be planned (`may_refuse_tasks`).
+
+A parameter is `foreign` if it comes from a webhook's payload or from a user with the `runner` role. Planning does not
+trust its value.
 """
 
 from __future__ import annotations
@@ -424,8 +429,7 @@ class Planner:
         )
         self._refuse_unsupported_keys(planned.plan)
         plan = self._with_run_options(planned.plan, submission)
-        registered = actions(plan.name) if submission.mounts else None
-        if registered is not None and registered.text == text:
+        if submission.mounts and _is_text_of_action(text, plan.name, actions):
             plan = without_caches(plan)  # mounted files must not end up in the caches of the registered action
         if submission.is_stored:
             plan = self._without_unsupported_events(plan)
@@ -468,9 +472,10 @@ class Planner:
     def _for_masters(self, plan: Plan, *, keeps_date: bool = False) -> Plan:
         """Remove the features from a plan that masters of an older version in the cluster do not support.
 
-        These features are result reuse and the logical date, which is the date that a scheduled run is for. The date is
-        retained if `keeps_date` is set. Support is detected by testing for task fingerprints, which were introduced in
-        the same Raft command version.
+        These features are result reuse and the logical date, which is the date that a scheduled run is for. Support is
+        detected by testing for task fingerprints, which were introduced in the same Raft command version.
+
+        `keeps_date` retains a date that the submission itself has set. Any other date is only the current time.
         """
         if self._knows_fingerprints():
             return plan
@@ -766,6 +771,12 @@ def _action_named(name: str, actions: Actions) -> ActionText:
         hint = f"did you mean {near!r}?" if near else "pistage action ls lists them"
         raise PistageError(Code.NOT_FOUND, f"no action {name!r}", hint=hint)
     return found
+
+
+def _is_text_of_action(text: str, name: str, actions: Actions) -> bool:
+    """Return whether `text` is that of the action `name`, be it submitted by that name or as an identical file."""
+    action = actions(name)
+    return action is not None and action.text == text
 
 
 def _text_of(submission: Submission, actions: Actions) -> str:

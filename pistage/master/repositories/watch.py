@@ -6,6 +6,14 @@ in order to read from the repository.
 
 A delivery must not wait for a slow provider API. Its poll therefore abandons an API request that takes longer than the
 current "patience". Such a poll is "cut short": pushes get their runs, and the next poll follows at once to do the rest.
+
+The loop relies on these helpers:
+
+- A `Requester` stands for one piece of work, such as a poll. API requests inside its `acting` block get its priority.
+  Its method `hurry` sets the patience, also for a request that is under way, and `is_cut_short` reports the result.
+- The `HookTracker` decides whether the webhook works. A push that a poll finds without a delivery shows a failure.
+- `RetryProbes` remembers the failed statuses or comments, and limits how many of them are retried in one round.
+- `problem_of(work)` awaits `work`, and returns its error, or None, instead of raising it.
 """
 
 from __future__ import annotations
@@ -137,6 +145,7 @@ class Watch:
         """Trigger a poll because of a webhook delivery."""
         self._deliveries.append((cause, sender))
         self._hook.note_delivery()
+        # A poll may be running. The delivery's poll has to wait for it, so limit how long its API requests may take.
         self._requester.hurry(self._patience_s)
         self._request_look(_Urgency.DELIVERY)
 
@@ -212,6 +221,7 @@ class Watch:
             async with running(
                 _keep_posting(self._statuses, self._post_statuses), _keep_posting(self._comments, self._post_comments)
             ):
+                # After a restore, the webhook counts as unconfirmed, because its secret may have changed.
                 await problem_of(self._hook.doubt_if_restored(self._repository))
                 await self._look_when_due()
         finally:
@@ -248,13 +258,18 @@ class Watch:
         self._must_look.set()
 
     async def _look_when_due(self) -> None:
-        """Poll, then wait until the next poll is due or requested, and repeat until cancelled."""
+        """Poll, then wait until the next poll is due or requested, and repeat until cancelled.
+
+        A poll that was cut short is repeated at once. It leaves `failures` and `must_recheck` to the next poll that
+        runs to its end.
+        """
         cause = "catching up"
         failures = 0  # failed polls in a row
-        cut_at_s = math.inf  # when the previous poll was cut short; infinite if it was not
+        cut_at_s: float | None = None  # when the previous poll was cut short, if it was
         must_recheck = False  # a delivery still needs its follow-up poll; see `_AFTER_DELIVERY_S`
         while True:
-            async with await self._await_turn():
+            turn = await self._await_turn()
+            async with turn:
                 self._must_look.clear()
                 # This poll takes over the requests so far. Those that arrive from now on are for the next poll.
                 urgency = self._urgency
@@ -271,12 +286,13 @@ class Watch:
             this_look_is_over.set()
             must_recheck |= urgency is _Urgency.DELIVERY
             if self._requester.is_cut_short:
-                self._extend_patience(previous_cut_at_s=cut_at_s)
+                if cut_at_s is not None:
+                    self._extend_patience(previous_cut_at_s=cut_at_s)
                 cut_at_s = time.monotonic()
                 self._request_look(_Urgency.REQUEST)
                 continue
             # The poll has run to its end, with or without a problem.
-            cut_at_s = math.inf
+            cut_at_s = None
             failures = 0 if problem is None else failures + 1
             self._prepare_next_look(urgency, failures, must_recheck=must_recheck)
             relies_on_webhook = poll_interval_s(self._repository.settings) is None
@@ -301,10 +317,10 @@ class Watch:
             self._urgency = min(self._urgency, _Urgency.REQUEST)  # at least as urgent as a request
 
     def _extend_patience(self, *, previous_cut_at_s: float) -> None:
-        """Double the patience after a poll was cut short, if the API is slow but not down.
+        """Double the patience after two polls in a row were cut short, if the API is slow but not down.
 
-        The API counts as slow if the previous poll was cut short too, and the API has answered a status request since
-        then. Without more patience, frequent pushes could cut every poll short, and pull requests would never be found.
+        The API is not down if it has answered a status request since the first of those polls. Without more patience,
+        frequent pushes could cut every poll short, and pull requests would never be found.
         """
         if self._statuses.requester.answered_at_s > previous_cut_at_s:
             doubled_s = min(2 * self._patience_s, _DOUBLED_PATIENCE_MAX_S)
@@ -314,7 +330,7 @@ class Watch:
         """Return whether a requested poll has left work undone, so that the next poll keeps its urgency."""
         if failures:
             return failures <= _URGENT_RETRIES
-        return self._looker.is_behind
+        return self._looker.is_behind  # the provider's push history lags behind its refs, and must be read again
 
     def _delay_s(self, failures: int, problem: PistageError | None, *, must_recheck: bool) -> float:
         """Return the time until the next poll: the usual period, or less for a retry or a follow-up poll."""
@@ -368,7 +384,7 @@ class Watch:
         except PistageError as problem:
             if self._requester.is_cut_short:  # hand the askers on to the next poll, instead of failing them
                 self._askers = askers | self._askers
-                askers = {}
+                askers = {}  # so that the `finally` block does not fail them
                 raise
             wait_s = problem.wait_s if isinstance(problem, RateLimitedError) else _RECENT_S
             self._recent = (time.monotonic() + wait_s, problem)

@@ -1,6 +1,12 @@
 """Result reuse on the leader: decides whether each task can take an earlier result (a hit) or must run (a miss).
 
 Each decision is proposed as a Raft command. Any doubt results in a miss.
+
+Results are found by their reuse key, a hash of the task's inputs. In a `KeyedTask`, `key.key` is that hash, and
+`key.inputs` describes what went into it.
+
+A "pass" is an earlier success of a task, recorded under the task's `pass_name`. Passes reveal a stale pattern in
+`reuse.paths`: one that matched files then, but matches none now.
 """
 
 from __future__ import annotations
@@ -125,7 +131,7 @@ class _Round:
         self._run = run.row
         self._keys = KeyMaker(replica, contents, run)
         self._misses = MissExplainer(replica, contents, run)
-        self._owners = run.owners
+        self._owners = run.owners  # by task position: the set of caches that the task uses
         self._proof = MergeProof(merges, run.repository, run.git.commit) if run.repository and run.git else None
 
     async def decision(self, due: Row) -> ReuseDecision:
@@ -155,7 +161,8 @@ class _Round:
                 return replace(decision, reason=why_fresh, inputs=keyed.key.inputs)
             found, pull_number = await self._look_up(keyed)
             source_id, reason = await self._check_result(keyed, found, self._owners[due["position"]])
-            if source_id and self._replica.command_version >= versions.DIGESTS_SINCE:
+            supports_notes = self._replica.command_version >= versions.DIGESTS_SINCE
+            if source_id and supports_notes:
                 decision = self._with_notes(decision, keyed.task, pull_number)
         except PistageError as problem:
             return replace(decision, reason=problem.message)
@@ -239,13 +246,14 @@ async def _load_run(snapshot: Snapshot, run_id: str, due: Sequence[Row]) -> DueR
     row = await reuse_queries.run(snapshot, run_id)
     repository = await repository_queries.with_id(snapshot, row["repository_id"]) if row["repository_id"] else None
     plan: Plan = codec.from_json(Plan, row["plan"])
-    git = plan.git
-    if git is not None and git.remote is not None:  # a remote run is compared only with the default branch
-        git = replace(git, branch=git.default_branch)
     passes = None
-    if git is not None:
+    if plan.git is not None:
+        git_for_passes = plan.git
+        if plan.git.remote is not None:  # a remote run is compared only with the default branch
+            git_for_passes = replace(plan.git, branch=plan.git.default_branch)
+        # A working tree has no repository id, so its passes are found by project and pipeline name (`tree`).
         passes = await result_queries.last_passes(
-            snapshot, row["repository_id"] or "", git, "reuse.paths", tree=(row["project"], row["name"])
+            snapshot, row["repository_id"] or "", git_for_passes, "reuse.paths", tree=(row["project"], row["name"])
         )
     return DueRun(
         row=row,

@@ -23,7 +23,14 @@ _ROUTE: Final = re.compile(
 
 
 class ServedBlobs(Protocol):
-    """What the registry uses of `pistage.agent.files.image_blobs.ImageBlobs`."""
+    """What the registry uses of `pistage.agent.files.image_blobs.ImageBlobs`.
+
+    - `local` is the store on the agent's disk, which all attempts share.
+    - `sizes` lists, by digest, the blobs that this attempt may read.
+    - `has` also checks that such a blob still exists, on the agent's disk or on the masters.
+    - `download` copies a blob from the masters into `local`, unless it is there already.
+    - `receive` verifies and stores an upload, and returns its digest.
+    """
 
     local: ScopedBlobs
     sizes: dict[str, int]
@@ -46,7 +53,8 @@ class BuildRegistry:
         #: The digest of each tag. A push can set only a tag that is already listed here. To allow the first push of a
         #: tag, list the tag with an empty digest.
         self.tags: dict[str, str] = {}
-        #: The last error, keyed by the repository and by whether the request was an upload.
+        #: The last error, keyed by the repository and by whether the request was an upload. The engine is not told
+        #: the cause, so the code that started the build reads it here.
         self.errors: dict[tuple[str, bool], Exception] = {}
 
     async def handle(
@@ -56,6 +64,9 @@ class BuildRegistry:
 
         If the handler `mirror` is given, answer only requests for built images that the masters store, and pass all
         other requests on to `mirror`.
+
+        A blob is uploaded in two requests. A POST to `uploads/` only returns the URL for the content. A PUT to that URL
+        then sends the content, with the digest in its query. A manifest needs only a PUT, to its tag or digest.
         """
         route = _ROUTE.fullmatch(request.path)
         response = web.StreamResponse(status=404)
@@ -78,7 +89,7 @@ class BuildRegistry:
             if not isinstance(error, ConnectionError):
                 self.errors[repository, is_upload] = error
             if response.prepared and request.transport is not None:
-                request.transport.abort()
+                request.transport.abort()  # the status 200 is already sent, so only this can signal the failure
         return response
 
     async def _stored_digest(self, repository: str, wanted: str) -> str:

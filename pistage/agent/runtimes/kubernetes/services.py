@@ -54,7 +54,11 @@ _IS_EMPTY_AND_UNWRITABLE: Final = 'test ! -w . && names=$(ls -A) && test -z "$na
 
 
 class PodService(SupervisedService):
-    """A service that runs under the supervisor in its own container of the attempt's pod."""
+    """A service that runs under the supervisor in its own container of the attempt's pod.
+
+    The inherited `command` describes what to run, including its variables and secrets. `_command` is the handle with
+    which the supervisor starts and follows that process. An "order" is a request to the supervisor.
+    """
 
     def __init__(
         self, pod: RunningPod, container: PodContainer, service: Service, images: PodImages, notebook: AttemptNotes
@@ -169,9 +173,10 @@ class PodService(SupervisedService):
         await self._move_workdir()
         before = [*link_orders(self._service), await self._user_order(), *secret_orders(self.command)]
         await self._command.start(words, self._environment(), workdir=self._workdir, before=before)
-        self._command.let_go()
+        self._command.let_go()  # closes the connection that started the service, which keeps running
 
     async def found(self) -> RunningCommand:
+        """Return the handle of the started service, even if it was started before the agent restarted."""
         return self._command
 
     async def check(self, key: str, words: Sequence[str], said: Sink) -> int:
@@ -181,6 +186,7 @@ class PodService(SupervisedService):
 
     async def _user_order(self) -> bytes:
         """Return the supervisor order that switches to the service's user, or no bytes if no switch is needed."""
+        # A container that `switches` runs as root, and each command in it switches to its own user.
         if not self._container.switches:
             return b""
         user = self._service.user or (await self.image()).user
@@ -194,6 +200,7 @@ class PodService(SupervisedService):
         spools = EndpointTree(self._supervisor, top=f"{SPOOLS}/{KEY}")
         found = {entry.path: entry.size for entry in await spools.look_at(["out", "err"])}
         sizes = {STDOUT: found.get("out", 0), STDERR: found.get("err", 0)}
+        # `persist` retries the read if the connection breaks and then recovers.
         reader, output = await self._supervisor.persist(lambda: self._read_ends(sizes))
         ended = reader.scanners[STDOUT].exit
         if self._pod.container(self._container.name).is_oom:

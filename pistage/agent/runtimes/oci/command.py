@@ -40,7 +40,7 @@ _TAIL_BYTES: Final = 4_096
 class OciSupervisor(SupervisedContainer):
     """The supervisor of the container whose directory is `bundle`. `OciContainer` adds the container's lifecycle."""
 
-    broken = LinkBrokenError
+    broken = LinkBrokenError  # the error after which the base class tries to recover the connection
 
     def __init__(self, machine: OciMachine, bundle: Path) -> None:
         self._machine = machine
@@ -83,7 +83,7 @@ class OciSupervisor(SupervisedContainer):
         Return the link on which the supervisor signals new output. Return None if the link broke but the command has
         started anyway; `follow` then opens a new link.
         """
-        gate.begin()
+        gate.begin()  # from now on the command may be running, so a cancellation has to stop it
         try:
             return await self._watch(before, order(SupervisorOrder.RUN, *about))
         except LinkBrokenError:
@@ -94,7 +94,8 @@ class OciSupervisor(SupervisedContainer):
     async def _watch(self, *orders: bytes) -> SupervisorLink:
         """Send `orders` on a new link, and return the link once the supervisor confirms that the command has begun."""
         link = await self.connect()
-        return await link.kept_after(link.ask(SupervisorAnswer.BEGUN, *orders))
+        confirmation = link.ask(SupervisorAnswer.BEGUN, *orders)
+        return await link.kept_after(confirmation)  # awaits the confirmation, and closes the link if that fails
 
     async def follow(self, key: str, link: SupervisorLink | None, reader: TrailerReader) -> CommandFrames:
         """Yield a command's output from the offsets of `reader`, until the link has closed and the spools are read.
@@ -146,6 +147,7 @@ class OciSupervisor(SupervisedContainer):
         if is_full(self.home):
             reason = "the agent's disk has no space for its log: free space in data_dir, or let the step print less"
             raise ExecutionError(FailureClass.LOST, reason, is_cut_off=True)
+        # The container and the spools are intact, but no trailer was written. Report the command as killed.
         return Exit(code=_SIGKILL_EXIT_CODE)
 
     def last_words(self, command: SupervisedCommand, count: int) -> tuple[Exit | None, bytes]:

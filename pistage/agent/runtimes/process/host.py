@@ -93,6 +93,7 @@ class HostExecutor(ProcessExecutor):
 
         Those versions did not stop their children on exit, but recorded each one's pid and start time in the journal.
         """
+        # `_notes` is the attempt's entry in the journal. It is inherited if an earlier agent process wrote it.
         if not self._notes.is_inherited:
             return
         for _, (pid, started) in self._notes.notes("process:"):
@@ -122,9 +123,11 @@ class HostExecutor(ProcessExecutor):
         return {name: str(self._ca_bundle.absolute()) if value == CA_BUNDLE else value for name, value in env.items()}
 
     def with_outputs(self, command: StepCommand, directory: Path) -> StepCommand:
+        """Set $PISTAGE_OUTPUTS to `directory`, where the step writes the task's outputs."""
         return replace(command, env={**command.env, output_files.VARIABLE: str(directory)})
 
     def with_variables(self, command: StepCommand, directory: Path) -> StepCommand:
+        """Set $PISTAGE_ENV to `directory`, where the step exports variables to later steps."""
         return replace(command, env={**command.env, ENV: str(directory)})
 
     def summaries_path(self, directory: Path) -> str:
@@ -141,10 +144,12 @@ class HostExecutor(ProcessExecutor):
         return step.env.get("HOME") or os.environ.get("HOME") or "/"
 
     def with_secrets(self, command: StepCommand, directory: Path) -> StepCommand:
+        """Add a variable with the path of each secret file. The files are in `directory`."""
         paths = {name: str(directory / name) for name in command.secret_files}
         return replace(command, env={**command.env, **paths})
 
     def refusals(self) -> Iterator[tuple[bool, str]]:
+        """Yield a pair for each feature that this runtime lacks: whether the task uses it, and the error message."""
         task = self._assign.task
         contexts = task.contexts
         yield bool(task.services), "services need containers, and this agent runs plain processes"

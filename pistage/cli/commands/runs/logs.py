@@ -1,4 +1,12 @@
-"""The `logs` command, which prints a run's logs as exact bytes, clean lines or JSON lines, or searches many runs."""
+"""The `logs` command, which prints a run's logs as exact bytes, clean lines or JSON lines, or searches many runs.
+
+`wanted` holds the command's options, and derives these values from them:
+
+- `is_all`: no option filters the logs by time, line count or pattern.
+- `counts_lines`: --tail, --limit or --grep is given, so the master must split the logs into lines. `of_lines` has the
+  arguments for that request. Otherwise the master sends chunks, which are called pieces in their JSON form.
+- `shown`: the function that removes control sequences from a line, as far as --ansi and --raw allow.
+"""
 
 from __future__ import annotations
 
@@ -154,7 +162,8 @@ async def _print_lines(
     async with aclosing(source) as items:
         async for item in items:
             # A task with `call` can add tasks while the run is going. Fetch the run again, once for each unknown task.
-            if item.step and progress.task(item.task) is None and item.task not in looked_up:
+            is_of_unknown_task = item.step and progress.task(item.task) is None
+            if is_of_unknown_task and item.task not in looked_up:
                 looked_up.add(item.task)
                 with suppress(PistageError):  # the run is needed only to show the names of steps
                     progress.add_tasks_of(await client.fetch_run(progress.id))

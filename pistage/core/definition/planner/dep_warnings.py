@@ -3,6 +3,7 @@
 An action is a reusable pipeline. With `call`, its tasks stay separate tasks. With `dep`, they become steps of the
 calling task, so keys such as `retry` and `timeout` work differently. The functions use these names:
 
+- `use` is one use of the action. Its `caller` is the position of the `dep` step, or None for the root file itself.
 - `group` is one task of the action, and `own` has the settings of `group`.
 - `task` is the calling task. `outer` has its settings, and `retry` has its retries.
 
@@ -30,6 +31,8 @@ from pistage.core.values.nodes import SourcePosition, shortened
 from pistage.value import Mutable, field
 
 USE_CALL: Final = "use 'call' instead of 'dep', in a task of its own"
+#: Maps a field of the plan, as (class, field name), to the pipeline key that sets it. `docker` is left out, because
+#: `dep` passes it on to the calling task.
 _KEY_OF_FIELD: Final = {key.sets: key.name for key in KEYS if key.sets and key.name != "docker"}
 #: The keys that set a field of the whole task, by that field.
 _OF_TASKS: Final = {(owner, name): key for (owner, name), key in _KEY_OF_FIELD.items() if owner is Task}
@@ -41,6 +44,7 @@ def check_meaning(use: CallSite, group: TaskSource, own: SharedSettings, task: T
         return
     report, at = use.caller
     outer = task.settings
+    # A `retry` key is parsed both for a task and for a step. Its attribute `task` is the policy for a whole task.
     retry = outer.retry.task if outer.retry else task.retry
     changes = [
         *_changed_retries(group, own, retry),
@@ -89,9 +93,9 @@ def _ignored_keys(
     A key is not reported if the caller sets it too.
     """
     keys = [
-        _OF_TASKS[key]
-        for key, value in own.fields.items()
-        if key in _OF_TASKS and task.settings.fields.get(key) != value
+        _OF_TASKS[plan_field]
+        for plan_field, value in own.fields.items()
+        if plan_field in _OF_TASKS and task.settings.fields.get(plan_field) != value
     ]
     written: dict[str, object] = {key: definition.node.get(key) for key in OF_WHOLE_RUNS}
     written |= {"may_fail": group.may_fail, "paths": group.paths}

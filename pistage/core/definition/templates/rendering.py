@@ -7,8 +7,19 @@ A template has one of four results:
 - A `SecretText`, if it reads a secret parameter.
 - An "unknown" placeholder, after an error or for a value that lint cannot know. Planning continues with it.
 
-"Free text" is a string that an outsider chooses, such as a commit message or an unrestricted input. It is rejected
-wherever it could become code. "Lint" checks a file without starting a run, so parameters may still lack their values.
+"Lint" checks a file without starting a run, so parameters may still lack their values.
+
+"Free text" is a string that an outsider chooses. It is rejected wherever it could become code. There are two kinds:
+
+- Commit text, such as a commit message, comes from the commit's author. See `refuse_free_text`.
+- Input text is the value of an unrestricted input. See `refuse_input_text`. It is tracked only in a run that has `.git`
+  or `.after`.
+
+Other untrusted strings, such as values from a webhook's payload, are called `foreign`. `ScriptChecks` checks those.
+
+`.matrix` is a late value. But if the file lists the values, as in `matrix: {size: [1, 2]}`, any key can read them. The
+first pass then "defers" the template (`matrix.defer`), and the task is planned again for each combination of values. In
+those passes, `matrix.scope_for` offers `.matrix` as a parameter to each template that reads only listed variables.
 """
 
 from __future__ import annotations
@@ -109,7 +120,7 @@ class SpecialValues(Flag):
 
 #: Settings whose values may be runtime expressions.
 LATE_SETTINGS: Final = frozenset({"env", "agent"})
-#: The restricted values that each setting may use.
+#: The restricted values that each setting may use: runtime expressions in `agent`, and all three kinds in `env`.
 _IN_SETTINGS: Final = dict.fromkeys(LATE_SETTINGS, SpecialValues.LATE) | {
     "env": SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
 }
@@ -143,6 +154,12 @@ class Renderer(Mutable, kw_only=False, dict=True):
     supply it. If the template is in an action, a warning is reported.
 
     Each public method for rendering is named after what it renders: `node`, `map`, `scalar`, `settings`, `code`.
+
+    The renderer is passed to all parts of the planner, so it also carries state that this module does not use:
+
+    - The planner sets `keeps_parameters`, `is_manual` and `assumes_text`, and the validation of inputs reads them.
+    - `skips_by_git`, `skips_unchanged`, `conditions` and `takes_text` are filled in while the file is planned. The
+      planner reads them afterwards.
     """
 
     is_strict: bool
@@ -282,7 +299,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
         is_arguments_of_action = report.is_of_action and are_words and isinstance(node, ListNode)
         if is_arguments_of_action:
             return
-        for at, path in self._free_texts(node, scope, trusts_quoting=report.is_of_action):
+        for at, path in self._commit_texts(node, scope, trusts_quoting=report.is_of_action):
             name = shortened(".".join(path))
             message = f"'.{name}' is chosen by the commit's author, and could run as code here"
             report.error(at, "free-text", message, how_scripts_read_text(path))
@@ -304,7 +321,7 @@ class Renderer(Mutable, kw_only=False, dict=True):
             if isinstance(one, ScalarNode) and is_template(one.text):
                 yield from ((one, name) for name in dict.fromkeys(input_texts_in(self.segments_of(one.text), scope)))
 
-    def _free_texts(
+    def _commit_texts(
         self, node: Node, scope: Scope, *, trusts_quoting: bool = False
     ) -> Iterator[tuple[ScalarNode, tuple[str, ...]]]:
         """Yield each template in `node` that reads text from the commit's author, with the path of that value."""
@@ -420,7 +437,8 @@ class Renderer(Mutable, kw_only=False, dict=True):
     ) -> dict[str, ScopedParameter]:
         """Render the templates in a `with` mapping, and return the parameters that it sets, by name.
 
-        Null values are skipped. `origin` and `is_binding` are stored in each `ScopedParameter`.
+        Null values are skipped. `origin` says where the parameters are set. With `is_binding`, a nested `with` cannot
+        override them. For example, a value that a caller passes to an action wins over the `with` of its steps.
         """
         found: dict[str, ScopedParameter] = {}
         self._refuse_own_git(node, report)
@@ -439,14 +457,14 @@ class Renderer(Mutable, kw_only=False, dict=True):
             node, scope, report, SpecialValues.LATE | SpecialValues.SECRET | SpecialValues.TEXT
         )
         foreign = self.scripts.foreign_in(node, scope, report, is_strict=self.is_strict)
-        is_free_text = any(self._free_texts(node, scope))
+        has_commit_text = any(self._commit_texts(node, scope))
         input_name = next((name for _, name in self._input_texts(node, scope)), "")
         return ScopedParameter(
             value,
             origin,
             is_binding=is_binding,
             is_unknown=not is_known,
-            is_free_text=is_free_text,
+            is_free_text=has_commit_text,
             foreign=foreign,
             input_text=input_name,
             is_from_git=self.reads_git(node, scope),
@@ -650,6 +668,12 @@ class Renderer(Mutable, kw_only=False, dict=True):
 
         `late` has the names of the runtime values that the template reads: built-in ones (`LATE_NAMES`), and parameters
         that are themselves runtime expressions. `scope.late` lists the outputs and matrix variables that exist.
+
+        Three things can be wrong, and the first that applies decides the report:
+
+        1. A parameter is missing. Any `problems` with the runtime values are then only warnings.
+        2. The template also reads a secret.
+        3. There are `problems` with the runtime values, such as an output that does not exist.
         """
         unknown = _unknown(node)
         problems: list[tuple[str, str]] = []
@@ -687,7 +711,9 @@ class Renderer(Mutable, kw_only=False, dict=True):
             report.error(node, "secret-value", message, "pass it on unchanged, or build the string in a step")
             return None
         has_only_defaults = self.is_strict and not any(map(scope.has_secret, secret))
-        return str(text) if has_only_defaults else text
+        if has_only_defaults:
+            return str(text)  # turns a `SecretText`, which is a subclass of `str`, into a plain string
+        return text
 
     def _unknown_text(self, node: ScalarNode, scope: Scope, report: DocumentReport, error: TemplateError) -> ScalarNode:
         """Handle a template that failed to render: report `error`, and return the node marked as having an unknown

@@ -47,11 +47,9 @@ def resolve(tx: Transaction, command: c.ResolveTasks) -> dict[str, object]:
         key = TaskKey(one.run_id, one.position, task.name)
         tx.db.execute("UPDATE task SET late_state = 'known' WHERE run_id = ? AND position = ?", key.id)
         attempts.add_notes(tx, one.run_id, tuple(f"{key.name}: {note}" for note in one.notes))
+        # For a task with `split`, remember which job got each test file, so that later runs can do the same.
         splits.note_partitions(tx, one.run_id, one.partitions)
-        failure = one.failure
-        if one.legs:
-            make = call_items.make if task.call_kind else matrix.make
-            failure = make(tx, key, one.legs)
+        failure = _create_legs(tx, key, task, one.legs) if one.legs else one.failure
         if failure is not None:
             states.end_task(tx, key, State.PENDING, State.FAILED, ReasonCode.REFUSED.of(message=failure))
         elif one.skip_reason is not None:
@@ -76,11 +74,23 @@ class _TaskRow(NamedTuple):
     call_kind: str | None
 
 
+def _create_legs(tx: Transaction, key: TaskKey, task: _TaskRow, legs: tuple[c.Leg, ...]) -> str | None:
+    """Add the items of a call, or the jobs of a matrix, to the run. Return an error message, or None on success."""
+    if task.call_kind:
+        return call_items.make(tx, key, legs)
+    return matrix.make(tx, key, legs)
+
+
 def _proceed(tx: Transaction, key: TaskKey, *, has_reuse: bool) -> None:
     """Queue a task whose values are known, unless it must first wait for a reuse check, a deployment or an approval."""
     if has_reuse:
-        states.ask_for_keys(tx, *key.id)
-    elif not deployments.hold_back(tx, key) and not approval_requests.hold_back(tx, key, key):
+        states.ask_for_keys(tx, *key.id)  # the leader then looks for an earlier result with the same inputs
+        return
+    if deployments.hold_back(tx, key):
+        return
+    # `first` is the task that holds the message for approvers. It differs from `key` only for a matrix.
+    awaits_approval = approval_requests.hold_back(tx, key, first=key)
+    if not awaits_approval:
         states.release_task(tx, key)
 
 

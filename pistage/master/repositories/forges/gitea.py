@@ -137,7 +137,7 @@ class GiteaApi:
         self._http = ForgeHttp(session, f"{forge.url}/api/v1", forge.authority)
         self._url = forge.url
         self._credentials = credentials
-        self.queues = {"": self._http.queue}
+        self.queues = {"": self._http.queue}  # a token has one rate limit; only a GitHub App has named queues
 
     async def check(self) -> None:
         # /user would need another token scope.
@@ -239,7 +239,7 @@ class _Repository(RestRepository):
         own_commits = await self._fetch_newest(_Side, below, pages=_COMMIT_PAGES_MAX)  # only `sha` is read
         pushes = list(pull.pushes)
         for push in pull.pushes:
-            if push.is_author:
+            if push.is_author:  # this record names who opened the pull request, not who merged it
                 pushes += [replace(push, after=one.sha) for one in own_commits]
         return pushes
 
@@ -269,6 +269,7 @@ class _Repository(RestRepository):
         return await self._http.fetch(_About, self._path, await self._token())
 
     def _opened(self, pull: _Pull) -> list[OpenPullRequest]:
+        """Convert an open pull request. The list has one item, or none if Gitea has not determined its commit yet."""
         head = pull.head
         base = pull.base
         about = PullRequest(
@@ -290,6 +291,8 @@ def _pushes_in(feed: Sequence[_Activity], *, is_partial: bool) -> Iterator[Push]
 
     Gitea reports a new branch as two items: an empty one, then a push that is compared with some other branch. The
     "before" commit of that push is therefore ignored. If the feed `is_partial`, it may start between those two items.
+
+    A `Push` has a time (`at`) only if it creates or deletes a ref.
     """
     creators: dict[str, ForgeUser] = {}  # by ref, for new branches whose second item is still to come
     for one in feed:
@@ -318,7 +321,7 @@ def _pushes_in(feed: Sequence[_Activity], *, is_partial: bool) -> Iterator[Push]
 
 def _push_by(user: ForgeUser, ref: str, after: str, *, is_mirror_sync: bool) -> Push:
     """Build a user's push. A mirror's sync explains why the ref moved, but is not attributed to the mirror's owner."""
-    if is_mirror_sync:
+    if is_mirror_sync:  # `is_author` marks a record whose account is not the pusher
         return Push(ref=ref, after=after, account=ForgeAccount(login=""), is_author=True)
     return Push(ref=ref, after=after, account=user.account)
 

@@ -250,6 +250,7 @@ _SEPARATOR: Final = "; "
 _IDENTITIES: Final = {"cluster": "a user with the cluster token", "local": "a local user"}
 #: SQL condition: the text of `task.reason` says that the task was skipped because no changed file matched its `paths`
 #: filter. The column holds either a marker character followed by JSON, with the text in `message`, or the plain text.
+#: `substr` drops the marker. If the rest is JSON, its `message` is tested, and otherwise the whole column.
 UNCHANGED_IN_TEXT: Final = """IIF(json_valid(substr(task.reason, 2)),
   json_extract(substr(task.reason, 2), '$.message') GLOB 'no changed file *', task.reason GLOB 'no changed file *')"""
 #: The prefix of the message that explains why a task with the `todo` key cannot run.
@@ -279,7 +280,8 @@ def displayed(stored: str | None) -> str | None:
         found = pattern.match(stored, position)
         if found is None:
             break
-        template_group = found.lastindex or 0  # the group around the whole template that matched
+        # `lastindex` is the group that closed last, which is the one around the whole template that matched.
+        template_group = found.lastindex or 0
         shown, names = wordings_by_group[template_group]
         parts.append(shown.format_map(_placeholder_values(found, template_group, names)))
         position = found.end()
@@ -390,7 +392,8 @@ def _compiled(initial: str) -> tuple[re.Pattern[str], dict[int, tuple[str, list[
     templates that can start with the character `initial`, with one capture group for each.
 
     Return the expression, and a mapping from each group's number to the display wording and the names of the template's
-    placeholders.
+    placeholders. For example, "no receiver {name}" and "no forge {name}" would get the groups 1 and 3, and their
+    placeholders the groups 2 and 4.
     """
     alternatives = []
     wordings_by_group = {}

@@ -27,7 +27,14 @@ _LAUNCH_S = 5.0  # time for the engine to confirm the start of a command that mu
 
 
 class CommandRunner:
-    """Runs the commands of an attempt's steps, and reports each step as started with its first command."""
+    """Runs the commands of an attempt's steps, and reports each step as started with its first command.
+
+    A step can have several commands, such as retries and hooks. The output of each is one "part" of the step's log.
+
+    The body of `async with stops.scope(...)` is interrupted with StoppedError at a deadline, or when the attempt must
+    end early. `bounds` holds the arguments: the command's `deadline`, and the step's `when` conditions (`cases`), which
+    give a cleanup step extra time.
+    """
 
     def __init__(
         self,
@@ -91,22 +98,24 @@ class CommandRunner:
             bounds = StopConditions(bounds.deadline + loop.time() - began, bounds.cases)
         async with asyncio.TaskGroup() as group:
             ended = group.create_task(_outcome_of(running, output), name=f"step {step.id}")
+            # Output is held back briefly for masking. This task sends it when it is due.
             releasing = group.create_task(output.release_delayed(), name=f"delayed output of step {step.id}")
             ended.add_done_callback(lambda _: releasing.cancel())
             await self.report_started(step, running.container)
-            outcome: Exit | Exception
+            outcome: Exit | Exception  # what the caller gets: the result of `ended`, or the stop
             try:
                 async with self._stops.scope(*bounds):
                     outcome = await asyncio.shield(ended)
             except StoppedError as stopped:
                 await self._terminate(running, ended)
-                failure = ended.result()
-                output.is_cut_off |= isinstance(failure, ExecutionError) and failure.is_cut_off
+                exit_or_error = ended.result()
+                # "Cut off" means that the end of the command's output may be missing.
+                output.is_cut_off |= isinstance(exit_or_error, ExecutionError) and exit_or_error.is_cut_off
                 outcome = stopped
         active.annotations.save()
-        ending = ended.result()  # unlike `outcome`, this can be an Exit even if the command was stopped
-        if isinstance(ending, Exit):
-            _record_exit(active, ending)
+        exit_or_error = ended.result()
+        if isinstance(exit_or_error, Exit):  # also for a command that was stopped
+            _record_exit(active, exit_or_error)
         match outcome:
             case Exit():
                 return outcome

@@ -133,7 +133,10 @@ class StepRunner:
         self._steps_left = self._count_steps_left()
 
     def _count_steps_left(self) -> Counter[str]:
-        """Count, for each container, the steps that have yet to finish or to save their cache."""
+        """Count, for each container, the steps that have yet to finish or to save their cache.
+
+        A container is absent from the result if an earlier agent process has completed all of its steps.
+        """
         steps = self._assign.task.steps()
         left = (step for step in steps if step.id not in self._progress.finished or self._caches.is_saving(step))
         return Counter(step.context for step in left)
@@ -221,7 +224,10 @@ class StepRunner:
         return any(step.id in self._progress.started for step in _steps_of(node))
 
     def has_ended(self, node: Node) -> bool:
-        """Return whether every step in `node`, a step or a group of steps, is finished: its result was reported."""
+        """Return whether every step in `node`, a step or a group of steps, has reported its result.
+
+        Despite the method's name, this requires the steps to be "finished", and not only "ended".
+        """
         return all(step.id in self._progress.finished for step in _steps_of(node))
 
     def is_due(self, node: Node) -> bool:
@@ -295,7 +301,7 @@ class StepRunner:
         result: Result | None = None  # stays None only if the master refuses the log
         try:
             if not self._stops.is_over(cases):  # otherwise the stop is the step's result
-                self._tools.begin(step)
+                self._tools.begin(step)  # raises ExecutionError if the step's tools could not be provided
             if step.build is not None:
                 await self._prepare_build(active, cases)
             result = await self._tries.run(active, cases)
@@ -317,6 +323,7 @@ class StepRunner:
             if result is None or result.state is State.SUCCEEDED:
                 return results.failed(FailureClass.FAILURE, f"its log could not be stored: {refusal}")
         assert result is not None, "a rejected log stays rejected"
+        # If the step failed, add the probable cause that the end of its log suggests.
         return active.with_hint(result, self._assign.task, has_containers=self._has_containers)
 
     async def _prepare_build(self, active: ActiveStep, cases: Cases) -> None:
@@ -414,7 +421,10 @@ class StepRunner:
         return is_ok
 
     def _shell_command(self, step_id: str, key: str) -> tuple[Context, StepCommand] | None:
-        """Return the container and command for a debug shell, or None if the step is not running or has no shell."""
+        """Return the container and command for a debug shell, or None if the step is not running or has no shell.
+
+        `key` identifies the new command within the attempt.
+        """
         if step_id not in self._progress.started or step_id in self._progress.finished or step_id in self._ended:
             return None
         step = next(step for step in self._assign.task.steps() if step.id == step_id)

@@ -1,4 +1,11 @@
-"""The Git context of a run (repository, ref, commit and event), and the checkout settings of its tasks."""
+"""The Git context of a run (repository, ref, commit and event), and the checkout settings of its tasks.
+
+A working tree is a Git directory on a user's machine. A local run runs it there, and a remote run uploads it to a
+cluster.
+
+`Since(N)` marks a field that masters understand only from command version N. `Since(N, predicate)` says the same of
+the values for which the predicate is true.
+"""
 
 from __future__ import annotations
 
@@ -126,7 +133,6 @@ class GitFacts(Frozen):
     """
 
     repository: str  # the name in the project; "" for a working tree
-    # `Since(N)` marks a field that masters understand from command version N. Here it applies to two of the values.
     event: Annotated[GitEvent, Since(5, _is_manual), Since(6, _is_closing)]
     commit: str
     branch: str = ""
@@ -140,7 +146,8 @@ class GitFacts(Frozen):
     url: str = ""  # the repository's web page; "" without a Git provider
     commit_url: str = ""
     directory: str = ""  # the root of a working tree; "" for a remote run
-    tree: Annotated[str, Since(5)] = ""  # the working tree's name on its machine, which prefixes the names of its runs
+    # The name of the working tree on its machine. The names of the tree's runs start with it.
+    tree: Annotated[str, Since(5)] = ""
     # The merge queue branch, if the run tests a merge from that queue and not the pull request's own commit.
     queue_branch: Annotated[str, Since(5)] = ""
     # The repository's settings mark this branch or author as untrusted.

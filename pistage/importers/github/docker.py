@@ -1,8 +1,19 @@
 """Converts Docker's GitHub actions for logins and builds to `build` steps, and gives an engine to jobs that use one.
 
 `DOCKER_ACTIONS`, at the end, maps each action to its converter. A converter returns a script that replaces the action,
-or sets keys of the Pistage step. It reads the action's inputs with `step.source`, `step.text` and `step.lines`, drops
-inputs with `step.ignore`, and tells the user about a change in behavior with `step.say`.
+or sets keys of the Pistage step, `step.scope.step`. It works with these members of `step`:
+
+- `given` holds the action's inputs that are not handled yet. Any that remain become a `todo`.
+- `source`, `lines` and `text` take an input out of `given`: as written, split into entries, or with its `${{ }}`
+  expressions evaluated. `ignore` drops inputs.
+- `word` converts a source to shell text for use in double quotes. `value` converts it to a template or, if only a
+  script can compute it, to `{from_env: VARIABLE}`.
+- `exports` passes inputs to the script in environment variables. `need` adds a tool that the script calls.
+- `prepare` adds a line to a script that runs before the step. `provide` defines the action's outputs for later steps.
+- `say` tells the user about a change in behavior.
+
+`step.job.contexts` holds what GitHub expressions can read, such as `steps.ID.outputs`. It is unrelated to a build's
+context, the directory from which an image is built.
 """
 
 from __future__ import annotations
@@ -26,7 +37,12 @@ _CONTEXT: Final = "_context"
 _COPY: Final = f"cp -a . /tmp/{_CONTEXT}; mv /tmp/{_CONTEXT} .\nfind {_CONTEXT} -name .git -prune -exec rm -rf '{{}}' +"
 #: The term that replaces a build action's output `digest`.
 _DIGEST: Final = running_variable("BUILD_DIGEST")
-#: A script that logs in to Docker Hub and uploads a README. The two `{}` are the README's path and the repository.
+#: A script that uploads a README to Docker Hub. The two `{}` are the README's path and the repository, and `format`
+#: turns doubled braces into single ones. The script has three commands:
+#:
+#: 1. Define `hub`, which sends the JSON on its stdin to a path of Docker Hub's API.
+#: 2. Exchange the user name and password for a token.
+#: 3. Upload the README's first 25,000 characters, and the short description unless it is empty.
 _DESCRIPTION: Final = """\
 hub() {{ curl -fsS -H 'Content-Type: application/json' --data-binary @- "https://hub.docker.com/v2/$@"; }}
 token=$(jq -n '{{identifier: env.HUB_USER, secret: env.HUB_PASSWORD}}' | hub auth/token | jq -r .access_token)
@@ -100,7 +116,7 @@ def _login(step: ActionStep) -> str:
 def _build(step: ActionStep) -> None:
     step.ignore("builder load pull github-token project")
     step.ignore("provenance sbom attests annotations", "the image gets no attestations or annotations")
-    step.disclose("tags")
+    step.disclose("tags")  # an image's name is public, so `secrets.X` in it becomes `vars.X`
     context, dockerfile = _context(step)
     tags = step.lines("tags")
     push = step.source("push")
@@ -146,14 +162,16 @@ def _context(step: ActionStep) -> tuple[str, str]:
     dockerfile = step.source("file").removeprefix("./")
     if "://" in context:
         raise NotConvertedError("clone the repository with dep: Clone Repository, and build its directory")
-    # The context is the commit if it is empty, `{{defaultContext}}` or `{{defaultContext}}:DIRECTORY`.
+    # The context is the commit if it is `{{defaultContext}}`, `{{defaultContext}}:DIRECTORY` or empty. The pattern's
+    # leading `|` matches the empty string.
     of_git = re.fullmatch(r"|\{\{ *defaultContext *\}\}:?(.*)", context)
     if not of_git:
         return context, dockerfile
-    # The action fetches the commit itself.
+    # The action fetches the commit itself, so the task needs a checkout. `has_checkout` turns that on, and the key
+    # `checkout` holds its options.
     step.job.has_checkout = True
     step.job.task.setdefault("checkout", {"submodules": True})
-    if step.job.contexts.has_own_script:
+    if step.job.contexts.has_own_script:  # an earlier step runs a script of the user
         step.say("the context is the workspace with the changes of earlier steps, and not the commit")
     context = of_git[1] or ""
     if "BUILDKIT_CONTEXT_KEEP_GIT_DIR" not in step.given.get("build-args", ""):

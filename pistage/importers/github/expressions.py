@@ -6,6 +6,10 @@ A value is known either during the import, for each matrix job (`KnownTerm`), or
 A parsed expression (`Tree`) is a tuple of an operator and its operands. `github.ref == 'x'` is
 `("==", ("name", "github", "ref"), ("value", "x"))`. A function's name is in lowercase and ends with `()`, and `[` is
 indexing. Calls of `conversion.spend` charge the work to a budget, which bounds the time that an import can take.
+
+Pistage expressions are built as strings, in which "true" and "false" are the constant conditions. `both`, `either` and
+`negated` combine conditions with and, or and not. `literal` quotes a string, and `atom` puts an expression in
+parentheses if necessary. `among(".x", ["a", "b"])` is `.x in ['a', 'b']`.
 """
 
 from __future__ import annotations
@@ -34,6 +38,7 @@ from pistage.value import Frozen, field, replace
 #: True in a merge queue. Pistage runs it as a pull request, but GitHub's `merge_group` has no `pull_request`.
 IS_QUEUED: Final = ".git.event == 'pull_request' and .git.ref | starts_with('refs/heads/')"
 _CHARS_MAX: Final = 4_000  # size of a converted expression, which may repeat its operands
+_TERM_CHARS_MAX: Final = 5 * _CHARS_MAX  # size of a term's `repr`; several of its fields may repeat the expression
 #: String comparisons, each as a template expression (on lowercased operands) and as a bash test.
 _TESTS: Final = {
     "==": ("{} == {}", '[[ "{}" == "{}" ]]'),
@@ -75,7 +80,7 @@ class PlannedTerm(Frozen, kw_only=False):
     truth: str  # the condition under which GitHub treats the value as true
     is_text: bool = False
     cases: Mapping[Any, str] = field(default_factory=dict)
-    if_true: str = ""  # a shorter expression that is valid when `truth` holds
+    if_true: str = ""  # a shorter expression that is valid when `truth` holds: for `a && 'x'`, it is `'x'`
     variable: str = ""  # an environment variable that also holds the value while the step runs, if there is one
     items: Sequence[PlannedTerm] | None = None  # for a list, such as `needs.*.result`
     template: str = ""  # replaces `expression` for a value that is too long for one expression
@@ -124,7 +129,8 @@ def planned_condition(condition: str) -> PlannedTerm:
 def planned_choice(cases: Mapping[str, str], otherwise: str) -> PlannedTerm:
     """Represent a string with few possible values, as an expression such as `'a' if X else 'b' if Y else 'c'`.
 
-    `cases` maps values to conditions that exclude each other. If no condition holds, the value is `otherwise`.
+    `cases` maps values to conditions that exclude each other. If no condition holds, the value is `otherwise`. The
+    result always counts as true, as every string but the empty one does on GitHub.
     """
     cases = {value: when for value, when in cases.items() if when != "false" and value != otherwise}
     certain = [value for value, when in cases.items() if when == "true"]
@@ -221,7 +227,10 @@ class ExpressionScope(Frozen):
     def template(self, text: str) -> str:
         """Convert a string with GitHub expressions to a Pistage template."""
         term = self.term(text)
-        return self._template(term) if self.is_constant(term) else "".join(map(self._template, self.terms(text)))
+        if self.is_constant(term):
+            return self._template(term)
+        # Convert the parts separately, so that literal text stays outside the braces, as in `node:{{ .matrix.v }}`.
+        return "".join(map(self._template, self.terms(text)))
 
     def _template(self, term: Term) -> str:
         if isinstance(term, KnownTerm):
@@ -243,16 +252,20 @@ class ExpressionScope(Frozen):
         """Return the indexes of the matrix jobs in which `term`, an evaluated GitHub Actions expression, is true."""
         return [job for job in self.jobs if is_true(term.values[job])]
 
-    def evaluate(self, tree: Tree) -> Term:  # noqa: PLR0911 - one per construct
+    def evaluate(self, tree: Tree) -> Term:
         """Evaluate a parsed GitHub expression as far as possible."""
         match tree:
             # fromJSON(steps.ID.outputs.json).labels['NAME'], a label in the output of docker/metadata-action
             case ("[", ("[", ("fromjson()", ("name", "steps", *path)), ("value", "labels")), ("value", str(label))):
-                tree = ("name", "steps", *path, "labels", label)
+                tree = ("name", "steps", *path, "labels", label)  # evaluated below, like any other name
             # contains(github.event.pull_request.labels.*.name, ITEM)
             case ("contains()", ("name", "github", "event", "pull_request", "labels", "*", "name"), item):
                 return self._has_label(self.evaluate(item))
-        name, *operands = tree  # `name` is the operator or function
+        return self._evaluate_by_name(tree)
+
+    def _evaluate_by_name(self, tree: Tree) -> Term:
+        """Evaluate an expression according to its outermost operator or function."""
+        name, *operands = tree
         self.conversion.spend(len(self.jobs))
         if name == "value":
             return self.constant(operands[0])
@@ -277,7 +290,7 @@ class ExpressionScope(Frozen):
             is_decided = is_left_true if name == "||" else not is_left_true
             return left if is_decided else self.evaluate(operands[1])
         term = self._operation(name, [left, *map(self.evaluate, operands[1:])])
-        if not isinstance(term, KnownTerm) and len(repr(term)) > 5 * _CHARS_MAX:
+        if not isinstance(term, KnownTerm) and len(repr(term)) > _TERM_CHARS_MAX:
             raise NotConvertedError("the expression is too long")
         return term
 
@@ -285,7 +298,8 @@ class ExpressionScope(Frozen):
         self._check_strings("contains()", [label])
         is_pull = self.planned(self.look_up(self, ("name", "github", "event", "pull_request"))).truth
         has_label = f"{self._lower(label)} in {_LABELS}"
-        return planned_condition(both([is_pull, negated(IS_QUEUED), ".git.pull_request.labels", has_label]))
+        has_any_label = ".git.pull_request.labels"  # without labels, `_LABELS` would be a list of one empty string
+        return planned_condition(both([is_pull, negated(IS_QUEUED), has_any_label, has_label]))
 
     def _formatted(self, form: str, terms: Sequence[Term]) -> Term:
         """Evaluate `format(form, terms...)`, in which `{0}` is the first term, and `{{` and `}}` are literal braces."""
@@ -306,7 +320,7 @@ class ExpressionScope(Frozen):
             return KnownTerm({job: "".join(texts[job] for texts in known) for job in self.jobs})
         self.conversion.spend(sum(len(repr(one)) for one in terms) // 100)
         if len(terms) == 1 and isinstance(terms[0], RunningTerm) and terms[0].word:
-            return terms[0]
+            return terms[0]  # it is already a string, and keeps its `secret`
         if any(isinstance(one, RunningTerm) for one in terms):
             word = "".join(map(self.word, terms))
             return RunningTerm(word, f'[[ -n "{word}" ]]')
@@ -415,7 +429,8 @@ class ExpressionScope(Frozen):
         if not variable or (isinstance(second, RunningTerm) and not second.word):
             return None
         default = self.word(second)
-        # Inside the braces, a quote or a backslash means something else, and a literal `}` would end them.
+        # Inside the braces, a quote or a backslash means something else. A `}` with no `$` before it is literal text,
+        # and would end the braces.
         if not default or re.search(r"['\\]|^[^$]*\}", default):
             return None
         return f"${{{variable[1]}:-{default}}}"
@@ -453,7 +468,9 @@ class ExpressionScope(Frozen):
         if isinstance(term, RunningTerm):
             self._bind_secret(term)
             return term.test
-        return f'[[ "{self.word(planned_condition(self.planned(term).truth))}" == true ]]'
+        # Pistage evaluates the condition, and passes "true" or "false" to the script in an environment variable.
+        condition = planned_condition(self.planned(term).truth)
+        return f'[[ "{self.word(condition)}" == true ]]'
 
     def word(self, term: Term) -> str:
         """Convert `term`, an evaluated GitHub Actions expression, to shell text for use inside double quotes, such as

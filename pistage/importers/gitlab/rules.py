@@ -2,6 +2,7 @@
 
 Conditions are strings in Pistage's expression syntax, such as ".git.tag != ''". The strings "true" and "false" are the
 conditions that always and never hold. `both`, `either` and `negated` combine conditions with and, or and not.
+`literal` quotes a string, and `atom` puts an expression in parentheses if necessary.
 
 `conversion.spend` charges a rough estimate of the work to the import's budget, so that a file cannot expand without
 limit. `conversion.change` tells the user about a difference in behavior. Its first argument is the YAML node that the
@@ -36,7 +37,8 @@ from pistage.importers.conversion import (
 from pistage.value import Frozen, field, replace
 
 _IS_MERGE: Final = ".git.event == 'pull_request'"
-#: The condition for each value of `$CI_PIPELINE_SOURCE`.
+#: The condition for each value of `$CI_PIPELINE_SOURCE`. `EVENTS` maps each Pistage event to its names at GitHub and
+#: GitLab. The condition for a source holds for all the events that GitLab calls by that name.
 _SOURCES: Final = {
     source: among(".git.event", [event for event, (_, gitlab_name) in EVENTS.items() if gitlab_name == source])
     for _github_name, source in EVENTS.values()
@@ -110,7 +112,7 @@ class JobVariables(Frozen):
         If `own` overrides an input, the input still wins in a manual run, as a value from GitLab's form does.
         """
         given = {name: expression for name, expression in self.given.items() if name not in own}
-        # The expression of the input NAME starts with `.NAME`.
+        # Not every variable in `given` is an input. The expression of the input NAME starts with `.NAME`.
         overridden_inputs = (name for name in own if self.given.get(name, "").startswith(f".{name}"))
         for name in overridden_inputs:
             if "$" in own[name]:
@@ -249,6 +251,7 @@ class JobVariables(Frozen):
         """Convert a comparison of two GitLab tokens with `==`, `!=`, `=~` or `!~`."""
         if operator in {"=~", "!~"}:
             variable = right[1:]  # the pattern may be in a variable, as in `$REF =~ $PATTERN`
+            # If the run decides that variable's value, `$PATTERN` stays unexpanded, and `matching` rejects it.
             pattern = right if variable in self.given else self.written.get(variable, right)
             holds = matching(self._operand(left), pattern)
         elif right.startswith("$") and not left.startswith("$"):  # put the variable first

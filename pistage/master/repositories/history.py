@@ -1,4 +1,8 @@
-"""Queries a repository's commit history from the leader's mirror, fetching missing commits on demand."""
+"""Queries a repository's commit history from the leader's local clone ("mirror"), fetching missing commits on demand.
+
+Fetching needs the clone's lock and the remote from `remote_of`. Reading needs neither, and so uses a `GitRemote` with
+only the URL. It takes place inside `mirror_space.reading`, which keeps the clone from being deleted for disk space.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +74,10 @@ class CommitHistory:
         return await self._read(partial(MasterMirror.merge_base, commit=commit, other=other), commit, other)
 
     async def changed_paths(self, since: str, commit: str) -> tuple[str, ...] | None:
-        """Return the paths that differ between two commits, like `MasterMirror.changed_paths` but without fetching."""
+        """Return the paths that differ between two commits, without fetching.
+
+        Return None if the local clone lacks either commit, or if there are too many paths.
+        """
         mirror = self._parts.mirror_of(self._repository, GitRemote(url=self._repository.settings.url))
         with self._parts.mirror_space.reading(self._repository.id):
             return await mirror.changed_paths(since, commit, from_merge_base=False) if await mirror.has(since) else None

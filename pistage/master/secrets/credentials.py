@@ -5,7 +5,10 @@ plain text while any master lacks the cluster key or is not known to have it, ju
 leader encrypts them later.
 
 To "seal" a value is to encrypt it. `SecretStore.sealing` provides the function that does so, or None if the value must
-stay in plain text for now.
+stay in plain text for now. `SecretStore.is_shared` is true once every master is known to have the cluster key.
+
+The function returns the encrypted value, and the data key that encrypts it if that key is not stored yet (`new_key`).
+A sealed channel holds only placeholders, and its `kept_as` is the project and name of the secret with the real values.
 """
 
 from __future__ import annotations
@@ -149,7 +152,8 @@ class Credentials:
         """Find a webhook or notification channel whose credentials are still stored in plain text.
 
         Returns a Raft command that saves the webhook or channel again, which the caller uses to encrypt the
-        credentials. Returns None if all credentials are encrypted.
+        credentials. Returns None if all credentials are encrypted. The command keeps the owner, and the other users who
+        count as owners (`known_by`).
         """
         async with self._replica.reader.snapshot() as snapshot:
             webhook = await webhook_queries.first_in_clear(snapshot)

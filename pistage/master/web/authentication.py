@@ -72,6 +72,7 @@ def require_token(
         credential = await reader.credential_in(request, needed)
         if gate is not None and needed not in INTERNAL:
             return await gate.admit(request, credential, needed, handler)
+        # Without a gate, this middleware itself ends a browser's stream when its session ends.
         if logins is not None and credential.kind is CredentialKind.COOKIE and csrf.is_stream(request):
             async with running(_disconnect_when_session_ends(logins, credential.secret, request)):
                 return await handler(request)
@@ -147,7 +148,7 @@ class _CredentialReader:
         is_of_master = hmac.compare_digest(digest or b"", self._masters_digest)
         if is_cluster_token or is_of_master:
             _refuse_on_wrong_route(needed, is_of_master=is_of_master)
-            return Credential(CredentialKind.CLUSTER_TOKEN)
+            return Credential(CredentialKind.CLUSTER_TOKEN)  # the masters' credential is derived from that token
         if is_of_user:
             return Credential(CredentialKind.USER_TOKEN, presented)
         is_anonymous_visitor = accepts_users and needed is Permission.VISITOR and not presented
@@ -222,6 +223,7 @@ def _secret_in(request: web.Request, cookie: str, needed: Permission) -> str:
 
     Returns "" if there is no cookie, if the request has an Authorization header, or if the route is internal.
     """
+    # A path without a route can be in `INTERNAL` too. A logged-in user should get a 404 there, so the cookie counts.
     has_route = request.match_info.http_exception is None
     is_internal = needed in INTERNAL and has_route
     return "" if is_internal or request.headers.get("Authorization") else request.cookies.get(cookie, "")

@@ -112,13 +112,15 @@ def script_verb(
 
         terminal.echo(script_document(code, {key: value for key, value in body.items() if key != "script"}))
         return 0
-    screen = ScriptScreen(has_notes=bool(verbose or given["image"]))
+    shows_agent_notes = bool(verbose or given["image"])  # the agent's notes say how it runs the script
+    screen = ScriptScreen(has_notes=shows_agent_notes)
     return signals.run(_run(config, file, body, replace(follow, screen=screen), is_verbose=verbose > 0))
 
 
 async def _run(
     config: Config[ClientConfig], file: str, body: dict[str, Any], follow: FollowOptions, *, is_verbose: bool
 ) -> int:
+    # `may_found` allows creating a local cluster, if no server is configured and the data directory is unused.
     async with connect(config, needs_agent=True, may_found=True, runtime=follow.runtime) as connection:
         require_detachable(connection, follow)
         with pipeline_files.naming_file_in_errors(file):
@@ -149,6 +151,7 @@ def _report_end(run: Run, *, is_verbose: bool) -> int:
     reason = last.get("reason") or run.get("reason") or run["state"]
     failure = last.get("failure") if run["state"] == "failed" else None
     if failure in {"failure", "oom"} and code:
+        # The usual reason is "the command ended with exit code N". Any other says more than the exit code does.
         is_script_error = failure == "failure" and f"exit code {code}" in reason
         if not is_script_error or is_verbose or sys.stderr.isatty():
             stdio.print_message(f"{title}: {reason}", fg=None if is_script_error else "red")

@@ -57,6 +57,8 @@ def read_document(
             read = parse(written)
             document = Document(_root(read.root), read.normalised)
         except UnreadableError as error:
+            # The text may belong to another tool. Then return its pipeline, or raise a more helpful error than the
+            # parser's. The outer handler reports whichever error is raised.
             if may_be_foreign and error.code in _READ_BY_OTHERS:
                 foreign = _foreign(written, report)
                 if foreign:
@@ -90,6 +92,7 @@ def _foreign(text: str, report: DocumentReport) -> Document | None:
     roots = [node for node in nodes if isinstance(node, MapNode)]
     if not faults or not any(map(tool_of, roots)):
         return None
+    # Raise the limit, because another tool's file has a finding on nearly every line.
     report.lint_report.findings_max = PORTING_FINDINGS_MAX
     for fault in faults:
         report.error(fault.at, fault.code, fault.message, fault.hint)

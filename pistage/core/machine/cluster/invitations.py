@@ -1,8 +1,22 @@
 """Stores agent join tokens ("invitations" in identifiers), and the credentials of the agents that joined with them.
 
-Secrets are stored only as digests. In `agent_invitation`, `token` is the cluster token at the time of creation, and
-`maker` is the session or API token that created the join token, or NULL if the cluster token did. In both tables,
-`once` is NULL unless the agents run only one task each; it then starts as 'fresh'.
+An agent presents a join token once, and from then on authenticates with a secret of its own, its credential. Secrets
+are stored only as digests.
+
+`agent_invitation` has a row for each join token:
+
+- `token` is the digest of the cluster token at the time of creation.
+- `maker` is the digest of the session or API token that created the join token, or NULL if the cluster token did.
+- `name`, `labels` and `projects` are what the join token grants to its agents.
+- `once` is 'fresh' if its agents run only one task each, and otherwise NULL.
+
+`agent_credential` has a row for each credential:
+
+- `invitation` is the digest of its join token. `granted_name`, `labels` and `once` are copied from there. `once`
+  becomes 'spent' when the agent gets its task.
+- `name` is the name that the agent actually has. It is NULL until the agent has connected.
+- `granted_from` is the Raft log index of the grant. It is NULL in the rows of older masters, until `_adopt` sets it.
+- `at` is when the agent joined, or a later time at which it was still registered.
 """
 
 from __future__ import annotations
@@ -47,8 +61,8 @@ UPDATE agent_credential SET granted_from = ?,
   labels = COALESCE((SELECT json_extract(info, '$.labels') FROM agent WHERE id = agent_id AND json_valid(info)), '{}')
 WHERE granted_from IS NULL
 """
-#: SQL condition: the results of a credential's agent can still be reused. That includes a retired one-task agent,
-#: although its credential is already revoked.
+#: SQL condition: a credential's agent is still trusted, so revoking it has an effect. A retired one-task agent counts
+#: as trusted although its credential is already revoked, because its task's result can still be reused.
 _IS_TRUSTED: Final = "(revoked_at IS NULL OR once IS NOT NULL)"
 _AGENTS_BY: Final = f"SELECT agent_id FROM agent_credential WHERE invitation = ? AND {_IS_TRUSTED} ORDER BY agent_id"
 _CREDENTIALS_OF: Final = "SELECT digest, revoked_at FROM agent_credential WHERE agent_id = ?"
@@ -170,7 +184,11 @@ def _adopt(tx: Transaction, command: c.AdoptAdmissions) -> dict[str, object]:
 def _admit(tx: Transaction, command: c.AdmitAgent) -> dict[str, object]:
     """Store the credential of an agent that joins with a valid join token. A revoked credential cannot join again.
 
-    `command.former` is the digest of the agent's previous secret, "" for a new agent, or None if its id is not checked.
+    `command.former` decides whether the agent may use the id that it asks for:
+
+    - The digest of the agent's previous secret proves that it owns the id.
+    - "" means a new agent, whose id must be unused.
+    - None allows any id. The agent has the cluster token, or the command is from masters that did not check ids.
     """
     known = tx.db.execute("SELECT revoked_at FROM agent_credential WHERE digest = ?", (command.digest,)).fetchone()
     if known is not None:
@@ -210,7 +228,8 @@ def _take_id(tx: Transaction, agent_id: str, former: str) -> None:
     holders = [digest for digest, revoked_at in known if revoked_at is None]
     is_listed = tx.db.execute("SELECT 1 FROM agent WHERE id = ?", (agent_id,)).fetchone() is not None
     uses_cluster_token = is_listed and not known
-    if former not in holders and (holders or uses_cluster_token):
+    has_owner = bool(holders) or uses_cluster_token
+    if has_owner and former not in holders:
         raise PistageError(
             Code.CONFLICT,
             f"another agent has the id {agent_id}",

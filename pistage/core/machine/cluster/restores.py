@@ -73,10 +73,12 @@ def mark_restored(db: sqlite3.Connection, mark: RestoreMark, *, skipped: int) ->
     Call this function only while no master has the database open.
     """
     meta.put(db, {meta.RESTORE: codec.to_json(RestoreMark, mark)})
-    # A later failure or `cache rm` may have invalidated any reusable result.
+    # A later failure or `cache rm` may have invalidated any reusable result. The rows with an empty key stay, because
+    # they serve `paths` filters and not reuse.
     db.execute("DELETE FROM task_result WHERE key != ''")
     # Any branch, tag or pull request may have stored a cache after the backup, and a running attempt may be using it.
     db.execute("UPDATE head SET may_have_caches = 1")
+    # Any agent that runs only one task may have run it after the backup, so treat them all as used up.
     one_task_agents.spend_all(db)
     if skipped:
         number = db.execute(_HIGHEST).fetchone()[0] + skipped
@@ -94,7 +96,7 @@ def avoid_repeats(db: sqlite3.Connection, at: int) -> None:
     """
     db.execute("UPDATE repository SET is_restored = has_heads")  # only those whose refs had already been read
     db.execute(_POST_AGAIN)
-    db.execute("UPDATE pull_comment SET is_final = 0")
+    db.execute("UPDATE pull_comment SET is_final = 0")  # the comments on pull requests may be out of date too
     db.execute("DELETE FROM login")
     db.execute("DELETE FROM login_link")
     db.execute("UPDATE schedule SET decided_until = MAX(decided_until, ?)", (at,))
@@ -119,7 +121,9 @@ def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bo
     stored since the backup, so these attempts would succeed with artifacts missing.
     """
     tx = Transaction(db, index, at)
-    for run_id in deployments.mark_history_unknown(tx):
+    # Record that it is unknown what each environment runs.
+    deploying_runs = deployments.mark_history_unknown(tx)
+    for run_id in deploying_runs:
         reason = "it was deploying in the state that was restored"
         cancellation.cancel(tx, CancelRun(at=at, run_id=run_id, owner="restore", reason=reason, is_final=True))
     reason = "the masters went back to an older state, which lacks the artifacts that it may have stored since"
@@ -136,7 +140,8 @@ def cancel_unfinished(db: sqlite3.Connection, index: int, at: int, *, is_all: bo
 def note_archived(db: sqlite3.Connection, run_id: str, url: str, place: str) -> None:
     """Add the archive location of a run's logs to a state database that is being restored from a backup.
 
-    The backup lacks this location if the logs were archived after the backup was taken.
+    The backup lacks this location if the logs were archived after the backup was taken. `url` is that of the archive,
+    and `place` is where the logs are within the run's directory there.
     """
     row = (run_id, url, place, meta.position(db).at)
     db.execute("INSERT INTO archived (run_id, url, place, at) VALUES (?, ?, ?, ?)", row)
@@ -151,7 +156,7 @@ def record_lost_logs(db: sqlite3.Connection, run_ids: Sequence[str]) -> None:
     """
     position = meta.position(db)
     readers = db.execute(_REUSING, (json.dumps(run_ids),))
-    # A run that reuses another run's results must lose its logs first.
+    # `logs.drop` skips a run whose logs another run still needs. That other run is newer, so it must come first.
     newest_first = sorted({*run_ids, *(one for (one,) in readers)}, reverse=True)
     drops = tuple(Drop(run_id=run_id, reason="it was removed while the backup was taken") for run_id in newest_first)
     logs.drop(Transaction(db, position.index, position.at), DropOutput(drops=drops))

@@ -8,6 +8,7 @@ The matrix and its jobs are rows of `task`, in which these columns matter:
 - `leg_of` is set only for a job, and is the position of its matrix.
 - `spec` is the task's plan, and `demand` is what the task requires of an agent. Both are JSON.
 - `may_fail` is 1 if the task itself may fail, and 2 if only the call around it may. Within a matrix, only 1 counts.
+  The queries therefore select `may_fail IS 1`.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ SELECT run_id, :position, :name, :state, :reason, needs, run_when, :is_skipped, 
        position, call_of, :may_fail, reuse_state, volume_loss, slot, ''
 FROM task WHERE run_id = :run_id AND position = :matrix
 """
+# Stores the values of a job's runtime expressions (`late`), and its matrix values (`matrix`).
 _KEEP_VALUES: Final = "INSERT INTO task_values (run_id, position, late, matrix, outputs) VALUES (?, ?, ?, ?, '')"
 _TAKEN: Final = "SELECT name, position FROM task WHERE run_id = ?"
 # What a task's demand takes from its run: the commit, the event, whether it needs the agent feature `dates`, and
@@ -143,7 +145,7 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
     tx.db.executemany(_MAKE, rows)
     tx.db.executemany(job_plans.SET, own_plans)
     tx.db.executemany(_KEEP_VALUES, values)
-    last_passes.trim(tx, key)
+    last_passes.trim(tx, key)  # limits how many records of the jobs' last successful runs this matrix keeps
     tx.record(key.run_id, "legs_made", task=key.name, count=len(legs))
     return None
 
@@ -151,14 +153,15 @@ def make(tx: Transaction, key: TaskKey, legs: Sequence[c.Leg]) -> str | None:
 class _Demands:
     """Computes and caches each matrix job's requirements on an agent.
 
-    They are those of the matrix task, plus the job's own label constraints.
+    They are those of the matrix task, plus the job's own label constraints. The query for the matrix task's demand
+    also reads its `may_fail`, which `make` needs.
     """
 
     def __init__(self, db: sqlite3.Connection, key: TaskKey) -> None:
         row = db.execute("SELECT demand, may_fail FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
         self._db = db
         self._key = key
-        self._demand, self.may_fail = row  # the matrix task's; `make` gives `may_fail` to the jobs that have none
+        self._demand, self.may_fail = row
         self._known: dict[tuple[Constraint, ...], str] = {(): self._demand}  # by the job's own constraints
 
     def __call__(self, constraints: tuple[Constraint, ...]) -> str:
@@ -184,7 +187,7 @@ def demand_with(db: sqlite3.Connection, key: TaskKey, constraints: tuple[Constra
 
 
 def is_matrix(tx: Transaction, key: TaskKey) -> bool:
-    """Return whether a task is a matrix."""
+    """Return whether a task is a matrix. This is also true for a call of another pipeline, which has `legs_max` too."""
     (legs_max,) = tx.db.execute("SELECT legs_max FROM task WHERE run_id = ? AND position = ?", key.id).fetchone()
     return legs_max is not None
 

@@ -32,10 +32,10 @@ class Repair(RepairRemark):
     - Replace: `text` replaces the characters from `start` up to `end` (exclusive) in line `first`.
     """
 
-    first: int
-    end: int = 0
-    shift: int = 0
-    start: int = 0
+    first: int  # a line, in both forms
+    end: int = 0  # a line for a dedent, and a character for a replacement
+    shift: int = 0  # only for a dedent
+    start: int = 0  # only for a replacement
     text: str | None = None
 
 

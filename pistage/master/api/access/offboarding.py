@@ -69,7 +69,7 @@ async def renew_webhook(credentials: Credentials, row: Row, owner: str, known_by
         owner=owner,
         webhook=codec.from_json(Webhook, row["spec"]),
         secret=secret,
-        secret_if_new="",
+        secret_if_new="",  # would apply only without `secret`
         known_by=known_by,
     )
     await credentials.put_webhook(command)
@@ -106,7 +106,7 @@ class DependentTransfer(Frozen, kw_only=False):
         async with self.replica.reader.single() as snapshot:
             tokens = await dependent_queries.tokens_of_others(snapshot, leaver)
         outcome = await self.replica.propose(replace(command, heir=heir))
-        # The outcome has a list of fields for each resource that was stopped or transferred.
+        # `LOST` is the key of the resources that were stopped or transferred. Each is a list of a `Dependent`'s fields.
         affected = map(Dependent.of, cast("Iterable[list[Any]]", outcome.value[LOST]))
         items = [_shown(one) | await self._renewed(one, heir, tokens) for one in affected]
         return http.answer(UserDependents(items=items), status=201, headers={"Cache-Control": "no-store"})
@@ -124,7 +124,7 @@ class DependentTransfer(Frozen, kw_only=False):
         entry = replace(entry_of(self.request, _RENEWED[one.kind]), project=one.project, target=printable(one.name))
         known_by = tuple(name for name in self.request[CALLER].witnesses if name != heir)
         try:
-            # Each renewal gets its own entry in the audit log. `witnessed_by` is unrelated to the caller's witnesses.
+            # `witnessed_by` stores `entry` in the audit log with each Raft command that is proposed in the block.
             with self.replica.witnessed_by(RequestAuditEntry(lambda _: entry)):
                 if one.kind is DependentKind.WEBHOOK:
                     return await self._renew_webhook(one, heir, known_by)

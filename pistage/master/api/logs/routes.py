@@ -1,4 +1,9 @@
-"""The API route that reads or follows the logs of a run."""
+"""The API route that reads or follows the logs of a run.
+
+A "stale" request accepts this master's copy of the logs, even if it is not up to date. "Kept" logs are those of earlier
+runs whose task results the run reuses. `readers.reader` counts a client against the limit on concurrent readers, and
+`readers.turns` shares the master fairly among them.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ from pistage.value import Mutable, field
 log = logging.getLogger(__name__)
 
 _ASKED_AGAIN_S: Final = 10.0  # for this long, a retry gets the error of the aborted response
-#: The result of `last_event` for a client that has received the final event of the stream.
+#: The result of `last_event` for a client that has received the final event of the stream. 0 means "all of its bytes".
 _END_OF_STREAM: Final = (http.LAST_EVENT, 0)
 _CONTENT_TYPES: Final = {
     LogResponseFormat.BYTES: "application/octet-stream",
@@ -107,7 +112,7 @@ class LogHandlers(Mutable, kw_only=False):
             await answer.write()
             return await sender.end()
         except PistageError as refusal:
-            error = refusal
+            error = refusal  # what the client is told
             if refusal.code is Code.STORAGE:
                 error = _logs_lost(title, refusal)
                 log.error("run=%s cannot read the logs: %s", selection.run_id, refusal.message)

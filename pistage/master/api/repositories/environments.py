@@ -2,8 +2,8 @@
 
 Several environments can have one name, and differ in their scope. A scope is the name of the repository that owns the
 environment, `SHARED` if all repositories of the project share it, or `SUBMITTED` if no repository has used it yet.
-A request selects one with `?repository=`. Without that parameter, `repository` is "", which is also the value of
-`SHARED`.
+A request selects one with `?repository=`. Without that parameter, `repository` is "". `SHARED` is "" too, so comparing
+`repository` with `SHARED` tests whether the request names no repository.
 """
 
 from __future__ import annotations
@@ -74,7 +74,8 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
 
     watcher: Watcher
     why_waiting: WhyWaiting
-    refuse_unless_space: Callable[[], None]  # unused, but kept for compatibility; a rollback may use reserved space
+    # The check for free disk space. It is never called, because a rollback may use the reserved space.
+    refuse_unless_space: Callable[[], None]
 
     @Route(
         "GET",
@@ -154,6 +155,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         # The result omits the old rule while some masters run an older release.
         old_rule = codec.from_json(EnvironmentRule, str(result.get("replaced", "{}")))
         weakenings = old_rule.weakenings(rule)
+        # The name alone may be ambiguous. Without `?repository=`, select the environment by a repository of its rule.
         shown_repository = repository or next(iter(rule.repositories), "")
         return await self._answer(request, shown_repository, rule, weakenings)
 
@@ -297,6 +299,7 @@ class EnvironmentHandlers(ClientHandlers, kw_only=False):
         if not State(source.state).is_terminal and self.replica.command_version < versions.PAUSES_SINCE:
             hint = f"wait for it, or end it with pistage cancel {shlex.quote(source.title)}; then roll back"
             raise PistageError(Code.CONFLICT, f"the rollback repeats {source.title}, which has not finished", hint=hint)
+        # The failed tasks that the deployment depends on keep their results too, so it gets its original inputs.
         keeps_failures = self.replica.command_version >= versions.ENVIRONMENT_RULES_SINCE
         command = RetryRun(
             run_id=wire.new_id(),
@@ -446,7 +449,8 @@ def _refuse_unless_rule_allows(
 
     `title` names the deployment's run, and `hint` tells the user how to choose another one.
     """
-    if rule.names_another(target["repository"], target["repository_id"]):
+    is_name_reused = rule.names_another(target["repository"], target["repository_id"])  # same name, but another id
+    if is_name_reused:
         message = f"{title} may no longer deploy to {name!r}, because its repository was removed and added again"
         raise PistageError(Code.CONFLICT, message, hint="push the commit that you want to deploy, such as a revert")
     if rule.repositories:

@@ -1,4 +1,8 @@
-"""API routes that add, reconnect, list and remove Git providers ("forges" in identifiers)."""
+"""API routes that add, reconnect, list and remove Git providers ("forges" in identifiers).
+
+Users can log in with a provider through an OAuth application there. The login has a "redirect problem" if that
+application lacks the right redirect URI. In this module, `known` is the provider as it was stored before the request.
+"""
 
 from __future__ import annotations
 
@@ -101,7 +105,9 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
         connection = ForgeConnection.of(store, self.remotes, project, name, sent)
         async with store.locks.forges, AsyncExitStack() as stack:
             known = await store.load(project, name)
+            # A create-only request must not replace a provider. Its key lets a retry of the same request succeed.
             create_key = await checked_create_key(self.replica, request, "Git provider", exists=known is not None)
+            # Test the credentials and update the provider's applications. After an error, `stack` undoes any creation.
             await connection.prepare(known, stack)
             is_new = await store.put(
                 request,
@@ -149,7 +155,7 @@ class ForgeHandlers(ClientHandlers, kw_only=False):
             )
             if sent.groups:  # the login is on, so test it; `setup` collects the results
                 await setup.check_issuer(is_new=not has_login(known.settings))
-                await setup.with_application(sent, create=None)
+                await setup.with_application(sent, create=None)  # only tests the OAuth application, and creates none
             if setup.has_wrong_address:
                 forge = store.with_redirect_problem(forge)
             await store.put(request, project, name, forge, credentials)

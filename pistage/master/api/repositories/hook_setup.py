@@ -70,7 +70,7 @@ class HookSetup(Frozen):
     masters: Masters
     secrets: SecretStore
     remotes: Remotes
-    delivery_signals: Signals
+    delivery_signals: Signals  # `changed(repository_id)` is an event that the repository's next delivery sets
     locks: SetupLocks
 
     @property
@@ -126,7 +126,10 @@ class HookSetup(Frozen):
     async def change(
         self, known: StoredRepository, settings: Repository, credentials: RepositoryCredentials | None = None
     ) -> None:
-        """Store other settings of a repository, which keeps its owner."""
+        """Store other settings of a repository, which keeps its owner.
+
+        The command is rejected if `known` is out of date, which its `fence` reveals.
+        """
         command = ChangeRepository(project=known.project, name=known.name, fence=known.fence, repository=settings)
         await self.store(command, credentials)
 
@@ -152,9 +155,10 @@ class HookSetup(Frozen):
             raise key_not_shared_error()
         hook = self.hook_of(at_forge, known.project, known.name, known)
         secret = secrets.token_urlsafe(32)
-        async with asking(at_forge.url, _FORGE_S):
+        async with asking(at_forge.url, _FORGE_S):  # a timeout, which raises `unavailable`
             access = await at_forge.fetch_access()
-            has_other_id = known.forge_id not in {"", access.id}  # the ID is "" until it has been confirmed
+            # `forge_id` is the repository's ID at the provider. It is "" until the provider has reported it.
+            has_other_id = known.forge_id not in {"", access.id}
             if has_other_id or not has_same_owner(access.path or settings.path, settings.path):
                 raise PistageError(Code.CONFLICT, f"{at_forge.url} leads to another repository or owner")
             await self.note_due(known)

@@ -74,6 +74,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
             applied_index = await snapshot.applied_index()
         name = self.callers.owner_of(request)
         is_strict = project in self.directory.projects and self.directory.projects[project].is_strict
+        # `as_approver` drops the account's single sign-on groups if they have expired, which they do only if strict.
         account = as_approver(self.directory.accounts.get(name), is_strict=is_strict, at=self.replica.now_ms())
         approver = approver_of(name, account, project, self._role_of(request, project))
         # Use a thread, because this compiles patterns.
@@ -110,6 +111,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
             inputs=await asyncio.to_thread(_inputs_in, sent, task),
         )
         if command.is_approved and self.remotes is not None:
+            # A user who caused the run may be barred from approving it, so ask the Git provider who that was.
             await ask_who_pushed(self.replica, self.remotes, run_id, sent.task)
         outcome = await self.replica.propose(command)
         change = outcome.value.get("change")  # describes what changed after the approval was requested
@@ -119,6 +121,7 @@ class ApprovalHandlers(ClientHandlers, kw_only=False):
         return await run_response(self.replica, run_id, self.why_waiting)
 
     def _role_of(self, request: web.Request, project: str) -> Role:
+        """Return the highest role that the request's credential allows, which may be below that of its user."""
         return self.callers.caller_of(request).role_in(project) or Role.VIEWER
 
 
@@ -154,7 +157,9 @@ def _waiting_approvals(
     for row, task_demands, view in zip(rows, demands, views, strict=True):
         terms = _terms_of(row)
         refusal = refusal_of(approver, terms, task_demands, has_people=has_people)
-        schema = None if refusal else schema_of(row["task"], "", declared_inputs(row["declared"] or "{}"))
+        schema = None  # of the inputs that the approver may supply
+        if not refusal:
+            schema = schema_of(name=row["task"], description="", inputs=declared_inputs(row["declared"] or "{}"))
         git = heads[row["run_id"]]["git"]
         opened_by, pushed_by = _people_at_forge(heads[row["run_id"]])
         items.append(
@@ -165,6 +170,7 @@ def _waiting_approvals(
                 "name": row["name"],
                 "number": row["number"],
                 "owner": row["owner"],
+                # `with_shortage` appends the remedy if nobody can approve the task.
                 "reason": approval_queries.with_shortage(sentence_of(row["reason"]), view),
                 "environment": row["environment"],
                 "demands": {name: list(by) for name, by in task_demands.items()},

@@ -2,6 +2,11 @@
 
 Further generators sort the chunks by time, split large ones, apply limits, and load their data. A chunk is an
 `OutputPiece`. The logs can span several runs, and a `source` is the position of a run in `StreamSelection.sources`.
+The sources are the requested run, and the earlier runs whose task results it reuses. Only the requested run can be
+"growing", which means that more of the selected output may arrive.
+
+An `OutputPosition` points `skip` bytes into the record number `record` of a source. Its `lines` counts the newlines
+before that record, and its `inner` those in the skipped bytes.
 
 Each run has a log index with one record for each stored chunk. A barrier is a record that only marks the start of a
 leader's term, and has no output.
@@ -129,16 +134,17 @@ class RecordWalk(Mutable, kw_only=False):
         lines = start.lines
         source = start.source
         while source < len(self.selection.sources):  # the list of sources can grow during the loop
-            skipped = start if source == start.source else OutputPosition()  # later sources are read from their start
-            first_record = skipped.record
+            position = start if source == start.source else OutputPosition()  # later sources are read from their start
+            first_record = position.record
+            # These notices replace the records of a run whose logs were deleted, so they take the numbers from 0.
             dropped = await self.live.dropped(self.selection, source)
             if notices := _gap_pieces(source, dropped, lines, numbered_from=0, first_wanted=first_record):
                 yield notices
             async with aclosing(self._records(source, first_record)) as pages:
                 async for number, records in pages:
                     await self._update_attempts(source, records)
-                    batch, lines = self._select(source, number, records, lines, skipped)
-                    skipped = OutputPosition()  # only the first page can start inside a record
+                    batch, lines = self._select(source, number, records, lines, position)
+                    position = OutputPosition()  # only the first page can start inside a record
                     if batch:
                         yield batch
             if self.is_followed and self.selection.is_growing(source):
@@ -190,19 +196,19 @@ class RecordWalk(Mutable, kw_only=False):
                     await self.live.wait(news)
 
     def _select(
-        self, source: int, number: int, records: Sequence[FrameRecord], lines: int, skipped: OutputPosition
+        self, source: int, number: int, records: Sequence[FrameRecord], lines: int, start: OutputPosition
     ) -> tuple[PieceBatch, int]:
         """Return the log chunks that match the client's query among `records`, and the updated line count.
 
         `records` are consecutive records of a run's log index, starting at record `number`. `lines` is the number of
         newlines in the selected streams before these records. The returned count also includes the newlines in the
-        records. `skipped` says how much of the first record to leave out.
+        records. `start` says where in the first record to begin.
         """
         batch: PieceBatch = []
         query = self.selection.query
         is_timed = query.is_timed and not self.has_all_times
-        skipped_bytes = skipped.skip
-        skipped_lines = skipped.inner  # the newlines within the skipped bytes
+        skipped_bytes = start.skip
+        skipped_lines = start.inner
         for here, record in enumerate(records, number):
             if not record.is_barrier and self.selection.includes(source, record.key):
                 if not is_timed or query.includes_time(record.at):
@@ -274,7 +280,8 @@ async def limit_batches(
             elif unit is OutputUnit.PIECE:
                 kept.append(piece)
                 limit -= 1
-            elif skip_bytes and skip_bytes >= piece.kept:  # the whole chunk is skipped
+            elif skip_bytes and skip_bytes >= piece.kept:
+                # Skip the whole chunk. Once nothing is left to skip, a chunk without data is kept: it may mark a gap.
                 skip_bytes -= piece.kept
             else:
                 part = _part_of(piece, skip_bytes, bytes_max=limit)

@@ -14,9 +14,12 @@ from pistage.master.state.database import Snapshot
 
 # Selects the scheduled run behind the run ?1, with its schedule and time. That may be the run ?1 itself.
 #
-# A downstream run is one that an `after` trigger started. Its plan has the `schedule_id` ''. `chain` follows
-# `started_by` back from such a run, through triggers and retries, until it reaches a run with a `schedule_id`.
-# The SELECT after `UNION ALL` is for a scheduled run whose plan lacks `scheduled`, and reads the run's own columns.
+# A downstream run is one that an `after` trigger started. Its plan has the `schedule_id` ''.
+#
+# - `chain` starts with the run ?1. For each downstream run in it, it adds the run that `started_by` names. It thus
+#   leads back through triggers and retries.
+# - The first SELECT picks the run of the chain whose plan names a schedule.
+# - The SELECT after `UNION ALL` is for a scheduled run whose plan lacks `scheduled`, and reads the run's own columns.
 _SCHEDULED_ORIGIN: Final = """
 WITH RECURSIVE chain (id) AS (
   SELECT ?1 UNION SELECT json_extract(started_by, '$.run_id') FROM chain CROSS JOIN run USING (id)
@@ -37,6 +40,7 @@ SELECT {_COLUMNS} FROM time_result LEFT JOIN run ON run.id = run_id
 WHERE time_result.schedule_id = ?1 AND time_result.nominal = ?2
 """
 # Of the downstream runs for the time ?2 of the schedule ?1, this selects one that has the same pipeline as the run ?3.
+# `path` lists the triggers that led to a run, so `path != ''` excludes the scheduled run itself.
 # `run_id = ?3 DESC` prefers the run ?3 itself. If that run is no longer listed, the newest one is selected.
 _LATEST_DOWNSTREAM: Final = f"""
 SELECT {_COLUMNS} FROM time_follower CROSS JOIN run ON run.id = run_id
@@ -45,7 +49,7 @@ AND name = (SELECT name FROM run WHERE id = ?3) ORDER BY run_id = ?3 DESC, run_i
 """
 # `used` has the name and hash of each action that the run ?1 used: the action that the run itself is made from, whose
 # hash is `identity`, and the actions that it calls, which are in the plan's `pins`. The main SELECT keeps the actions
-# whose latest version has another hash.
+# whose latest version has another hash. A repository's run is made from no action, and its `identity` is not a hash.
 _NEWER_ACTIONS: Final = """
 WITH used (name, sha256) AS (
   SELECT name, identity FROM run WHERE id = ?1 AND repository_id IS NULL AND identity IS NOT NULL

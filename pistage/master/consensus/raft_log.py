@@ -227,26 +227,47 @@ class RaftLog:
             raise
 
     def _overwrite_free_pages(self) -> None:
-        """Overwrite the file's free pages with zeros, because they still contain removed entries.
+        """Overwrite the file's unused space with zeros, because it still contains removed entries.
 
-        Rows of zeros are inserted until no page is free, and their table is then dropped.
+        The remaining entries first move to clean pages. Rows of zeros are then inserted until no page is free, and
+        their table is dropped.
         If the disk is full or the process exits, the next write resumes this work.
         """
         db = self._db
         (page_bytes,) = db.execute("PRAGMA page_size").fetchone()
         try:
             db.execute("PRAGMA secure_delete = ON")  # otherwise a row's last page would retain old data after its end
+            self._rewrite_entries()
             while free := db.execute("PRAGMA freelist_count").fetchone()[0]:
                 db.execute("INSERT INTO zeros VALUES (zeroblob(?))", (min(free, _PAGES_FILLED) * page_bytes,))
                 self._checkpoint()
             db.execute("DROP TABLE zeros")
             db.execute(f"PRAGMA secure_delete = {self._secure_delete}")
         except sqlite3.OperationalError as error:
+            if db.in_transaction:
+                db.execute("ROLLBACK")
             if not is_disk_full(error, self._path):
                 raise
             return
         self._must_erase_free_pages = False
         self._unmoved_bytes = _CHECKPOINT_BYTES  # makes `write` run a checkpoint next
+
+    def _rewrite_entries(self) -> None:
+        """Empty the table of entries and fill it again, in one transaction. `secure_delete` must be on.
+
+        When SQLite splits a page, the page's unused space keeps copies of the rows that moved away. Deleting those rows
+        does not erase the copies, but emptying the table overwrites all of its pages.
+        """
+        db = self._db
+        db.execute("BEGIN IMMEDIATE")
+        db.execute("CREATE TABLE entries_copy (idx INTEGER PRIMARY KEY, term, kind, payload, crc)")
+        db.execute("INSERT INTO entries_copy SELECT idx, term, kind, payload, crc FROM entries")
+        db.execute("DELETE FROM entries")
+        db.execute(
+            "INSERT INTO entries (idx, term, kind, payload, crc) SELECT idx, term, kind, payload, crc FROM entries_copy"
+        )
+        db.execute("DROP TABLE entries_copy")
+        db.execute("COMMIT")
 
     def _begin_secure_erase(self) -> None:
         """Make sure that deleted Raft entries cannot be recovered from the database file.

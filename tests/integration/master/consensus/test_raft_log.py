@@ -192,6 +192,26 @@ def test_erased_entries_leave_no_trace_on_disk(tmp_path: Path, with_traces: Raft
     assert [entry.index for entry in reopened(tmp_path).entries] == list(range(31, 41))
 
 
+@pytest.mark.parametrize("later", [0, 1, 40, 400])
+@pytest.mark.parametrize("erased", [3, 30, 300])
+@pytest.mark.parametrize("trimmed", [0, 2])
+def test_small_erased_entries_leave_no_trace_in_pages_that_stay_in_use(
+    tmp_path: Path, trimmed: int, erased: int, later: int
+) -> None:
+    store = a_log(tmp_path)
+    store._db.execute("PRAGMA secure_delete = OFF")
+    write(store, [raft.Entry(index=n, term=1, payload=SECRET * 40) for n in range(1, erased + 1)])
+    if trimmed:
+        write(store, [], base=base(trimmed))
+    kept = entries(erased + 1, erased + later)
+    write(store, kept)
+    store.forgotten_to = erased
+    write(store, [], base=base(erased))
+    assert files_with_it(tmp_path) == []
+    store.close()
+    assert list(reopened(tmp_path).entries) == kept
+
+
 def test_snapshot_install_leaves_no_trace_of_earlier_entries(tmp_path: Path, with_traces: RaftLog) -> None:
     write(with_traces, [], install=base(50))
     assert files_with_it(tmp_path) == []
@@ -213,7 +233,9 @@ def test_erased_entries_are_overwritten_after_a_crash(
     store.close()
 
 
-@pytest.mark.parametrize("statement", ["INSERT INTO zeros", "DROP TABLE zeros"])
+@pytest.mark.parametrize(
+    "statement", ["INSERT INTO entries_copy", "DROP TABLE entries_copy", "INSERT INTO zeros", "DROP TABLE zeros"]
+)
 def test_full_disk_postpones_overwriting_without_failing_writes(
     tmp_path: Path, with_traces: RaftLog, monkeypatch: pytest.MonkeyPatch, statement: str
 ) -> None:

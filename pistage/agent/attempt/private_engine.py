@@ -236,7 +236,7 @@ async def _has_dockerd(engine: EngineContainer) -> bool:
 
 def _about_engine(reason: str) -> str:
     """Reword a runtime's error, which calls the engine a service, so that it says "the private engine"."""
-    prefix = f"service {ENGINE_HOST} "
-    if reason.startswith(prefix):
-        return f"the private engine {reason.removeprefix(prefix)}"
+    what_happened = reason.removeprefix(f"service {ENGINE_HOST} ")
+    if what_happened != reason:
+        return f"the private engine {what_happened}"
     return f"the private engine could not be started: {reason}"

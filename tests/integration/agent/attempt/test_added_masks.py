@@ -162,7 +162,7 @@ async def test_a_restarted_agent_masks_the_same_bytes_in_any_order_of_the_stream
     assert await logged(tmp_path, files, some_writes(rng, texts), delay_s=rng.choice([0, 3_600])) == first
     journaled = b"".join(file.read_bytes() for file in tmp_path.iterdir())
     assert b"masked:" in journaled
-    assert not any(value[2:8] in journaled for value in VALUES)
+    assert not any(value.lstrip(b"\xff\xfe")[:6] in journaled for value in VALUES)
 
 
 async def test_a_value_from_before_a_restart_is_masked_in_new_output(tmp_path: Path, files: SecretFiles) -> None:

@@ -51,6 +51,7 @@ async def test_waiting_attempts_copy_after_a_failure_and_later_ones_unpack(trees
 async def test_only_the_oldest_unused_tree_gives_way_to_a_new_one(trees: UnpackedTrees) -> None:
     assert [bool(await hold(trees, *one)) for one in ("1a", "2b", "3c")] == [True, True, False]
     await trees.release("2")
+    await asyncio.sleep(1)
     await trees.release("1")
     await hold(trees, "3", "c")
     assert kept(trees) == ["a", "c"]

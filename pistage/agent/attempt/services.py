@@ -47,6 +47,9 @@ class AttemptServices:
     """Starts and stops the service containers of one attempt, such as a test database, and captures their logs.
 
     Call `start` and `stop` inside `async with followed()`, which runs the log readers.
+
+    Secrets are masked in two places. `masks` applies to failure messages. `added` applies to the logs: `added.base` has
+    the attempt's secrets, and `added` itself has the values that steps add to the masks while they run.
     """
 
     def __init__(
@@ -155,7 +158,7 @@ class AttemptServices:
             self._outbox,
             entry.attempt_id,
             service_step(index),
-            is_new=not entry.is_inherited,
+            is_new=not entry.is_inherited,  # an inherited attempt began before the agent restarted
             masks=self._added.base,
             added=self._added,
         )
@@ -163,8 +166,9 @@ class AttemptServices:
 
     async def _read(self, command: RunningCommand, output: StepOutput) -> Exit | None:
         """Read a service's log until the service exits. Return its exit status, or None if reading failed."""
-        output.begin_part()
+        output.begin_part()  # a part is the output of one command, and a service has just one
         with suppress(ExecutionError, OutputRefusedError):
+            # If the log is not kept, the output goes to a throwaway buffer.
             ended = await command.ended(output if self._entry.assign.keeps_service_logs else OutputTail())
             await output.end_part()
             return ended
@@ -226,7 +230,7 @@ class AttemptServices:
         log.output.is_cut_off = was_still_reading or log.known_exit() is None
         await asyncio.wait([log.reading])
         with suppress(OutputRefusedError):  # `log.output.ends()` reports how much of the log is missing
-            await log.output.complete(commands=0)
+            await log.output.complete(commands=0)  # 0 skips the check that every command's output was captured
         stdout, stderr = log.output.ends()
         assign = self._entry.assign
         result = self._failures.get(index, result_if_ready)

@@ -59,7 +59,7 @@ def share_variables(entry: JournalEntry, step: Step) -> dict[str, str]:
 
 
 class AttemptShare:
-    """Provides and checks the share of one attempt. Does nothing unless the task has `split`."""
+    """Provides and checks the share of one attempt. Does nothing unless the task has `split`. `remarks` is not used."""
 
     def __init__(self, entry: JournalEntry, executor: Executor, remarks: AttemptWarnings, *, is_on_host: bool) -> None:
         self._entry = entry
@@ -92,7 +92,10 @@ class AttemptShare:
         self._entry.write(_PREPARED_KEY, codec.to_jsonable(_Prepared, prepared))
 
     async def checked(self, result: Result) -> Result:
-        """Return `result`, or a failure if the attempt has left out files, or the steps have created test files."""
+        """Return `result`, or a failure if the attempt succeeded although some test files have not run.
+
+        That happens if the steps have created test files, or if an older agent ran only part of the share (`is_rerun`).
+        """
         prepared = _prepared_in(self._entry)
         if self._task.split is None or prepared is None or result.state is not State.SUCCEEDED:
             return result

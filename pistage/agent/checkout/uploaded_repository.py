@@ -56,6 +56,7 @@ class RepositoryBuilder:
         self._described = manifest.repositories[number]
         self._prefix = os.fsdecode(self._described.prefix)
         self._algorithm = "sha256" if self._described.is_sha256 else "sha1"
+        # Take the histories from the shortest up to the first that is deep enough.
         self._histories = []
         for history in self._described.histories:
             self._histories.append(history)
@@ -65,7 +66,10 @@ class RepositoryBuilder:
 
     @property
     def paths(self) -> list[str]:
-        """Return the files of the upload that `add_to` reads, apart from the working files. Packs may be missing."""
+        """Return the files of the upload that `add_to` reads, apart from the working files.
+
+        The upload may lack some of the listed packs, because a history that adds no objects has none.
+        """
         names = (LISTING, "committed", f"refs-{self._histories[-1].depth}")
         return [*(git_file(self._number, name) for name in names), *self._packs]
 
@@ -101,7 +105,7 @@ class RepositoryBuilder:
                 self._add_trees(pack, self._checked(with_difference(listing, head_difference)))
             (directory / "pack-rebuilt.idx").write_bytes(pack.finish())
         write_index(directory / "index", listing, self._algorithm)
-        boundary = self._histories[-1].boundary
+        boundary = self._histories[-1].boundary  # the commits whose parents a shallow history leaves out
         history = History(commit=described.commit, refs=self._refs(parts), boundary=boundary, staged=staged)
         place = CheckoutRepository(prefix=self._prefix, url=os.fsdecode(described.url))
         if self._is_main:

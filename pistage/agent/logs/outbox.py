@@ -6,6 +6,9 @@ itself blocks (backpressure).
 Data is dropped only if the master would not store it. Once a stream exceeds the master's size limit, only its last
 bytes (the tail) are buffered until the step finishes. The tails of all streams share a separate size limit.
 
+Small writes are coalesced into messages ("frames"), so a stream's next message may only become due a little later.
+"Kept" means stored by the master: `kept` waits for that, and `kept_of` tells how far it has got.
+
 A stream is the stdout or stderr of one step. It is identified by attempt, step and stream number. These attributes of
 a stream matter here:
 
@@ -144,7 +147,7 @@ class Outbox:
         """
         stream = self._checked(key)
         stream.add_gap(offset, reason, at=now_ms())
-        self._changed(stream, stream.held)
+        self._changed(stream, stream.held)  # a marker takes no space, so `held` is unchanged
 
     def end(self, key: StreamKey) -> None:
         """Mark the stream as complete, so that its remaining data is sent immediately."""

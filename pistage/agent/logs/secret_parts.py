@@ -101,7 +101,7 @@ class _Key(Enum):
 
     SECRET = auto()
     SETTING = auto()
-    NOTHING = auto()
+    NOTHING = auto()  # a neutral name, such as `tier`, or no name at all
 
 
 def parts_of(secret: str) -> set[str]:
@@ -185,7 +185,7 @@ def _of_line(line: str, depth: int) -> set[str]:
     title = _SECTION.fullmatch(line) or _COMMENT.fullmatch(line)
     if title and _is_name(title[1]):
         return set()
-    if _PADDED.fullmatch(line):
+    if _PADDED.fullmatch(line):  # base64 that ends in `=` would be mistaken for a field without a value
         return {line}
     parts = _embedded_secrets(line, depth)
     if field := _field_in(line):

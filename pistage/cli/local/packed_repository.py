@@ -67,7 +67,15 @@ class PackedRepository(Frozen):
 async def pack_repository(
     repository: LocalRepository, wanted: WantedRepository, scratch: Path, check_sizes: Callable[[dict[str, int]], None]
 ) -> PackedRepository:
-    """Pack a repository with the help of the empty directory `scratch`. `check_sizes` is called before any reading."""
+    """Pack a repository with the help of the empty directory `scratch`. `check_sizes` is called before any reading.
+
+    The files pass through these stages:
+
+    1. `listed` has the paths that Git reports. Its `others` are the untracked files.
+    2. `entries` has the working files at those paths.
+    3. `found` has the files to send and their sizes, before they are read.
+    4. `staged` has their contents and object ids, as if all changes were committed.
+    """
     listed = await list_tree(repository.git)
     entries = await run_in_thread(lambda: {one.path: one for one in working_files(repository.top, listed)})
     found = await find_files(repository, listed, entries, has_lfs=wanted.has_lfs)
@@ -87,7 +95,7 @@ async def pack_repository(
         unfetched=submodules.unfetched,
         pointers=staged.pointers() if wanted.has_lfs else (),
         is_short=histories[-1].history.is_short,
-        overlooked=await staged.overlooked_edits(),
+        overlooked=await staged.overlooked_edits(),  # not sent, because of Git's assume-unchanged or skip-worktree
     )
     if _FULL_HISTORY in wanted.depths and not wanted.remote_name:
         warnings.append(_NO_REMOTE)
@@ -139,6 +147,7 @@ async def _describe(
     submodules: LocalSubmodules,
 ) -> UploadedRepository:
     origin = await _origin_url(repository, wanted.remote_name)
+    # Use each submodule's HTTP(S) URL. If it cannot be converted to one, send it as written, but without credentials.
     urls = {one.name: submodule_url(one.url, origin) or _without_login(one.url) for one in submodules.declared}
     return UploadedRepository(
         prefix=os.fsencode(wanted.prefix),

@@ -106,7 +106,8 @@ class RunLimits(Mutable, kw_only=False):
     projects: dict[str, set[str]] = field(default_factory=dict)
     parked: dict[str, tuple[str, str | None, str]] = field(default_factory=dict)
     are_queues_by_project: bool = True
-    # The untrusted and backfill runs. They count towards the limits of each other, but not of ordinary runs.
+    # The caller adds to `apart` and maintains `awaited`.
+    # The active untrusted and backfill runs. The limits of queues and projects ignore them when an ordinary run starts.
     apart: set[str] = field(default_factory=set)
     # Per concurrency group, the queued tasks of ordinary runs. Backfill runs of the group wait until there are none.
     awaited: dict[str, set[WaitingLine]] = field(default_factory=dict)
@@ -160,7 +161,8 @@ class RunLimits(Mutable, kw_only=False):
         """Return whether a group of queued tasks may start without exceeding a run limit or the storage quota.
 
         `band` identifies the tasks' queue and project, and `gate` their concurrency group. Each of the three can limit
-        concurrent runs. Tasks whose run has already started need only a slot in their own group.
+        concurrent runs. These limits do not apply to tasks whose run has already started. The limit on concurrent tasks
+        in `gate.task_group` always applies.
         """
         if gate.task_group is not None and not self.slots.count_free(gate.task_group, gate.task_limit):
             return False
@@ -174,7 +176,7 @@ class RunLimits(Mutable, kw_only=False):
         project = band.project
         if project.quota.runs is not None and self.count_in_project(band) >= project.quota.runs:
             return False
-        if project.is_full_for(is_untrusted=band.is_untrusted):
+        if project.is_full_for(is_untrusted=band.is_untrusted):  # its storage quota is used up
             return False
         return band.queue.limit is None or self.count_in_queue(band) < band.queue.limit
 

@@ -6,7 +6,11 @@ just two cases: a job that calls `rustup` gets the Rust image, and a job that ca
 `job.toolchains` has the languages that need their official image, and `job.tools` has those that become `tools`. Both
 map each name to an image or a version for each matrix job, by its index: `{"node": {0: "20", 1: "22"}}`. `job.language`
 is the language whose official image the job gets, or "container" if the job names an image of its own.
-`job.conversion.image` is an image that the user chose for the whole import, if any.
+`job.conversion.image` is an image that the user chose for the whole import, if any. `job.runs_programs` means that a
+script of the job may need more programs than a plain image has.
+
+`job.scope.jobs` has the indexes of the matrix jobs. `job.scope.rows.template` turns a string for each index into one
+template, such as `node:{{ .matrix.v }}`.
 
 `conversion.todo` marks work that is left to the user, `conversion.change` reports a difference from GitHub, and
 `conversion.spend` charges work to a budget that keeps a huge file from stalling the import.
@@ -98,7 +102,7 @@ def finish_task(job: JobDraft, runners: list[str], node: MapNode) -> None:
         _report_missing(job, scripts, at)
         report_browsers(job, directories, at)
     _choose_image(job, runners, at)
-    remove_contexts(task["steps"])
+    remove_contexts(task["steps"])  # adds steps that delete the copies of the workspace from which images were built
     lines = _preparation(job, at)
     if lines:
         setup_steps.append({"name": "Prepare the task", "run": escaped("\n".join(lines))})
@@ -290,6 +294,7 @@ def _new_container_after_actions(job: JobDraft, image: str, at: SourcePosition, 
             in_new_container = [*runner_steps(), step] if imitates_runner else [step]
             in_new_container[0]["image"] = image
             steps += in_new_container
+            # The only predefined action that the importer generates is "Publish Release".
             message = "the steps after a release run in a new container, which keeps only the workspace"
             job.conversion.change(at, message)
         else:

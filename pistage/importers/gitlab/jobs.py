@@ -6,6 +6,9 @@ The conversion has two passes. `jobs_of` reads what other jobs depend on, such a
 A `NotConvertedError` within `conversion.attempt` becomes a `todo` in the task. `conversion.change` and
 `conversion.drop` tell the user of a difference, and `conversion.spend` charges estimated work to the import's budget.
 
+`job.variables.written` has the variables' unexpanded text from the file. `job.variables.given` has a Pistage expression
+for each variable whose value the run decides, such as an input, and takes precedence.
+
 A rule's conditions are the source text of Pistage expressions, so "true" means always and "false" means never.
 """
 
@@ -164,7 +167,10 @@ def _read_rules(job: GitLabJob, *, has_merges: bool) -> list[JobRule]:
     """Convert a job's `rules`, or its `only` and `except` if it has no rules."""
     rules_node = job.node.get("rules")
     if rules_node and as_items(rules_node):
-        return rules_of(rules_node, job.variables, usual=as_text(job.node.get("when")) or "on_success")
+        default_when = as_text(job.node.get("when")) or "on_success"
+        return rules_of(rules_node, job.variables, usual=default_when)
+    # Unless `has_workflow` is set, a job without `only` gets a condition that excludes merge requests. That condition
+    # is needed only if they trigger the pipeline and jobs must opt in to them.
     return [refs_rule_of(job.node, job.variables, has_workflow=not has_merges)]
 
 
@@ -248,7 +254,7 @@ def _set_rule(job: GitLabJob, rule: JobRule) -> None:
         message = f"'{shortened(job.name)}' waits for an approval, and its run ends only when that is decided"
         conversion.change(job.node, message)
     _set_when(job, rule.condition, status=_STATES[when])
-    job.task["approve"] = {"self": True} if when == "manual" else None
+    job.task["approve"] = {"self": True} if when == "manual" else None  # `self`: the run's starter may approve too
     job.task["may_fail"] = may_fail or None
     files = changed_files(rule, conversion)
     has_exemption = rule.unless != "false"  # under some condition, the job runs even if none of the files changed
@@ -332,7 +338,6 @@ def _set_variables(job: GitLabJob) -> None:
     A value that refers to variables that only exist at run time needs a shell, so it goes to `job.exports`.
     """
     checkout: Draft = {}
-    # `given` has Pistage expressions for values that the run decides, such as inputs. `written` has the file's text.
     given = {name: one for name, one in job.variables.given.items() if name not in job.variables.matrix}
     job.task.setdefault("env", {}).update({name: f"{{{{ {one} }}}}" for name, one in given.items()})
     for name in (name for name in job.variables.written if name not in (*job.variables.matrix, *given)):
@@ -358,6 +363,7 @@ def _set_variables(job: GitLabJob) -> None:
 def _export_command(variables: JobVariables, name: str) -> str:
     """Return the shell command that sets the variable `name`, such as `export PATH="/opt/bin:${PATH}"`."""
     word = ""
+    # Each part is literal text and the unexpanded variable after it. `chain` keeps `name` from expanding to itself.
     for plain, variable in variables.parts(variables.written[name], chain=(name,)):
         word += re.sub(r'[\\$`"]', r"\\\g<0>", plain)  # escaped for the shell's double quotes
         if variable:
@@ -391,7 +397,7 @@ def _add_step(job: GitLabJob, name: str, before: list[str], lines: list[str], **
     step: Draft = {"name": name, **keys}
     job.task.setdefault("steps", []).append(step)
     _handle_unset_variables(job, step, commands)
-    # Keep the three parts of the script apart, so that `share_repeated` can find those that several tasks repeat.
+    # Keep the three parts of the script apart, so that the module `sharing` can find those that several tasks repeat.
     exports_end = len(exports)
     before_end = exports_end + len(before)
     parts = {

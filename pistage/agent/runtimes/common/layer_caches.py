@@ -2,6 +2,8 @@
 
 An attempt that builds images runs a Docker engine of its own. A layer cache is that engine's data directory (its data
 root), which is kept after the attempt ends, so that the engine of a later attempt can start with it.
+
+A `notebook` is an attempt's key-value store in the agent's journal, which survives a restart of the agent.
 """
 
 from __future__ import annotations
@@ -73,8 +75,9 @@ class LayerCaches:
         The caller creates the cache's volume or directory if it is missing.
         """
         has_owner = assign.layer_cache.isalnum()  # also keeps path separators out of the marker's name
-        if not has_owner or assign.attempt_id in self._uses:
-            return str(notebook.read(_NOTE) or "")
+        has_cache_already = assign.attempt_id in self._uses
+        if not has_owner or has_cache_already:
+            return str(notebook.read(_NOTE) or "")  # the cache that it has, if any
         await self._wait_for_expected_releases(assign.layer_cache)
         try:
             await self._prune()

@@ -1,8 +1,18 @@
-"""The table of all keys of a pipeline file, task and step, in both dialects.
+"""The table of all keys of a pipeline file, task and step, in both dialects: the YAML syntax and pipeline JSON.
 
 The valid keys of each level, the hints for misspelled and misplaced keys, the JSON Schema and the manual's tables are
 derived from `KEYS`. Keys with a reader are read in this order. Nested keys are declared next to their parent's reader.
 To add a key, see docs/internals/architecture.md.
+
+A `KeySpec` starts with the key's name, its help, its JSON Schema and the levels at which it is valid. It may also have:
+
+- `read`: the reader, a function that parses the value. Without one, the planner reads the key itself.
+- `sets`: the class and field that receive the reader's result. By default, it goes to `SharedSettings`.
+- `reaches_in=False`: the key cannot change what a step's commands do. A caller can therefore set it without costing an
+  action its bound secrets.
+- `home`: where the key belongs, for the message about a misplaced key. With `is_minor`, that message is only a warning.
+- `json_name` and `spellings`: the key's name in pipeline JSON, and other accepted names.
+- `more`, `default`, `default_text` and `example`: documentation only. `more` follows the help in the manual.
 """
 
 from __future__ import annotations
@@ -76,7 +86,7 @@ from pistage.value import replace
 ROOTS: Final = KeyPlacement.DEFINITION | KeyPlacement.JSON_PIPELINE
 TASKS: Final = KeyPlacement.TASK | KeyPlacement.JSON_TASK
 STEPS: Final = KeyPlacement.STEP | KeyPlacement.JSON_STEP
-#: All levels of the YAML syntax, all levels of pipeline JSON, and both together.
+#: All levels of Pistage's own YAML syntax (`PISTAGES`), all levels of pipeline JSON, and both together.
 PISTAGES: Final = KeyPlacement.DEFINITION | KeyPlacement.TASK | KeyPlacement.STEP
 JSON: Final = KeyPlacement.JSON_PIPELINE | KeyPlacement.JSON_TASK | KeyPlacement.JSON_STEP
 EVERYWHERE: Final = PISTAGES | JSON

@@ -77,7 +77,8 @@ def _checked(
     checked = []
     for task in tasks:
         if task.name in reasons:
-            checked.append(replace(task, body=with_steps(task.body, partial(_unbound, reasons[task.name]))))
+            withhold = partial(_with_secrets_withheld, reasons[task.name])
+            checked.append(replace(task, body=with_steps(task.body, withhold)))
         else:
             checked.append(task)
     return tuple(checked)
@@ -91,7 +92,7 @@ def _reasons_by_task(
     An example is {"release": {("2", "Deploy"): "Deploy shares its container with a step of its caller"}}. A step's id
     is its number as a string.
     """
-    shared: dict[str, dict[tuple[str, str], str]] = {}
+    reasons: dict[str, dict[tuple[str, str], str]] = {}
     steps = (step for task in tasks for step in task.steps())
     requesting_actions = {secret.action for step in steps for secret in step.secrets}
     for action in requesting_actions - {""}:  # "" labels a secret that no action requests
@@ -102,12 +103,14 @@ def _reasons_by_task(
             what = f"gets {use.given} from its caller" if use.given else outside.shared_with(use)
             if what:
                 reason = f"{shortened(action, 40)} {what}"
-                shared.setdefault(use.task, {}).update({(str(number), action): reason for number in use.steps})
-    return shared
+                reasons.setdefault(use.task, {}).update({(str(number), action): reason for number in use.steps})
+    return reasons
 
 
 def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
     """Describe what the tasks of a `call` get from their caller besides parameters, or return "" for nothing.
+
+    The result becomes `ActionUse.given`, and so completes the sentence "ACTION gets … from its caller".
 
     Only a task that requests a secret of the action has caches of its own; see `core.machine.runs.cache_owners`. Any
     other task that uses a cache therefore shares it with the caller.
@@ -124,11 +127,11 @@ def shared_with_caller(tasks: Sequence[Task], action: str) -> str:
     return ""
 
 
-def _unbound(shared: Mapping[tuple[str, str], str], step: Step) -> Step:
-    """Remove the action's label from each secret of the step for which `shared` has a reason, and record the reason."""
+def _with_secrets_withheld(reasons: Mapping[tuple[str, str], str], step: Step) -> Step:
+    """Remove the action's label from each secret of the step that has an entry in `reasons`, and record the reason."""
     secrets = []
     for secret in step.secrets:
-        reason = shared.get((step.id, secret.action))
+        reason = reasons.get((step.id, secret.action))
         secrets.append(replace(secret, action="", shared=reason) if reason else secret)
     return replace(step, secrets=tuple(secrets))
 

@@ -1,6 +1,9 @@
 """The `changed` key, which runs a task or a file only if a push or pull request changes certain files.
 
 The key `paths` is different: it compares the files with those of the last run that passed.
+
+A "slip" is a probable mistake, such as a misspelled key. It is an error in a new file. It is only a warning in a file
+that is already stored and in an action, and `report.forgives_slips` is true for exactly those.
 """
 
 from __future__ import annotations
@@ -65,11 +68,12 @@ class PushMatcher:
     def matches(self, files: NameFilter | None) -> bool | None:
         """Return whether the event passes the filter, or None if that is unknown.
 
-        Only pushes, pull requests, and remote runs whose changed paths are known are filtered. All others pass.
+        Pushes and pull requests are filtered. So is a working tree that `pistage run --remote` has uploaded, if its
+        changed paths are known. All other events pass.
         """
         commit = self._commit
-        is_compared_tree = commit.git.remote is not None and commit.pushed.paths is not None
-        if files is None or not (is_compared_tree or has_changes(commit.git)):
+        is_upload_with_known_changes = commit.git.remote is not None and commit.pushed.paths is not None
+        if files is None or not (is_upload_with_known_changes or has_changes(commit.git)):
             return True
         return self._pushed.matches(files)
 

@@ -2,6 +2,9 @@
 
 A "bundle" is the name under which the masters store those contents. Each bundle that gains or loses a reference here is
 appended to `tx.bundles`. The table `head` has a row for each branch, tag and pull request of a repository.
+
+A task's result can only be reused while its artifacts exist. After a deletion, `task_results.forget_incomplete`
+therefore stops later runs from reusing it.
 """
 
 from __future__ import annotations
@@ -53,7 +56,8 @@ _REMOVE_ARTIFACT: Final = f"""
 DELETE FROM artifact WHERE run_id = ? AND position = ? AND name = ? AND (?4 = 0 OR kept_until <= ?4)
 RETURNING size, bundle, {ARTIFACT_TASK}
 """
-#: The primary key of `cache`: the fields of `CacheOwner`, plus `key` and `files_hash`.
+#: The primary key of `cache`: the fields of `CacheOwner`, plus `key` and `files_hash`. `stranger` keeps the caches of
+#: different external contributors apart, and is "" for a trusted run.
 CACHE_KEY: Final = "project, pipeline, is_untrusted, stranger, action, repository_id, git_ref, key, files_hash"
 _PUT_CACHE: Final = f"""
 INSERT INTO cache ({CACHE_KEY}, run_id, bundle, files, size, at, used_at)
@@ -84,7 +88,7 @@ def store_artifact(tx: Transaction, event: c.ArtifactStored, *, run_id: str, tas
     row = (event.name, event.bundle, event.files, event.size, tx.at, kept_until, event.keep_ms, event.attempt_id)
     tx.db.execute(_PUT_ARTIFACT, row)
     tx.bundles.append(event.bundle)
-    if _is_checkout(tx, event.name):
+    if _is_checkout(tx, event.name):  # it is hidden from users, so it is neither counted nor reported as an event
         return
     stored_bytes.count_for_run(tx, run_id, event.size - replaced_bytes)
     tx.record(

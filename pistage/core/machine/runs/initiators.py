@@ -11,6 +11,13 @@ Initiators come from two sources:
   that were merged by those pushes.
 
 Accounts are mapped to users. An account that maps to no user is a "stranger".
+
+`Causes` has one "span" for each change of a ref from one commit to another. The Git provider may report the pushes of
+a span late, so `pushes.trace_causes` adds those that are known by now. `is_traced` means that the pushes of all spans
+are known. `has_gap` means that there were further pushes, which can no longer be identified.
+
+All masters must decide alike, so a newer rule applies only from the command version that introduced it. Each constant
+in `versions` is named after one feature of its version, which need not be the rule that it guards here.
 """
 
 from __future__ import annotations
@@ -48,10 +55,11 @@ FROM run JOIN schedule ON schedule.project = run.project WHERE run.id = ? AND sc
 """
 # Selects who asked for a rollback. ?1 is the rollback's run, and ?2 a task's position.
 #
-# For example, run A deployed a release, run B rolls back to it, and run C retries B. The `retry_of` of C is B, and that
-# of B is A, the "original" run. For ?1 = C, `chain` has C and B. It stops at B, the first rollback run, which has
-# `is_first`. That run is recognized by `age = deployment.id`, because a deployment's `age` is the id of the first
-# deployment in its chain of retries.
+# For example, run A (the "original") deployed a release, run B rolls back to it, and run C retries B. The `retry_of` of
+# C is B, and that of B is A. `chain` starts at ?1 = C and follows `retry_of` up to B, the first rollback run.
+#
+# `is_first` marks B. The column `age` is not a duration but a deployment's id: B's deployment has its own id there, and
+# its retries keep that value.
 #
 # The result has the owners of each run in the chain. The third column is the original run's id in the row of B, and
 # NULL in the others. There are no rows unless the task succeeded in the original run.
@@ -72,9 +80,10 @@ _EARLIER_APPROVAL: Final = """
 SELECT approver, terms FROM approval WHERE run_id = ?3 AND position = ?2 AND state = 'approved' AND inputs = '{}'
 AND EXISTS (SELECT 1 FROM deployment WHERE run_id = ?1 AND position = ?2 AND is_rollback)
 """
-# Stores the creators of a schedule, unless its only creator owns the run anyway. The parameters are the creators as
-# JSON, the run, the schedule's owner, and whether the schedule has further creators.
-_ADD_MAKER: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
+# Stores the creators of a schedule: its owner, and the other users who have seen that owner's credential. Nothing needs
+# to be stored if there are no such users and the run has the same owner. The parameters are the creators as JSON, the
+# run, the schedule's owner, and whether there are such other users.
+_ADD_CREATORS: Final = "UPDATE run SET earlier_owners = ? WHERE id = ? AND (owner != ? OR ?)"
 
 
 class Starters(Frozen, kw_only=False):
@@ -113,24 +122,38 @@ def starters_of(db: sqlite3.Connection, run_id: str, *, at: int, is_of_fork: boo
         names = logins  # they replace the owners, who may only have added the repository
     if (causes := causes_of(db, run_id)) is None:
         return Starters(frozenset(names - {""}))
+    at_provider = _starters_at_provider(db, causes, git, logins, at=at, is_of_fork=is_of_fork)
+    return replace(at_provider, names=at_provider.names | (names - {""}))
+
+
+def _starters_at_provider(
+    db: sqlite3.Connection, causes: Causes, git: GitFacts | None, logins: set[str], *, at: int, is_of_fork: bool
+) -> Starters:
+    """Map the Git provider's accounts that caused a run to users, and determine what remains unknown.
+
+    `logins` are those that the run's event names. For a fork, that is only the pull request's author. Nobody else
+    counts then, so the result is complete and no report from the provider is awaited.
+    """
     accounts = list(causes.accounts)
-    if is_of_fork:  # only the accounts of the pull request's author count
+    if is_of_fork:
         accounts = [one for one in accounts if one.login.lower() in logins]
+    # The authors of merged pull requests may count too (`_do_authors_count`). After a bot's merge, they are added
+    # before the search for strangers, so that an author who matches no user becomes one. Adding them twice is harmless.
     is_of_bot = pushes.has_service_account(db, causes.forge_url, accounts)
     if is_of_bot and command_version(db) >= versions.POSITIVE_ANSWERS_SINCE:
-        accounts += causes.authors  # added this early so that an author who matches no user counts as a stranger
+        accounts += causes.authors
     unmatched = _unmatched(db, causes, accounts)
     unknown = "" if is_of_fork else _why_incomplete(git, causes, unmatched)
     if _do_authors_count(causes, at, is_of_bot=is_of_bot, is_incomplete=bool(unknown)):
         accounts += causes.authors
-    users_by_alias = _users_by_alias(db, causes, logins, accounts)
-    users_by_account = [_users_of(db, causes, one) for one in accounts]
-    found = frozenset(names - {""}).union(*users_by_account, users_by_alias)
+    users = _users_by_alias(db, causes, logins, accounts)
+    for account in accounts:
+        users |= _users_of(db, causes, account)
     # A user can rule out being one of the strangers (`are_other_than`). That helps only if nothing else is unknown.
     is_more_unknown = bool(_why_incomplete(git, causes, strangers=()))
     strangers = () if is_more_unknown else unmatched
     awaited_until = 0 if is_of_fork else causes.awaited_until
-    return Starters(found, unknown=unknown, awaited_until=awaited_until, causes=causes, strangers=strangers)
+    return Starters(frozenset(users), unknown=unknown, awaited_until=awaited_until, causes=causes, strangers=strangers)
 
 
 def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> Starters | None:
@@ -155,7 +178,10 @@ def starters_of_rollback(db: sqlite3.Connection, task_id: tuple[str, int]) -> St
 
 
 def _was_approved(db: sqlite3.Connection, task_id: tuple[str, int], original: str | None) -> bool:
-    """Return whether a second person has approved the deployment that a rollback repeats."""
+    """Return whether a second person has approved, in the run `original`, the deployment that a rollback repeats.
+
+    Only one row of `_ROLLBACK` names the original run. The others have None, for which the result is False.
+    """
     if (row := db.execute(_EARLIER_APPROVAL, (*task_id, original)).fetchone()) is None:
         return False
     approver, terms = row
@@ -208,10 +234,10 @@ def note_schedule(tx: Transaction, run_id: str, name: str) -> None:
     row = tx.db.execute(_SCHEDULE, (run_id, name)).fetchone()
     if row is None or command_version(tx.db) < versions.PUSHES_SINCE:
         return
-    maker, known_by, schedule_causes, repository_id, ref, commit = row
+    owner, known_by, schedule_causes, repository_id, ref, commit = row
     if repository_id is None:
-        makers = codec.canonical_json(credential_holders(maker, known_by))
-        tx.db.execute(_ADD_MAKER, (makers, run_id, maker, known_by is not None))
+        creators = codec.canonical_json(credential_holders(owner, known_by))
+        tx.db.execute(_ADD_CREATORS, (creators, run_id, owner, known_by is not None))
         return
     of_commit = pushes.of_commit(tx.db, repository_id, ref, commit, tx.at)
     if schedule_causes is None:  # it is unknown who pushed the declaration
@@ -242,9 +268,9 @@ def _logins_of(git: GitFacts, *, is_of_fork: bool) -> set[str]:
 
 def _unmatched(db: sqlite3.Connection, causes: Causes, accounts: Sequence[ForgeAccount]) -> tuple[ForgeAccount, ...]:
     """Return the accounts that belong to no known user. Records with the same id count as one account."""
-    known = [one for one in accounts if _is_known(db, causes, one)]
-    keys = {one.id or one for one in known}  # a record without an id matches only an equal record
-    return tuple(one for one in accounts if (one.id or one) not in keys)
+    known = {one for one in accounts if _is_known(db, causes, one)}
+    known_ids = {one.id for one in known if one.id}
+    return tuple(one for one in accounts if one not in known and one.id not in known_ids)
 
 
 def _users_by_alias(

@@ -4,8 +4,15 @@ Users set, restrict, list and delete secrets, and never receive their values. Ag
 attempts. The OIDC discovery document and public keys need no login.
 
 One secret can have several values, for different environments or repositories. Each value has its own restrictions (a
-"rule") and its own storage key, which is NAME or NAME#NUMBER. `SecretValues.rules` maps the keys to the rules, and
-`SecretValues.only` returns the one key among its candidates, or raises an error.
+"rule") and its own storage key, which is NAME or NAME#NUMBER. For example, TOKEN may hold the value for `staging`, and
+TOKEN#1 the value for `production`. A `SecretValues` object, always called `values` here, describes one secret:
+
+- `rules` maps the storage keys to the rules.
+- `are_per_repository` means that there are several values, which belong to repositories and not to environments.
+- `only(keys)` returns the one key in `keys`, and raises an error for none or several. Its second argument is the word
+  for that error's message, by default "environment".
+
+`Permission.KEEPER` admits editors, who may change a value. `check_change_of_rule` requires an admin to change a rule.
 """
 
 from __future__ import annotations
@@ -246,13 +253,13 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         def changed_rule(values: SecretValues, key: str, rule: SecretRule) -> SecretRule:
             """Apply the request to `rule`, the current rule of the value `key`. Raise if the result is not allowed."""
             new = replace(rule, **fields)
-            if sent.environments is not None:
+            if sent.environments is not None:  # set the environments' names and ids in the rule
                 new = environment_grants.bound_to(new, tuple(dict.fromkeys(sent.environments)), environments)
             check_change_of_rule(self.callers, request, rule, new)
-            if value is not None and sent.environments:
+            if value is not None and sent.environments:  # no other environment may lose the old value
                 environment_grants.refuse_to_overwrite(name, rule, new, environments)
             _refuse_refs_without_repository(new)
-            values.refuse_overlap(key, new)
+            values.refuse_overlap(key, new)  # no task may qualify for two values
             if values.rules and key not in values.rules:  # the secret gets an additional value
                 self._refuse_unless_upgraded(name, new)
             return new
@@ -263,14 +270,12 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
         async with self._changing:
             values, selected_key = await self._selected(request, name)
             is_new = bool(create_key) and not await self._is_retry(create_key)
-            if selected_key != _NOT_SELECTED:
-                key = selected_key
-            elif is_new:
-                key = values.new_key()
-            else:
-                key = _key_to_set(values, sent, environments)
+            key = selected_key
+            if key == _NOT_SELECTED:
+                key = values.new_key() if is_new else _key_to_set(values, sent, environments)
             changed = partial(changed_rule, values, key)
             await self.secrets.put(project, key, value, changed, owner, is_renewal=is_renewal, create_key=create_key)
+        # Warn if the value has moved to other environments or repositories. The user may have meant to add a value.
         findings = [*values.warnings_of_move(key, sent.environments or ())]
         if selected_key == _NOT_SELECTED:
             findings += values.warnings_of_repositories(key, sent.repositories or ())
@@ -406,7 +411,10 @@ class SecretHandlers(ClientHandlers, kw_only=False, dict=True):
 
 
 def check_change_of_rule(callers: Callers, request: web.Request, one: SecretRule, other: SecretRule | None) -> None:
-    """Raise PistageError `forbidden` if a secret's restrictions would change and the caller is not an admin."""
+    """Raise PistageError `forbidden` if a secret's restrictions would change and the caller is not an admin.
+
+    `one` and `other` are the rules before and after the change, in either order. None is an unreadable stored rule.
+    """
     if one == other:
         return
     try:
@@ -450,13 +458,16 @@ async def check_login(
 
 
 def _key_to_set(values: SecretValues, sent: SecretBody, environments: Sequence[Row]) -> str:
-    """Return the storage key of the value that the body of a request means."""
+    """Return the storage key of the value that the body of a request selects by its repositories or environments.
+
+    If they have no value yet and the body has one, this may be a new key.
+    """
     has_value = bool(sent.value or sent.source)
     if values.are_per_repository and sent.repositories:
         return values.key_for_repositories(sent.repositories, has_value=has_value)
     if values.rules and sent.environments and not values.are_per_repository:
-        own = values.of_environments(sent.environments, sent.repositories or (), environments)
-        return values.key_to_set(own, may_add=has_value)
+        existing_keys = values.of_environments(sent.environments, sent.repositories or (), environments)
+        return values.key_to_set(existing_keys, may_add=has_value)
     # The body selects no value, so there must be at most one. A new secret is stored under its plain name.
     return values.only(list(values.rules) or [values.name])
 

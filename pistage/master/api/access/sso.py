@@ -65,7 +65,8 @@ class SsoHandlers(Mutable, kw_only=False):
 
     @property
     def _flows(self) -> flows.SsoFlows:
-        return flows.SsoFlows(self.logins.digest_of("the key of single sign-on"), self.clock.now_ms)
+        key = self.logins.digest_of("the key of single sign-on")  # an HMAC of a fixed label derives a secret key
+        return flows.SsoFlows(key, self.clock.now_ms)
 
     @property
     def _logout(self) -> LogoutCookies:
@@ -110,6 +111,7 @@ class SsoHandlers(Mutable, kw_only=False):
         secret = flows.secret_for(request.cookies.get(_COOKIE, ""))
         flow = self._flows.begin(secret, page, is_link=is_link)
         provider = await self._provider()
+        # After a logout, force the provider to ask again, instead of silently reusing the browser's session there.
         response = _redirect(await provider.login_url(flow, is_forced=self._logout.has_logged_out(request)))
         public = URL(self.settings.public_url + "/api/v1/sso/")
         response.set_cookie(
@@ -175,7 +177,7 @@ class SsoHandlers(Mutable, kw_only=False):
             message = "your session ended before the account was linked"
             raise PistageError(Code.UNAUTHENTICATED, message, remedy=RemedyCode.LINK_OWN_ACCOUNT.of())
         # This command is not proposed. It is only built to get the login names that an ordinary login would store.
-        logins = roles.sync_command(provider.settings, replace(user, groups=()), ()).logins
+        logins = roles.sync_command(provider.settings, replace(user, groups=()), projects=()).logins
         account = ProvenAccount(
             provider=provider.settings.issuer, account_id=user.subject, login=next(iter(logins), "")
         )
@@ -198,6 +200,7 @@ class SsoHandlers(Mutable, kw_only=False):
         await self.directory.until_current()
         request[CLAIMED_USER] = name  # for the audit log
         command = roles.sync_command(settings, user, self.directory.projects, ignores_case=provider.is_git_provider)
+        # The command's `name` is used only to create a user. An existing user keeps their name.
         command = replace(command, subject=subject, name=free_names[0] if free_names else name)
         if self.replica.command_version < versions.LINKED_ACCOUNTS_SINCE:  # some master is too old for `logins`
             command = replace(command, logins=())

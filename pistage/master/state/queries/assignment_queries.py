@@ -2,6 +2,9 @@
 
 An agent rejects an assignment with a field that it does not know. A newer field is therefore set only if the agent
 supports its feature (`_supports`), and is otherwise omitted or emulated.
+
+`row` is always a row of `_ASSIGNMENTS`, whose comment explains the columns. A `call` with a matrix adds the called
+pipeline's tasks once for each combination of values. `task.item` tells these copies ("items") apart.
 """
 
 from __future__ import annotations
@@ -68,13 +71,13 @@ async def assignments(
     messages = []
     ends = []
     for row in await snapshot.rows(_ASSIGNMENTS, (json.dumps(attempt_ids),)):
-        made = await _assignment_or_end(snapshot, row, url_of_run)
-        if isinstance(made, Result):
-            ends.append(Finished(at=wire.now_ms(), attempt_id=row["id"], fence=row["fence"], result=made))
+        outcome = await _assignment_or_end(snapshot, row, url_of_run)
+        if isinstance(outcome, Result):
+            ends.append(Finished(at=wire.now_ms(), attempt_id=row["id"], fence=row["fence"], result=outcome))
         else:
             if is_traced and _supports(row["info"], Feature.TRACES):
-                made = replace(made, is_traced=True)
-            messages.append(made)
+                outcome = replace(outcome, is_traced=True)
+            messages.append(outcome)
     return messages, ends
 
 
@@ -122,6 +125,8 @@ async def _with_stored_checkout(snapshot: Snapshot, assign: wire.Assign, row: Ro
 async def _input_files(snapshot: Snapshot, assign: wire.Assign, row: Row) -> tuple[wire.StoredFiles, ...]:
     """Return the stored files that an attempt starts with, in a form that its agent understands."""
     files = await files_at_start(snapshot, assign.run_id, assign.task)
+    # `alias` is a second path, which the agent links to the files' directory. `is_foreign` marks the artifact of a
+    # matrix job with other matrix values, of which the agent restores only a part.
     needs_release_0_7 = any(one.alias or one.is_foreign for one in files)
     if needs_release_0_7 and not _supports(row["info"], Feature.RELEASE_0_7):
         return tuple(_for_older_agent(files))
@@ -176,9 +181,9 @@ async def _fetch_layer_cache(snapshot: Snapshot, assign: wire.Assign) -> str:
     """
     if (run := await snapshot.row(_CACHING_RUN, (assign.run_id,))) is None:
         return ""
-    # `run` has the two times of `_CACHING_RUN`, so a change of either changes the hash.
     [about] = await snapshot.rows(OWNER_OF_ATTEMPT, (assign.attempt_id,))
-    owner = asdict(cache_owner(tuple(about)))
+    owner = asdict(cache_owner(tuple(about)))  # the project, pipeline, ref and so on that share these caches
+    # `run` has the two times of `_CACHING_RUN`, so a change of either changes the hash.
     return short_hash(assign.cluster_id, *run, owner, layers_prefix(assign.task))
 
 
@@ -275,7 +280,7 @@ def _assignment(row: Row) -> wire.Assign:
     plan = _plan_from(row["plan"])
     task = with_runtime_values(_task_from(row["spec"]), json.loads(row["late"] or "[]"))
     task = _without_fields_of_leader(task)
-    if row["has_walls"]:
+    if row["has_walls"]:  # projects are isolated from each other
         plan, task = with_external_names(plan, task, row["project"])
     # Send the resolved agent labels, because the agent may use them to select a Kubernetes pod template.
     if any(one.kind is LateKind.AGENT for one in _task_from(row["spec"]).late):
@@ -331,7 +336,10 @@ def _without_fields_of_leader(task: Task) -> Task:
 
 
 def _with_dates_for_older_agent(plan: Plan, task: Task, info: str) -> tuple[Plan, Task]:
-    """Add the run's date variables to the task, if the agent that `info` describes is too old to set them itself."""
+    """Add the run's date variables to the task, if the agent that `info` describes is too old to set them itself.
+
+    An agent with `DATES` can set them. It needs `DAYS` if the run's logical date differs from its scheduled date.
+    """
     if plan.scheduled is not None and not _supports(info, Feature.DAYS if plan.scheduled.day else Feature.DATES):
         task = with_date_exported(task, plan.scheduled)
         plan = replace(plan, scheduled=None)

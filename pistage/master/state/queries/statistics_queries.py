@@ -118,7 +118,7 @@ async def specs_of(snapshot: Snapshot, run_ids: Sequence[str]) -> list[Row]:
 async def steps_of(snapshot: Snapshot, attempt_ids: Sequence[str]) -> list[Row]:
     """Return the steps that were executed in the attempts `attempt_ids`, for pipeline statistics.
 
-    `snapshot` must have the details of their runs.
+    `snapshot` must come from `Snapshot.of_runs` for their runs, which unpacks the steps of compacted runs.
     """
     return await snapshot.rows(_STEPS, (json.dumps(attempt_ids), _STEPS_MAX))
 
@@ -162,10 +162,10 @@ _IS_ABSENT: Final = f"""(latest.repository_id IS NOT NULL AND NOT EXISTS (
       WHERE run.project = ?1 AND run.name = pipeline.name AND run.git_ref = '{BRANCHES}' || default_branch
         AND run.repository_id IS NOT NULL
       ORDER BY run.id DESC LIMIT 1))))"""
-# `_BY_NAME` and `_BY_ACTIVITY` are each a union of two SELECTs. They supply the cursor column and the condition on the
-# cursor. Everything in between comes from `_PIPELINES` and `_UNRUN`.
+# `_PIPELINES` and `_UNRUN` are each the middle of a SELECT: `COLUMNS FROM TABLES WHERE CONDITIONS`. `_BY_NAME` and
+# `_BY_ACTIVITY` complete them as `SELECT cursor, {fragment} AND condition on the cursor`, and take the union of both.
 #
-# This part is for pipelines that have runs. `repository` comes from any run that has one. A pipeline is selected if:
+# This one is for pipelines that have runs. `repository` comes from any run that has one. A pipeline is selected if:
 # - its name contains ?3, in any case,
 # - its name is in the list ?5, unless that is NULL,
 # - it is not absent, if ?6 is true, and
@@ -180,7 +180,7 @@ WHERE pipeline.project = ?1 AND instr(lower(pipeline.name), lower(?3)) > 0
 AND (?5 IS NULL OR pipeline.name IN (SELECT value FROM json_each(?5))) AND NOT (?6 AND is_absent)
 AND NOT {is_remote_sql("latest")}
 """
-# This part is for pipelines that are on a default branch but have never run. `listed.value` is a pipeline's name. It
+# This fragment is for pipelines that are on a default branch but have never run. `listed.value` is such a name. It
 # selects nothing unless ?7 is true. Its columns are `name`, `active_at` (NULL), `is_absent` (0) and `repository`.
 _UNRUN: Final = """
 listed.value, NULL, 0, repository.name FROM repository, json_each(repository.pipelines) AS listed

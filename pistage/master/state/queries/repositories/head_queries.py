@@ -1,6 +1,7 @@
 """Queries for displaying repositories: their refs ("heads") with the latest runs, and their event history.
 
-A check is a run that counts towards the status of its commit.
+A check is a run that counts towards the status of its commit. That status ignores a deployment that has not run because
+it lacks its approval (a "gate") or because a newer one superseded it. A commit can thus pass without being deployed.
 
 A commit may need no run of a pipeline file, for example if the files that it watches are unchanged. The column
 `head.skips` lists these pipeline files for the ref's latest commit, as in `{"docs.yml": "RUN_ID", "nightly.yml": ""}`.
@@ -32,9 +33,12 @@ FROM repository LEFT JOIN forge ON forge.project = repository.project AND forge.
 WHERE repository.project = ?
 """
 _HEADS: Final = "SELECT ref, commit_id, at, pull_request, files, skips FROM head WHERE repository_id = ?"
-#: Selects the columns that `state_of_check` needs. A run counts as succeeded if it was cancelled only because of
-#: deployments that its commit status ignores (`is_undeployed`). `has_deployments` is true only where deployments can
-#: still change the state: in an unfinished run, or if tasks failed earlier for the same commit.
+#: Selects the columns that `state_of_check` needs:
+#:
+#: - `state` is 'succeeded' for a run that was cancelled only because of ignored deployments (`is_undeployed`).
+#: - `failed_before` is a JSON list of the tasks that failed earlier for the same commit. They are never ignored.
+#: - `has_deployments` means that the run's deployments can make the check differ from `state`. It is false for a
+#:   finished run without such earlier failures.
 CHECKED_RUN: Final = f"""
 SELECT id, git_file, git_event, IIF(is_undeployed, 'succeeded', state) AS state, debugged, failed_before,
   (finished_at IS NULL OR failed_before != '[]') AND {HAS_DEPLOYMENTS} AS has_deployments FROM run
@@ -152,7 +156,7 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     - If a `paths` filter skipped the file, the earlier run whose result still applies.
     - If there are neither, the file's newest run on an older commit of the ref, with `is_current` set to false.
 
-    A pull request includes the runs of its source branch. Manual runs are ignored.
+    A pull request includes the runs of its source branch, except the scheduled ones. Manual runs are ignored.
     """
     project = repository["project"]
     ref = head["ref"]
@@ -162,12 +166,12 @@ async def runs_of_head(snapshot: Snapshot, repository: Row, head: Row) -> list[H
     commit = head["commit_id"]
     repository_id = repository["id"]
     on_commit = await snapshot.rows(_OF_COMMIT, (project, commit, repository_id, ref, branch, base))
-    ids_behind_skips = list(json.loads(head["skips"] or "{}").values())
-    behind_skips = await snapshot.rows(_WITH_IDS, (json.dumps(ids_behind_skips),))
+    earlier_run_ids = list(json.loads(head["skips"] or "{}").values())
+    for_skipped_files = await snapshot.rows(_WITH_IDS, (json.dumps(earlier_run_ids),))
     newest_by_file = await _newest_by_file(snapshot, repository, {ref, branch})
     removed = await snapshot.rows(_REMOVED, (repository_id, commit, ref, branch))
     contexts_of_removed_runs = {row["context"] for row in removed}
-    current = await _runs_for_latest_commit(snapshot, [*on_commit, *behind_skips], contexts_of_removed_runs)
+    current = await _runs_for_latest_commit(snapshot, [*on_commit, *for_skipped_files], contexts_of_removed_runs)
     found = _without_redundant_schedules(current)
     for file in newest_by_file.keys() - {run.file for run in found}:
         older = newest_by_file[file]
@@ -250,7 +254,7 @@ async def state_of_check(snapshot: Snapshot, run: Row) -> State:
     """Return the state of a `CHECKED_RUN` row, without the deployments that its commit status ignores."""
     tasks, failed_before = await checked_tasks(snapshot, run, run["id"])
     found = check_without_gates(tasks, failed_before)
-    if found is None:
+    if found is None:  # the run's own state applies
         return State(run["state"])
     state, _reason = found
     return state

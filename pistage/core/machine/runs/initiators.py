@@ -131,8 +131,8 @@ def _starters_at_provider(
 ) -> Starters:
     """Map the Git provider's accounts that caused a run to users, and determine what remains unknown.
 
-    `logins` are those that the run's event names. For a fork, that is only the pull request's author. Nobody else
-    counts then, so the result is complete and no report from the provider is awaited.
+    `logins` are those that the run's event names. For a fork, that is only the pull request's author. The other
+    accounts that pushed are then ignored, so the result is complete and no report from the provider is awaited.
     """
     accounts = list(causes.accounts)
     if is_of_fork:

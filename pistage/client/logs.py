@@ -44,8 +44,8 @@ class Output:
     `path` is the run's API path. A method called with `is_followed` keeps yielding new output until the run finishes.
 
     A response that ends normally does not prove that the logs are complete, because a master that shuts down also ends
-    its responses normally. The logs count as complete only when the run has finished and another request returns
-    nothing new.
+    its responses normally. The request is therefore repeated until one returns nothing new. The logs count as complete
+    if the run has finished by then (`streams.is_over`).
     """
 
     def __init__(self, transport: Transport, path: str) -> None:
@@ -139,7 +139,11 @@ class Output:
     async def _byte_position(
         self, selection: Selection, offset: int, tail: int | None, limit: int | None
     ) -> BytePosition:
-        """Return the starting position for `follow_bytes`. A `tail` of 0 means only output that arrives from now on."""
+        """Return the starting position for `follow_bytes`. A `tail` of 0 means only output that arrives from now on.
+
+        A `BytePosition` counts the bytes received since a starting point. Its first two arguments give that point, as
+        a unit ("byte", "line" or "piece") and an offset in that unit.
+        """
         # With sorting or filtering by time, a request cannot start in the middle of the output.
         must_repeat = selection.is_by_time or selection.since is not None or selection.until is not None
         if tail == 0:

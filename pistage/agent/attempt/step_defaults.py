@@ -41,6 +41,8 @@ class AttemptDefaults:
 
     The attribute `secrets` holds the passwords in these variables, and the caller must mask them in logs. It is empty
     for an untrusted run, which could otherwise print a guessed password and see whether the log masks it.
+
+    `notes` explain to users what is missing from the defaults.
     """
 
     def __init__(self, agent: AgentDefaults, entry: JournalEntry) -> None:
@@ -55,8 +57,8 @@ class AttemptDefaults:
             # An earlier agent process, with another version or other settings, may have created the containers.
             # The setup that it recorded still applies. It recorded nothing if both values were False.
             had_bundle, had_secrets = entry.read(_CONTAINER_SETUP) or (False, False)
-            self._has_bundle &= had_bundle
-            self._has_secrets = had_secrets
+            self._has_bundle &= had_bundle  # the containers must have it, and this process must still have one
+            self._has_secrets = had_secrets  # `check_passwords` fails the attempt if this process lacks one of them
         self._bundle = agent.ca_bundle if self._has_bundle else b""
         defaults = _with_proxy_exceptions(agent, assign)
         self._public_env = defaults.without_logins().env
@@ -77,6 +79,7 @@ class AttemptDefaults:
             raise ExecutionError(FailureClass.LOST, reason)
 
     def _fingerprints(self) -> list[str]:
+        """Return a short, salted hash of each password, so that the journal can identify it without storing it."""
         salted = (f"{self._entry.attempt_id} {secret}".encode(errors="surrogateescape") for secret in self.secrets)
         return sorted(hashlib.sha256(one).hexdigest()[:8] for one in salted)
 
@@ -98,8 +101,8 @@ class AttemptDefaults:
         return {name: value for name, value in env.items() if name not in own_names} | dict(own)
 
     def provisions(self) -> Provisions:
-        """Return what the runtime adds itself."""
-        return Provisions(ca_bundle=self._bundle, installer_env=self.under({}, {}))
+        """Return the CA bundle that the runtime must put into containers, and the variables for installers like pip."""
+        return Provisions(ca_bundle=self._bundle, installer_env=self.under(own={}, files={}))
 
     def for_runtime(self) -> Assign:
         """Return the assignment from which the runtime decides how to create containers.
@@ -118,7 +121,7 @@ class AttemptDefaults:
 
     def _service(self, service: Service) -> Service:
         secrets = (*service.secrets, AGENT_PASSWORD) if self._has_secrets else service.secrets
-        return replace(service, env=self.under(service.env, {}, is_public=True), secrets=secrets)
+        return replace(service, env=self.under(service.env, files={}, is_public=True), secrets=secrets)
 
 
 def _with_proxy_exceptions(agent: AgentDefaults, assign: Assign) -> AgentDefaults:

@@ -6,6 +6,10 @@ A bundle is one stored set of files, such as an artifact or cache. It consists o
 of its root block. An upload receipt records that an agent has sent a block, and so knows its contents. The masters
 accept a new bundle from the agent only if it has receipts for all its blocks. Otherwise, an agent that learned a digest
 could claim another task's files as its own artifact, and then download them.
+
+A cache is identified by a `key` and a `files_hash`, which is normally the hash of the files that it depends on. The
+cached layers of all image builds have the key `LAYERS_KEY`. Their `files_hash` starts with that text too, which sets
+them apart from the caches of steps.
 """
 
 from __future__ import annotations
@@ -60,7 +64,10 @@ class _Readable(Mutable, kw_only=False):
 
 
 class AgentFileAccess:
-    """Decides which blocks an agent that used a join token may read, upload and reference in its reports."""
+    """Decides which blocks an agent that used a join token may read, upload and reference in its reports.
+
+    `token` is the cluster token, if there is one.
+    """
 
     def __init__(self, replica: Replica, blocks: BlockStore, token: str | None) -> None:
         self._replica = replica
@@ -168,10 +175,12 @@ class AgentFileAccess:
         async with self._replica.reader.single() as snapshot:
             for row in await attempt_queries.held_by(snapshot, agent_id):
                 if row["id"] == attempt_id:
-                    return await file_queries.files_at_start(snapshot, row["run_id"], replace(task, name=row["name"]))
+                    named = replace(task, name=row["name"])  # a matrix job needs its own name, not that of its matrix
+                    return await file_queries.files_at_start(snapshot, row["run_id"], named)
         return ()
 
     async def has_reusable_artifacts(self, attempt_id: str) -> bool:
+        """Return whether the attempt's task has `reuse` and stores artifacts, which later runs may then reuse."""
         task = await self._task_of(attempt_id)
         return task is not None and task.reuse is not None and bool(task.artifacts)
 

@@ -61,6 +61,11 @@ class OutputReplication:
 
     `lead` replicates logs while this master is the leader. `answer` serves the leader's requests while it is a
     follower.
+
+    - `replicas` is how many masters must store a frame before it is acknowledged.
+    - `dropped` returns those of the given runs whose logs have been deleted.
+    - `inventory` lists this master's logs page by page. It takes the runs from the cluster state, so each page has a
+      fixed cost. Without it, `store` lists them.
     """
 
     def __init__(
@@ -180,7 +185,7 @@ class OutputReplication:
             case Copy(term=term, batches=batches) if len(batches) <= RUNS_AT_ONCE:
                 return Copied(await self._store.extend(term, batches))
             case Fetch(term=term, run_id=run_id, start=start, before=before):
-                await self._store.promise(term)
+                await self._store.promise(term)  # from now on, reject writes from leaders of earlier terms
                 return await self._store.fetch(run_id, start, before, COPY_BYTES)
             case Survey() | Inventory() | Copy():
                 raise PistageError(Code.TOO_LARGE, "the replication request exceeds the batch size limit")

@@ -13,6 +13,9 @@ The `refuse_unless_…` functions apply the same rules at other times. Throughou
 and `target` is the environment that the task deploys to, if any. `row["spec"]` is the task as JSON, and `row["late"]`
 holds the values of its runtime expressions. A "use" is one step's request for one secret. A "bound" secret is one
 that is restricted to certain repositories, branches, actions or agents, and its `SecretRule` holds the restrictions.
+
+A secret is stored under the name that steps use, with one exception (`stored_name_of`): if a repository has no GitHub
+App, a request such as "provider_token:contents=write" gets the stored secret `STORED_PROVIDER_TOKEN`.
 """
 
 from __future__ import annotations
@@ -298,7 +301,7 @@ async def _refuse_unless_allowed(
     """
     if rule.environments:
         await _refuse_unless_of_environment(snapshot, row, target, use.name, rule)
-    if rule.repositories:
+    if rule.repositories:  # the run must be for one of them, and for an allowed branch or tag
         await repository_grants.refuse_unless_bound(snapshot, row, use.name, rule)
     # A strict project requires secrets to be bound to the run's repository, except for those supplied with the run.
     is_secret_input = use.name.startswith(SECRET_GIVEN)
@@ -311,6 +314,7 @@ async def _refuse_unless_allowed(
         _refuse_unless_labelled(use.name, rule, row)
     if rule.actions:
         _refuse_unless_asked_by(rule.actions, use, await actions_requesting(snapshot, row, use))
+    # A restricted secret is denied if action code that no admin has reviewed can influence the task.
     await guarded_code.refuse_unless_guarded(snapshot, row, use, rule)
     if rule.approved_by:
         approval = await approval_queries.given_to(snapshot, row["run_id"], row["task_name"])
@@ -321,6 +325,7 @@ async def _refuse_unless_allowed(
 async def _refuse_unless_of_environment(
     snapshot: Snapshot, row: Row, target: DeploymentTarget | None, name: str, rule: SecretRule
 ) -> None:
+    """Check that the task deploys to an environment of the secret `name`, and that this environment admits the run."""
     if target is None or target.identity not in rule.environment_ids:
         # The task will be refused. Let the message name every environment that has a value of this secret.
         environments = list(rule.environments)

@@ -1,4 +1,7 @@
-"""Base classes of the `sandbox` and `host` runtimes, which manage directories, child processes and scripts."""
+"""Base classes of the `sandbox` and `host` runtimes, which manage directories, child processes and scripts.
+
+They implement the protocols `Runtime` and `Executor` of `common.contract`, where the public methods are documented.
+"""
 
 from __future__ import annotations
 
@@ -72,8 +75,8 @@ class ProcessRuntime:
     """
 
     is_lasting = False  # running steps do not survive an agent restart
-    trouble = ""
-    offer = RuntimeOffer()
+    trouble = ""  # why the runtime cannot start anything at the moment; this one always can
+    offer = RuntimeOffer()  # the runtime's own capacity, labels and restrictions; this one has the defaults
 
     def __init__(self, settings: AgentConfig, interpreters: Interpreters, *, is_sandboxed: bool) -> None:
         self._settings = settings
@@ -83,6 +86,7 @@ class ProcessRuntime:
             root=self._root,
             ignores_images=settings.ignore_images,
             executors=set(),
+            # `opened_paths` are those that `pistage run` has additionally allowed its local agent to mount.
             bind_paths=lambda: (*settings.bind_paths, *opened_paths(settings.data_dir)),
             programs=self._programs,
             secret_files=SecretFiles(settings.data_dir),
@@ -99,6 +103,7 @@ class ProcessRuntime:
         return self._programs.interpreters.names()
 
     def installs(self) -> tuple[str, ...]:
+        """Return the script languages for which this runtime can install required packages."""
         return tuple(name for name in self.languages() if self._programs.can_install(name))
 
     async def image_id(self, name: str) -> str | None:
@@ -108,6 +113,7 @@ class ProcessRuntime:
         return [self._programs.disk_cache()]
 
     async def sweep(self, cluster_id: str, attempts: Collection[str], runs: Collection[str]) -> None:
+        """Remove leftover files and directories, except those of the active `attempts`."""
         await self._programs.sweep()
         self._resources.secret_files.sweep(attempts)
         for directory in list(self._root.iterdir()):
@@ -239,6 +245,7 @@ class ProcessExecutor(ABC):
     async def start(self, context: Context, command: StepCommand) -> RunningCommand:
         note = f"process:{command.key}"
         # A command that may have been started before cannot be continued, and must not run a second time.
+        # `is_cut_off` reports that the end of its output may be lost.
         if self._may_have_started(command, note):
             raise ExecutionError(
                 FailureClass.LOST, "the agent was restarted, which ended its processes", is_cut_off=True
@@ -252,7 +259,7 @@ class ProcessExecutor(ABC):
             await self._gpus.of(context)  # may take long, so it precedes recording the start
             # This record in the agent's journal prevents the command from ever starting twice.
             self._notes.write(note, [_NO_PID, _NO_START_TIME])
-            command.launch.begin()
+            command.launch.begin()  # from now on, a cancellation has to stop the command
             child = await self.launch(directory, context, command)
         self._children.append(child)
         return child
@@ -281,7 +288,7 @@ class ProcessExecutor(ABC):
         if self._assign.task.outputs:
             (self._root / "outputs").mkdir(exist_ok=True)
             command = self.with_outputs(command, self._root / "outputs")
-        if command.variables_of:
+        if command.variables_of:  # the id of the step whose $PISTAGE_ENV directory the command gets
             variables = self._variables_directory(command.variables_of)
             variables.mkdir(exist_ok=True)
             command = self.with_variables(command, variables)
@@ -375,7 +382,7 @@ class ProcessExecutor(ABC):
         if not self._try_remove_empty_directories():
             await asyncio.to_thread(remove_tree, self._root)
         self._gpus.release_all()
-        self._resources.programs.let_go(self._assign.attempt_id)
+        self._resources.programs.let_go(self._assign.attempt_id)  # its scripts' cached packages may now be evicted
         self._resources.executors.discard(self)
 
     def _try_remove_empty_directories(self) -> bool:

@@ -25,8 +25,9 @@ _HEAD: Final = struct.Struct(">cI").pack  # encodes a frame's header from its ty
 _FILE: Final = SupervisorOrder.FILE.encode()
 _APPEND: Final = SupervisorOrder.APPEND.encode()
 _MODE: Final = SupervisorOrder.MODE.encode()
+# An empty batch has two uses, which never meet: the first is only queued, and the second is only sent.
 _END_OF_BATCHES: Final = b""  # queued after the last batch
-_KEEP_ALIVE: Final = b""  # a batch without requests, which only shows the supervisor that the agent is still there
+_KEEP_ALIVE: Final = b""  # shows the supervisor that the agent is still there
 
 
 async def write_files(
@@ -39,14 +40,19 @@ async def write_files(
 ) -> None:
     """Create `entries` below the absolute path `top`, with the concatenated `contents`.
 
-    `carry_out` sends encoded requests to the supervisor and waits until they are executed. `before` is the request
-    that selects the owner. A thread encodes the next batch while the supervisor writes the current one.
+    `carry_out` sends encoded requests to the supervisor and waits until they are executed. `before` is sent first: it
+    is the request that selects the user who will own the files. A thread encodes the next batch while the supervisor
+    writes the current one.
     """
     encoder = _Encoder(entries, top, before)
     batches: asyncio.Queue[bytes] = asyncio.Queue(1)  # the encoder waits while it is full
 
     async def encode() -> None:
-        while batch := await run_in_thread(encoder.next_batch, await _next_chunks(contents, encoder)):
+        while True:
+            chunks = await _next_chunks(contents, encoder)
+            batch = await run_in_thread(encoder.next_batch, chunks)
+            if not batch:
+                break
             await batches.put(batch)
         async for chunk in contents:  # lets the source run its final checks
             assert not chunk, "there are more contents than files"
@@ -87,7 +93,7 @@ class _Encoder:
     def __init__(self, entries: Sequence[BundleEntry], top: str, before: bytes) -> None:
         self.unused_bytes = 0
         self._chunks: deque[memoryview] = deque()
-        self._parts: list[bytes | memoryview] = [before]
+        self._parts: list[bytes | memoryview] = [before]  # the current batch; `before` opens the first one
         self._progress = self._encode(entries, top)
 
     def next_batch(self, chunks: Sequence[bytes | bytearray]) -> bytes:

@@ -81,7 +81,9 @@ def create_token(
 ) -> None:
     if age_s is not None and not 1 <= age_s <= limits.TOKEN_S_MAX:
         raise PistageError(Code.USAGE, f"--expires: expected 1s to {limits.TOKEN_S_MAX // _DAY_S}d")
-    project = config.settings.project if config.origins["project"] == "flag" else None
+    # Only an explicit --project is sent as the token's limit. Otherwise the master chooses, as the help describes.
+    has_project_option = config.origins["project"] == "flag"
+    project = config.settings.project if has_project_option else None
     if is_for_all and project is not None:
         raise PistageError(Code.USAGE, "--all-projects and --project cannot be used together")
     made = call_with_accounts(

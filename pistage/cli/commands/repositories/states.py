@@ -89,7 +89,7 @@ def _described(repository: Mapping[str, Any], server: str) -> Iterator[str]:
 
 
 def _problem_lines(repository: Mapping[str, Any]) -> Iterator[str]:
-    line = terminal.one_line
+    line = terminal.one_line  # sanitizes text from the server, and collapses all whitespace
     if problem := _problem_of(repository):
         yield terminal.styled(f"  problem  {line(problem)}", fg="red")
     yield from (terminal.styled(f"  warning  {line(one)}", fg="yellow") for one in repository.get("warnings", ()))
@@ -101,7 +101,8 @@ def _problem_lines(repository: Mapping[str, Any]) -> Iterator[str]:
     for branch in repository.get("suspended_branches", ()):
         text = f"  renew    {branch['branch'] or 'the repository'} is suspended: {branch['reason']}"
         yield terminal.styled(line(f"{text} (see pistage repo renew --help)"), fg="red")
-    for one in repository.get("suspended", ()):
+    suspended_secrets = repository.get("suspended", ())
+    for one in suspended_secrets:
         yield terminal.styled(line(f"  secret   {one['secret']} is suspended: {one['reason']}"), fg="red")
 
 
@@ -165,6 +166,7 @@ def _events_of(repository: Any) -> str:
 def _state_of(head: Any) -> str:
     if not head:
         return "-"
+    # `summary` is the state in human-readable form, or says why there is none, as in "see pull request #7".
     return str(head.get("summary") or head["state"] or "no runs")
 
 

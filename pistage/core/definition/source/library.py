@@ -51,7 +51,9 @@ class Catalogue(Frozen, kw_only=False):
     advice: str = ""  # hint for an unknown name
     knows_acceptance: bool = True  # false if no result ever has `is_accepted`
     commits: CalledCommits | None = None  # only a master can read other repositories
-    secret_rules: Callable[[str], list[SecretRule]] | None = None  # for optional secrets; None for an untrusted run
+    # Returns the access rules of the secret with a given name, which decide whether a task gets an optional secret.
+    # It is None for an untrusted run.
+    secret_rules: Callable[[str], list[SecretRule]] | None = None
 
     def __call__(self, name: str) -> ActionText | None:
         return self.look_up(name)
@@ -80,9 +82,10 @@ def dialect_of(root: MapNode, report: DocumentReport) -> str | None:
 
     Return `pistages` for the usual YAML syntax, `pipeline` for pipeline JSON, or None after reporting an error.
     """
-    if tasks_key_of(root) == "tasks":
+    if tasks_key_of(root) == "tasks":  # false if another key, such as `uses` or `run`, also defines what to run
         return "pistages"
     if root.entries.keys() >= {"tasks", "uses"}:
+        # A "slip" is an error in a new file, but only a warning in a stored file or an action, which ignores `tasks`.
         message = "'tasks' cannot be combined with 'uses', its older name"
         report.slip(root.keys["tasks"], "two-dialects", message, "move all tasks under 'tasks', and remove 'uses'")
     keys = [key for key in (*_YAML_KEYS, *_JSON_KEYS) if key in root.entries]
@@ -113,8 +116,10 @@ def _note_no_dialect(root: MapNode, report: DocumentReport) -> None:
             hint = f"did you mean '{key.lower()}'?"
             report.error(root.keys[key], "no-dialect", f"'{key}' is not recognized in a pipeline file", hint)
             return
-    if note_resource(root, report):
+    if note_resource(root, report):  # it has reported a Docker Compose file or a Kubernetes resource
         return
+    # Explain each key that a single-step file (`LEAF`) cannot have. `DEFINITION` is the top level of a pipeline file,
+    # and `HOMES` gives the levels at which each key is valid.
     explanations = {key: explain_unknown_key(key, DEFINITION, homes=HOMES) for key in root.keys if key not in LEAF.keys}
     # Look for another tool's key that is meant to hold the work. `called` is Pistage's name for it: "tasks" for `jobs`.
     suspects = [key for key, one in explanations.items() if key in UNSUPPORTED_KEYS or one.called in _WORK_KEYS]
@@ -337,15 +342,15 @@ class Library(Mutable, kw_only=False):
         document = read_document(text, self.lint_report, action=name, parse=self.parse)
         if document is None:
             return None
-        inside = self.lint_report.for_document(name)
-        if file:
-            check_expressions(document.root, inside)
-        dialect = dialect_of(document.root, inside)
+        report = self.lint_report.for_document(name)
+        if file:  # a file of a repository, not a registered action
+            check_expressions(document.root, report)  # warns of `${{ … }}`, as written for GitHub Actions
+        dialect = dialect_of(document.root, report)
         if dialect == "pipeline":
-            return unparsed_json(name, document.root, inside)
+            return unparsed_json(name, document.root, report)
         if dialect != "pistages":
             return None
-        return parse_pistages(document.root, inside, default_name=name_by_file(file), file=file, remote=remote)
+        return parse_pistages(document.root, report, default_name=name_by_file(file), file=file, remote=remote)
 
     def _note_missing_file(self, dep: ScalarNode, report: DocumentReport) -> None:
         path = path_of(dep.text)

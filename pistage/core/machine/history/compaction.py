@@ -25,18 +25,19 @@ _UNPLACED: Final = (
 )
 # What to add to the count of a state, in order to move the unplaced tasks from `running` to `queued`.
 _CORRECTIONS: Final = {State.QUEUED: f" + {_UNPLACED}", State.RUNNING: f" - {_UNPLACED}"}
-# The arguments of `json_object`. For each state, they have this form:
-#
-#     'STATE', (tasks in the state) - (matrices and calls in the state that have been expanded) [correction]
-#
-# A matrix counts as one task until its jobs are created, and then only the jobs count. The same applies to a call and
-# its members. Both have `legs_max`; a job names its matrix in `leg_of`, and a member names its call in `call_of`. The
-# counts come from indexes, without reading the task rows.
-_COUNTED: Final = ", ".join(
-    f"'{state}', (SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
-    f" - (SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
+# The number of the run's tasks in `{state}`. It comes from an index, without reading the task rows.
+_IN_STATE: Final = "(SELECT COUNT(*) FROM task INDEXED BY task_by_state WHERE state = '{state}' AND run_id = run.id)"
+# How many of those must not be counted. A matrix counts as one task until its jobs are created, and then only the jobs
+# count. The same applies to a call (a task that runs another pipeline) and its members (that pipeline's tasks).
+# Matrices and calls have `legs_max`. A job names its matrix in `leg_of`, and a member names its call in `call_of`.
+_EXPANDED_IN_STATE: Final = (
+    "(SELECT COUNT(*) FROM task AS matrix WHERE state = '{state}' AND run_id = run.id AND legs_max IS NOT NULL"
     " AND EXISTS (SELECT 1 FROM task AS leg WHERE leg.run_id = matrix.run_id AND leg.leg_of = matrix.position"
     " UNION ALL SELECT 1 FROM task AS member WHERE member.run_id = matrix.run_id AND member.call_of = matrix.position))"
+)
+# The arguments of `json_object`: each state, followed by its count.
+_COUNTED: Final = ", ".join(
+    f"'{state}', {_IN_STATE.format(state=state)} - {_EXPANDED_IN_STATE.format(state=state)}"
     + _CORRECTIONS.get(state, "")
     for state in State
 )
@@ -59,8 +60,8 @@ _RUN: Final = f"""
 SELECT {TASK_COUNTS}, {DETAILS_BYTES}, source FROM run
 WHERE id = ? AND finished_at IS NOT NULL AND task_counts IS NULL
 """
-# Selects a row if a task of the run has an unencrypted registry password. Such passwords must stay where `ReplaceTexts`
-# can overwrite them, until the cluster is able to encrypt them.
+# Selects a row if a task of the run has an unencrypted registry password. Such a run must stay uncompressed, so that
+# the command `ReplaceTexts` can redact the password once the cluster is able to encrypt it.
 # - `instr` is a cheap test that avoids parsing most tasks, and `json_valid` guards against a damaged one.
 # - `json_tree` yields each value (`atom`) with its `key` and the `path` of its object.
 # - A value that starts with `KEPT_PASSWORD` is only a reference to an encrypted password.
@@ -76,12 +77,12 @@ WITH RECURSIVE retried (id) AS (
   {} UNION SELECT retry_of FROM retried JOIN run USING (id) WHERE retry_of IS NOT NULL)
 SELECT id FROM retried
 """
-# A template for `str.format`, where `{}` is a column. It selects that column of the unfinished runs.
-_UNFINISHED: Final = "SELECT {} FROM run WHERE state IN ('pending', 'queued', 'running')"
+_UNFINISHED_RUNS: Final = "run WHERE state IN ('pending', 'queued', 'running')"
+_RETRIED_BY_UNFINISHED: Final = f"SELECT retry_of FROM {_UNFINISHED_RUNS} AND retry_of IS NOT NULL"
 # Selects the runs that unfinished runs read: those that they retry, and those whose tasks they have taken over.
 _IN_USE: Final = f"""
-{_RETRIED.format(_UNFINISHED.format("retry_of") + " AND retry_of IS NOT NULL")}
-UNION SELECT kept_from FROM kept_task WHERE run_id IN ({_UNFINISHED.format("id")})
+{_RETRIED.format(_RETRIED_BY_UNFINISHED)}
+UNION SELECT kept_from FROM kept_task WHERE run_id IN (SELECT id FROM {_UNFINISHED_RUNS})
 """
 # Selects the runs that a retry of the run with the id ?1 will read: that run, the earlier runs in its chain of retries,
 # and the runs whose tasks it has taken over (`kept_from`).

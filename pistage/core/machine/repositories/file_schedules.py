@@ -36,6 +36,7 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
     """Create, update and delete a repository's schedules so that they match its pipeline files.
 
     If a schedule cannot be stored, for example because of a limit, the reason is recorded in the repository's history.
+    Scheduled times before `command.since` get no run.
     """
     repository = repository_with_id(tx, command.repository_id)
     wanted = {_definition_of(repository, one): one for one in command.schedules}
@@ -48,13 +49,14 @@ def follow(tx: Transaction, command: c.FollowSchedules) -> dict[str, object]:
         else:
             schedules.drop(tx, schedule_id)
     problems = []
-    known_before = set(known.values())
+    known_before = set(known.values())  # `_put` updates `known`, so the difference shows what was added or changed
     for one in wanted.values():
         try:
             _put(tx, repository, one, known, command)
         except PistageError as refusal:
             problems.append(f"{one.file}: a schedule is not set: {refusal.message}")
     if problems:
+        # Add the first problem to the repository's history.
         heads.carry_out(tx, c.NoteRepository(repository_id=repository.id, cause="its schedules", reason=problems[0]))
     _store_commit(tx, repository, command.commit)
     if command.commit is not None and command_version(tx.db) >= versions.PUSHES_SINCE:
@@ -118,7 +120,9 @@ def _put(
     spec = codec.to_json(Schedule, one.schedule)
     source = "" if command.commit is None else command.commit.content_of(one.file).decode(errors="replace")
     put = c.PutSchedules(since=command.since, project=project, owner=owner, definition=definition, schedules=(new,))
-    schedules.put(tx, put, removed_schedules.identity_of(name, definition, spec, repository.id, source))
+    # The identity lets a schedule be recognized if it was removed and is added again, possibly under another name.
+    identity = removed_schedules.identity_of(name, definition, spec, repository.id, source)
+    schedules.put(tx, put, identity)
     tx.db.execute(_MARK, (repository.id, one.file, repository.project, name))
     known[definition] = (name, spec)
 

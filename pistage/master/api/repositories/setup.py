@@ -122,10 +122,7 @@ class RepositoryAddition(Frozen):
         )
 
     def with_marks(self, settings: Repository) -> Repository:
-        """Return a copy of a repository's `settings` with the security settings that the request has.
-
-        Each list is taken from the API request. If the request omits a list, the previously stored list is used.
-        """
+        """Return `settings` with the marks of the request. A mark that the request omits keeps its stored value."""
         return with_requested_marks(settings, self.known.settings if self.known else settings, self.sent)
 
 
@@ -195,8 +192,14 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             raise PistageError(Code.NOT_FOUND, "the repository was removed with its project just now")
         settings = repository.settings
         moved_from = known.settings.url if known and known.settings.url != settings.url else ""
-        added |= {"name": name, "url": settings.url, "is_new": known is None, "forks": settings.forks}
-        added |= {"moved_from": moved_from}
+        # So far, the response has only the webhook's status and the warnings from storing the repository.
+        added |= {
+            "name": name,
+            "url": settings.url,
+            "is_new": known is None,
+            "forks": settings.forks,
+            "moved_from": moved_from,
+        }
         added["warnings"] += _status_name_warnings(repository)
         added |= {"poll_s": poll_interval_s(settings), **await self._poll_and_lint(repository, deadline)}
         added["warnings"] += await self._checkout_warnings(repository, deadline)
@@ -280,7 +283,7 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             url=f"{at_forge.url}.git", forge=sent.forge, path=path, poll_s=poll_s, forks=addition.forks
         )
         is_move = addition.is_move_to(settings)
-        if not self.secrets.is_shared:
+        if not self.secrets.is_shared:  # some master may lack the cluster key, and so could not decrypt credentials
             raise key_not_shared_error()
         # Check first that the command would be accepted. If it were rejected after the webhook has been replaced, the
         # new webhook would have a secret that no master knows.
@@ -328,7 +331,9 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
         """
         if not is_asked_for:
             raise replaced_error(known)
-        warnings = await self._hooks.remove(known) if has_new_url and not known.is_lost else []
+        # The old repository's webhook can be removed only if that repository is still at its stored URL.
+        is_still_at_old_url = has_new_url and not known.is_lost
+        warnings = await self._hooks.remove(known) if is_still_at_old_url else []
         await self.replica.propose(DeleteRepository(project=known.project, name=known.name))
         return [
             *warnings,
@@ -349,18 +354,18 @@ class RepositorySetupHandlers(Mutable, kw_only=False, dict=True):
             # Its webhook is about to be replaced. If that fails halfway, the masters poll and retry.
             await hooks.note_due(known_at_url)
         async with _calling_provider(at_forge):
-            hook_id, shown = await hook.make(secret)
+            hook_id, hook_status = await hook.make(secret)
         credentials = RepositoryCredentials(hook_secret=secret)
         hooked = replace(settings, hook_id=hook_id)
         repository_id = await self._store(addition, hooks.unconfirmed(hooked), credentials)
-        shown = await hooks.test(
-            NewHook(hook=hook, id=hook_id, shown=shown, can_test=can_test, repository_id=repository_id)
+        hook_status = await hooks.test(
+            NewHook(hook=hook, id=hook_id, shown=hook_status, can_test=can_test, repository_id=repository_id)
         )
         # A delivery normally marks the webhook as confirmed. If some master is too old for webhook states, store the
         # settings again instead, without the polling that `unconfirmed` added.
-        if shown["has_arrived"] and not hooks.has_states:
-            await self._store(addition, hooked, None)
-        return shown
+        if hook_status["has_arrived"] and not hooks.has_states:
+            await self._store(addition, hooked, credentials=None)
+        return hook_status
 
     async def _store(
         self, addition: RepositoryAddition, settings: Repository, credentials: RepositoryCredentials | None
@@ -442,7 +447,7 @@ def with_requested_marks(settings: Repository, known: Repository, sent: Reposito
 
 def access_warnings(access: ForgeAccess, settings: Repository) -> list[str]:
     """Return a warning for everything that a repository's settings need, and that the credentials may not do."""
-    if access.permissions is not None:
+    if access.permissions is not None:  # the credentials are those of a GitHub App, not a token
         return permission_warnings(access.permissions, settings)
     warnings = [] if access.may_post else ["the Git provider's token has no write access, so commits get no statuses"]
     return [*warnings, access.warning] if access.warning else warnings
@@ -473,6 +478,10 @@ def _refuse_if_transferred(addition: RepositoryAddition, path: str, access: Forg
 
 
 def _status_name_warnings(repository: StoredRepository) -> list[str]:
+    """Warn if the repository's commit statuses are named "Pistage/SCOPE/ci" instead of "Pistage/ci".
+
+    A repository gets such a `status_scope` if another one was added with the same URL first.
+    """
     if not (repository.status_scope and repository.settings.forge):
         return []
     context = in_scope("Pistage/ci", repository.status_scope)

@@ -2,6 +2,10 @@
 
 Every request goes to the URL that a cluster administrator configured. The only redirect that is followed is that of a
 renamed repository on the same server. Other URLs in responses are never followed.
+
+A `Requester` is the work on whose behalf the current asyncio task sends requests, such as one poll of a repository. It
+sets their priority, and can abandon them (`waiting`). Its `is_redirected` tells a poll that the repository has moved.
+The `RequestQueue` limits concurrent requests by priority (`slots`), and tracks the provider's rate limit.
 """
 
 from __future__ import annotations
@@ -135,12 +139,16 @@ class ForgeHttp:
         """Return a copy of this HTTP client with a queue of its own, for other credentials."""
         other = copy(self)
         other.queue = RequestQueue(self._monotonic_s, is_unchanged_free=self.queue.is_unchanged_free)
-        other.queue.poll_writes_s = self.queue.poll_writes_s  # the times of polling's writes stay shared
+        # Polls may send only so many writes (requests other than GET) per minute. Both queues count toward that limit.
+        other.queue.poll_writes_s = self.queue.poll_writes_s
         other._writes = deque(maxlen=_WRITES_KEPT)
         return other
 
     def count_write(self, writes_max: Mapping[int, int]) -> None:
-        """Count a write, or raise `RateLimitedError`. `writes_max` maps periods in seconds to the writes they allow."""
+        """Count a write of a pull request comment, or raise `RateLimitedError` if there have been too many.
+
+        `writes_max` maps periods in seconds to the number of writes that they allow.
+        """
         now = self._monotonic_s()
         for period_s, most in writes_max.items():
             if len(self._writes) < most:

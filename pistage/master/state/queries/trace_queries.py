@@ -17,12 +17,15 @@ SELECT id, project, name, number, state, queue, retry_of, created_at, finished_a
   pull_request, source
 FROM run WHERE id = ?
 """
-# Selects the tasks of the run ?1. A matrix job has the position of its matrix in `leg_of`. A task that another task
-# (a "call") has called has the position of that call in `call_of`. `call_kind` is set only for a call.
+# Selects the tasks of the run ?1. A "call" is a task that runs another pipeline, whose tasks are its "members". Only a
+# call has a `call_kind`.
+# - `parent` is the position of a job's matrix (`leg_of`), or of a member's call (`call_of`).
+# - `kept_from` is the earlier run from which the task's result was carried over or reused, if any.
+# - `failure` comes from the task's last attempt, unless the agent returned that attempt before it started.
 # - `matrix` holds the values of a matrix job, or those of a call.
 # - `started_at` is the task's own start time. Without one, a matrix gets the earliest start of its jobs, and a call
-#   gets the earliest start of the tasks within it, which `WITH_MEMBERS` finds.
-# - `failure` comes from the task's last attempt, unless the agent returned that attempt before it started.
+#   gets the earliest start of its members. `WITH_MEMBERS` extends a query for a position to the members of the call
+#   at that position, including those of nested calls.
 _TASKS: Final = f"""
 SELECT task.position, name, task.state, leg_of, COALESCE(leg_of, call_of) AS parent, kept_from, task.finished_at,
   attempt.failure, IIF(call_kind IS NULL, task_values.matrix, json_extract(spec, '$.call.values')) AS matrix,

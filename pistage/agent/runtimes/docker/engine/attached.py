@@ -37,8 +37,9 @@ _BEHIND_S: Final = 1.0  # a reader that has not caught up with the output for th
 #: The engine buffers up to this many bytes for a client before it stops reading the container's output. A client that
 #: lags by less loses nothing.
 BLOCKING_BYTES: Final = 1_000_000
-#: How much output to read at once after the container exits. It exceeds `BLOCKING_BYTES` because the engine may
-#: buffer twice that amount, and the data already in the agent and the socket must be read first.
+#: How much output to read quickly after the container exits, in order to unblock the engine. The engine may hold twice
+#: `BLOCKING_BYTES`, so the excess is up to `BLOCKING_BYTES`. The remainder allows for the data that is already in the
+#: agent and the socket, which must be read first.
 _ENOUGH_BYTES: Final = 1536 * limits.KIB
 
 
@@ -78,8 +79,11 @@ class UrgentReads:
 class AttachedOutput:
     """Reads a container's live output from `docker attach`, including the last output before the exit.
 
-    The caller must run two methods in the background: `look` checks that reading keeps up, and `watch` waits for the
-    exit. The caller then calls `read_out` until the result is None, and finally calls `close`.
+    The caller calls `read_out` until the result is None, and finally calls `close`. Meanwhile, it must run two methods
+    in the background:
+
+    - `look` monitors the reader, to find out whether it keeps up with the output.
+    - `watch` waits for the container's exit, and then buffers the last output.
 
     Afterwards, two attributes help the caller to judge whether output may have been lost:
 
@@ -135,8 +139,10 @@ class AttachedOutput:
         The callback `process_end` does the waiting. The callback returns False if the exit cannot be detected, and then
         nothing is buffered.
         """
-        self.has_process_ended = self._can_detect_exit = await process_end()
-        if self.has_process_ended:
+        is_exit_detected = await process_end()
+        self.has_process_ended = is_exit_detected
+        self._can_detect_exit = is_exit_detected
+        if is_exit_detected:
             with contextlib.suppress(OSError), self._urgent.claim():  # `read_out` will get the same error
                 await self._hold()
 
@@ -189,7 +195,10 @@ class AttachedOutput:
         hang_up(self._stream)
 
     def _is_too_slow(self) -> bool:
-        """Take a sample. Return whether the reader is behind and has read under `_ENOUGH_BYTES` in the last second."""
+        """Take a sample. Return whether the reader is behind and has read under `_ENOUGH_BYTES` in the last second.
+
+        A faster reader unblocks the engine within `OUTPUT_GRACE_S`, even if it does not know that the container exited.
+        """
         now = time.monotonic()
         self._samples.append((now, self._read_bytes))
         oldest_at, oldest_bytes = self._samples[0]

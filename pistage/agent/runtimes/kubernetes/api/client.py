@@ -42,7 +42,14 @@ _EXEC_PROTOCOLS: Final = ("v5.channel.k8s.io", "v4.channel.k8s.io")
 class KubernetesApi:
     """A client for one namespace of a Kubernetes API server.
 
-    Methods raise `KubernetesError` or `KubernetesGoneError`.
+    Methods raise one of two errors:
+
+    - `KubernetesError`: the server rejected the request.
+    - `KubernetesGoneError`: the server is unreachable or busy, or its response is unusable. The request may have been
+      executed. This error is unrelated to the HTTP status 410 Gone.
+
+    Only `call` retries. `watch` and `execute` wait for the server's `Retry-After` before they raise, so that a caller
+    that tries again honors it.
     """
 
     def __init__(self, access: ApiAccess) -> None:

@@ -3,7 +3,9 @@
 The "holders" of a repository, trigger or notification channel are its `owner` and the users in `known_by`, who have
 seen the API token that set it up. The object works only while each holder is an editor of the project.
 
-In a strict project, a role from a single sign-on group "lapses" if the user does not log in for a while.
+In a strict project, a role from a single sign-on group "lapses" if the user does not log in for a while. A repository
+can outlast that lapse if it belongs to an organization at the Git provider whose members can log in to Pistage. It is
+then "kept", because the organization, and not the user, decides who can push to it.
 
 A "stop" says when an object stops working, and because of which holder. For example, Ann owns the schedule `nightly`,
 and her role lapses on Friday. The schedule then has a stop on Friday, because of Ann.
@@ -30,11 +32,15 @@ from pistage.value import Frozen, replace
 #: There is no row for a name that never belonged to a user, such as that of the cluster token.
 _STANDING: Final = f"""
 SELECT 0 AS is_removed, {GROUPS_UNTIL} AS lapses_at,
-  is_operator OR is_operator_by_group OR EXISTS (
-    SELECT 1 FROM member WHERE member.user = ?1 AND project = ?2 AND role IN (?3, ?4)) AS has_role,
-  is_operator OR (is_operator_by_group AND NOT EXISTS (SELECT 1 FROM project WHERE is_strict)) OR EXISTS (
-    SELECT 1 FROM member WHERE member.user = ?1 AND project = ?2 AND role IN (?3, ?4)
-    AND NOT (is_by_group AND project IN (SELECT name FROM project WHERE is_strict))) AS is_lasting
+  is_operator
+    OR is_operator_by_group
+    OR EXISTS (SELECT 1 FROM member WHERE member.user = ?1 AND project = ?2 AND role IN (?3, ?4))
+    AS has_role,
+  is_operator
+    OR (is_operator_by_group AND NOT EXISTS (SELECT 1 FROM project WHERE is_strict))
+    OR EXISTS (SELECT 1 FROM member WHERE member.user = ?1 AND project = ?2 AND role IN (?3, ?4)
+               AND NOT (is_by_group AND project IN (SELECT name FROM project WHERE is_strict)))
+    AS is_lasting
 FROM user WHERE name = ?1
 UNION ALL SELECT 1, NULL, 0, 0 FROM former_user WHERE name = ?1 AND NOT EXISTS (SELECT 1 FROM user WHERE name = ?1)
 """
@@ -70,7 +76,7 @@ class OwnerStop(Frozen):
     """An object that stops working at the time `at`, because its holder `user` loses a role then.
 
     `at` is None if the object has already stopped. `is_removed` means that the user was deleted. `is_outside` is true
-    for a repository that belongs to no organization whose members can log in.
+    for a repository that belongs to no organization whose members can log in. Users get a different remedy for it.
     """
 
     kind: DependentKind

@@ -319,6 +319,7 @@ class ProcessExecutor(ABC):
         with _workspace_errors():
             for path in (self._root, shared):
                 path.mkdir(exist_ok=True)
+        # `names` are the absolute paths under which steps see the root of the tree.
         return DirectoryTree([MappedDirectory(directory=shared)], names=(WORKSPACE, str(shared)), home=WORKSPACE)
 
     async def known_user(self, step: Step) -> str | None:

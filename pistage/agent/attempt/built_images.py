@@ -4,7 +4,7 @@ The name of a built image contains the image's digest and an "owner". The owner 
 the run is trusted. If the owner ends in the suffix `STORED`, the masters store the image as an artifact, and any agent
 can fetch it. Any other image exists only on the agent that built it.
 
-An image is "private" if it may hold secrets.
+An image is "private" if it may hold secrets. Its "parts" are its blobs: the manifests, configurations and layers.
 """
 
 from __future__ import annotations
@@ -49,6 +49,8 @@ class AttemptBuiltImages:
         self.report = report
         #: The fields that identify the attempt in requests and reports to the masters.
         self.about: dict[str, Any] = {"attempt_id": entry.attempt_id, "fence": entry.assign.fence}
+        #: Transfers blobs to and from the masters. Every build passes through its local files, which are those of the
+        #: owner with `STORED`. `store` copies an image that the agent keeps from there to the files of `self.owner`.
         self.blobs = ImageBlobs(transfers, files.built_by(entry.assign.image_owner + STORED))
         #: The owner in the names of the images that this attempt builds.
         self.owner = entry.assign.image_owner + (STORED if entry.assign.stores_images else "")
@@ -69,6 +71,8 @@ class AttemptBuiltImages:
         """Return whether the agent keeps the attempt's images, where any run with the same owner can use them."""
         if self._assign.stores_images:  # the masters keep the images instead
             return False
+        # `stores_layers` means that the masters store the layers of the task's builds. An image that may hold secrets
+        # is then not left on the agent, where other runs could use it.
         masters_store_private_layers = self._assign.stores_layers and self.is_private
         return not masters_store_private_layers
 
@@ -121,7 +125,7 @@ class AttemptBuiltImages:
             artifact = image_artifact(digest, is_private=self.is_private)
             about: dict[str, Any] = {**self.about, "size": sum(parts.values()), "files": len(parts)}
             await self._announce_upload(UploadRequest(**about, artifact=artifact))
-            stored = await self.blobs.store(parts, {})
+            stored = await self.blobs.store(parts, labels={})
         await self.report(ArtifactStored(**about, at=now_ms(), name=artifact, bundle=stored.name))
 
     async def _copy_missing_blobs(self, digests: Iterable[str], destination: ScopedBlobs) -> None:

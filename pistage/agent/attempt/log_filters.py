@@ -36,6 +36,10 @@ class StreamFilter:
     `added` collects the values of the `add-mask` lines of the whole attempt. It "overflows" when a value exceeds its
     limits and cannot be masked, and all later output is then discarded. If `added` is None, only stage 3 runs.
 
+    When a value is added, `added` records the `position` of each stream in `added.streams`, under the stream's `key`.
+    The position (2, 100) means that the value is masked in that stream from byte 100 of command 2 onwards. This lets a
+    restarted agent mask the same output in exactly the same way.
+
     "Command" alone means one of the commands that the step runs, not a workflow command.
     """
 
@@ -65,22 +69,22 @@ class StreamFilter:
         if self._added is None:
             await self._send_masked(chunk)
         else:
-            await self._accept(self._scanner.feed(chunk), len(chunk))
+            await self._send_or_delay(self._scanner.feed(chunk), len(chunk))
 
     async def flush_scanner(self) -> None:
-        await self._accept(self._scanner.finish(), size=0)
+        await self._send_or_delay(self._scanner.finish(), size=0)
 
     async def flush_masker(self) -> None:
         if self._masker is not None:
             await self._send(self._masker.finish())
 
-    async def _accept(self, pieces: Iterable[_Piece], size: int) -> None:
+    async def _send_or_delay(self, pieces: Iterable[_Piece], size: int) -> None:
         """Send or delay the `pieces` of a chunk of `size` bytes. Values of `add-mask` lines are added at once."""
         scanned = await self._with_masks_added(pieces)
         if self._settings.delay is None:
-            await self._take(scanned)
-        elif any(scanned):
-            await self._settings.delay.add(self.key.stream, size, partial(self._take_delayed, scanned, now_ms()))
+            await self._send_pieces(scanned)
+        elif any(scanned):  # empty pieces need not be delayed
+            await self._settings.delay.add(self.key.stream, size, partial(self._send_delayed, scanned, now_ms()))
 
     async def _with_masks_added(self, pieces: Iterable[_Piece]) -> list[_Piece]:
         """Add the value of each `add-mask` line to the masks. Return `pieces`, without those after an overflow."""
@@ -98,7 +102,7 @@ class StreamFilter:
                 await asyncio.sleep(0)  # let other tasks run, because a chunk may have thousands of annotations
         return scanned
 
-    async def _take_delayed(self, pieces: Iterable[_Piece], at: int) -> None:
+    async def _send_delayed(self, pieces: Iterable[_Piece], at: int) -> None:
         """Send delayed output that arrived at the time `at`, or discard it if another stream has caused an overflow.
 
         The order of output across streams is unknown, so these pieces might contain the value that could not be masked.
@@ -107,10 +111,10 @@ class StreamFilter:
         if self._added and self._added.has_overflowed and not self._has_caused_overflow:
             return
         self._arrived_at = at
-        await self._take(pieces)
+        await self._send_pieces(pieces)
         self._arrived_at = None
 
-    async def _take(self, pieces: Iterable[_Piece]) -> None:
+    async def _send_pieces(self, pieces: Iterable[_Piece]) -> None:
         """Send the output among `pieces`, and report the annotations."""
         for piece in pieces:
             if isinstance(piece, bytes):
@@ -128,6 +132,8 @@ class StreamFilter:
         first 100 bytes are sent with the current masks, and the rest is sent with the value added to the masks.
         """
         while data:
+            # The first `due_count` added values apply at `self.position`. The second number is None if no further value
+            # is known to start in this command's output.
             due_count, bytes_until_next_value = self._added.due_at(self) if self._added else (0, None)
             if self._added and due_count != self._added_count:
                 await self._update_masker(self._added, due_count)

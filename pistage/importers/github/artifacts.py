@@ -12,6 +12,10 @@ Two terms describe an upload:
 
 A converter takes the `ActionStep` that uses the action. `step.source(key)`, `step.text(key)` and `step.lines(key)` read
 an input of the action and mark it as handled. `step.scope.step` is the Pistage step that is being built.
+`step.state` is the job status in which the step runs: "success", "failure" or "always".
+
+An `UploadedArtifact` has two names. For `logs-${{ matrix.os }}`, its `written` is the pattern `logs-*` for the name on
+GitHub, and its `name` in Pistage is `logs`.
 """
 
 from __future__ import annotations
@@ -57,7 +61,8 @@ def _upload(step: ActionStep) -> str:
     days = step.text("retention-days")
     workspace_paths = _workspace_paths(step, lines)
     is_inexact = is_of_matrix or _is_uncertain(step, name_pattern)
-    is_inexact_for_later_jobs = is_inexact and job.is_needed
+    is_inexact_for_later_jobs = is_inexact and job.is_needed  # a job that needs this one may download it
+    # `is_tested_by_script` means that only the shell can evaluate the step's `if`, so a script must do the copying.
     is_copy = workspace_paths is None or is_inexact_for_later_jobs or step.is_tested_by_script
     copy_script = _copy_script(step, lines) if is_copy else ""
     artifacts = job.task.setdefault("artifacts", {})
@@ -66,13 +71,15 @@ def _upload(step: ActionStep) -> str:
     if is_copy:
         script = _completed_copy_script(copy_script, f"{name}/{step.word(github_name)}", is_required=is_required)
         paths = [f"{_UPLOADS}/{name}/"]
+        # The script has the action's condition and checks for missing files, so the task uploads whatever it copied.
         when = "always"
         missing = "ignore"
     else:
         assert workspace_paths is not None
         script = _mark_place_of_upload(step, name)
         paths = workspace_paths
-        when = "" if script or step.state == "success" else step.state
+        has_own_step = bool(script)  # that step has the condition, so the artifact needs none
+        when = "" if has_own_step or step.state == "success" else step.state
         missing = "" if is_required else "ignore"
     options = {  # an empty option is left out below, so that it has its default
         "paths": [one for one in paths if not one.startswith("!")],
@@ -305,7 +312,11 @@ def _may_match(name: str, pattern: str) -> bool:
 def _move_script(
     step: ActionStep, found: list[UploadedArtifact], wanted: str, path: str, *, is_merged: bool, is_required: bool
 ) -> str:
-    """Return a script that copies the downloaded artifacts whose names match `wanted` to `path`."""
+    """Return a script that copies the downloaded artifacts whose names match `wanted` to `path`.
+
+    They are added to the task's `files`, below `_downloads/`. A setup script, which the module `toolchains` adds to the
+    task, moves that directory from the workspace to `$RUNNER_TEMP`.
+    """
     globs = []
     for one in found:
         directory = f"{DOWNLOADS}/{one.job}.{one.name}"

@@ -2,8 +2,23 @@
 
 A task is built as a `Draft`, a dict with the keys of the generated file. `scope.step` is the draft being filled,
 which at this level is the task. What cannot be converted is recorded under the draft's key `todo`, usually by
-`conversion.attempt`. A "leg" holds the values of one matrix job, and `scope.jobs` holds the indexes of those jobs. A
-"gate" is a task that does no work, and exists only so that others can depend on its condition.
+`conversion.attempt`. A "gate" is a task that does no work, and exists only so that others can depend on its condition.
+
+A "leg" holds the values of one matrix job. For the matrix `os: [windows-latest, ubuntu-latest]`, only the second job is
+kept. `contexts.legs` then has its leg, and `contexts.positions` is [1], its index on GitHub. `scope.jobs` has its index
+after conversion, 0. `scope.rows` has its values for the task, and `scope.rows.written()` gives the task's `matrix`.
+
+A `JobCondition` says when a job runs. For a job with `needs: test`, where `test` in turn needs `build`:
+
+- `events` holds the GitHub events in which the job may run.
+- `keyword` is the keyword of the task's `when`: "success", "failure" or "always".
+- `exact` is a Pistage expression for whether the job runs, given any states of the earlier tasks. The constants are
+  "true" and "false".
+- `waits` holds the tasks that `needs` must list, normally just `test`. `earlier` has all before it, so `build` too.
+- `values` is GitHub's `needs` context, for the job's expressions.
+
+A `Term` is the value of a GitHub expression. Only a running script knows the value of a `RunningTerm`. Any other term
+can be "planned", which means written as a Pistage expression.
 
 `conversion.spend` charges work to a budget, which stops the conversion of a file that expands without limit.
 """
@@ -170,11 +185,11 @@ class WorkflowJobs(Mutable):
             if "uses" in node.entries:
                 return self._call(name, node, scope, contexts, condition)
             node, condition = self._inlined(node, contexts, condition)
-            outputs = self._convert(name, node, scope, contexts, condition)
-            if outputs is not None and "todo" not in task:  # the job needs no task
+            outputs_without_task = self._convert(name, node, scope, contexts, condition)
+            if outputs_without_task is not None and "todo" not in task:
                 if self.call and self.call.is_needed:  # a call whose tasks are all skipped would count as skipped
                     self.tasks[name] = _with_condition(dict(_GATE), condition)
-                return dropped_job(condition, outputs)
+                return dropped_job(condition, outputs_without_task)
         if "todo" in task:
             _keep_original(task, node)
         self.tasks[name] = _with_condition(task, condition)
@@ -210,7 +225,8 @@ class WorkflowJobs(Mutable):
         with suppress(VariesError):
             shared = convert(matrix_scope, given, is_fixed=False)
         if shared is None or todos_in(shared.conversion):
-            given.events = condition.events
+            given.events = condition.events  # unlike the shared conversion, these allow only the calling job's events
+            # `is_fixed` writes the inputs whose values are known into the converted file, instead of as parameters.
             separate = [convert(replace(matrix_scope, jobs=[job]), given, is_fixed=True) for job in matrix_scope.jobs]
             if shared is None or max(map(_todo_count, separate)) < _todo_count(shared):
                 return self._add_separate_calls(name, separate, node, scope, condition, rows=matrix_scope.rows)
@@ -280,10 +296,11 @@ class WorkflowJobs(Mutable):
     ) -> tuple[MapNode, JobCondition]:
         """Inline the composite actions of a job, and add a task for each of its path filters."""
         filters: dict[str, Draft] = {}  # `gate_steps` fills this with the value of `changed` for each filter
-        node = inlined_job(node, partial(composite_steps, self.conversion, ()))
+        enclosing_actions = ()  # these steps belong to the job itself, and not to a composite action
+        node = inlined_job(node, partial(composite_steps, self.conversion, enclosing_actions))
         node = inlined_job(node, partial(gate_steps, self.conversion, as_texts(node.get("needs")), filters))
         defaults = self.defaults | defaults_in(as_mapping(node.get("defaults")))
-        node = with_outcomes(node, defaults.get("shell", ""))
+        node = with_outcomes(node, defaults.get("shell", ""))  # makes `steps.ID.outcome` read an output of that step
         gates = {
             key: self.add_gate(f"changed-{key}", _with_condition({"changed": one}, condition))
             for key, one in filters.items()
@@ -328,7 +345,7 @@ class WorkflowJobs(Mutable):
         task["needs"] = []
         task["steps"] = []
         task["matrix"] = scope.rows.written()
-        self.conversion.apply(node, _rules_for(job, node, strategy), task, {})
+        self.conversion.apply(node, _rules_for(job, node, strategy), task, hints={})
         if (outputs := _constant_outputs(job, node, condition)) is not None:
             self.conversion.drop(node, f"the job '{shortened(name)}': none of its steps remains after conversion")
             return outputs
@@ -338,6 +355,7 @@ class WorkflowJobs(Mutable):
         if "arm64" in architectures:
             task["agent"] = f"arch={scope.rows.template(dict(enumerate(architectures)))}"
         self._set_tokens_and_secrets(task, node)
+        # As on GitHub, the task gets a checkout only if a step asks for one. That step's conversion has set the key.
         task["checkout"] = task["checkout"] if job.has_checkout else False
         task["steps"] = task["steps"] or [{"run": "ls"}]  # a harmless placeholder if no step remains
         return None
@@ -537,7 +555,7 @@ def _allow_failures(job: JobDraft, node: Node) -> None:
     elif len({tuple(row.values()) for row in job.scope.rows.rows}) < len(job.scope.jobs):
         raise NotConvertedError("it differs between matrix jobs that have the same values")
     else:
-        job.task["matrix"] = job.scope.rows.written(allowed)
+        job.task["matrix"] = job.scope.rows.written(may_fail=allowed)
 
 
 def _set_environment(job: JobDraft, node: Node) -> None:
@@ -631,7 +649,7 @@ def _constant_outputs(job: JobDraft, node: MapNode, condition: JobCondition) -> 
     planned = {name: job.scope.planned(one) for name, one in terms.items()}
     if condition.exact == "true":  # the job always runs
         return dict(planned)
-    # The job has a condition, so its outputs are empty whenever it would have been skipped.
+    # The job has a condition, so its outputs are empty whenever it would have been skipped. `atom` adds parentheses.
     return {name: planned_text(f"{atom(one.expression)} if {condition.exact} else ''") for name, one in planned.items()}
 
 

@@ -56,7 +56,7 @@ _HURRY_S: Final = 60.0  # how long checks run without pauses after a sign that t
 # A position before every digest and block directory. Setting it starts a full check; the position "" means that the
 # check is not under way.
 _RESTART: Final = "0"
-_AT_ONCE: Final = 0.0  # a time that has always passed
+_AT_ONCE: Final = 0.0  # a time that has always passed, on the monotonic clock and on the wall clock alike
 _CLOCK_SET_S: Final = 60.0  # a larger jump of the wall clock means that it was set
 _COARSE_S: Final = 2.0  # timestamp resolution of some file systems
 
@@ -145,9 +145,9 @@ class BlockSweeper:
                 position = await self._tracker.check(position)
             await self._blocks.run(self.queue_written)
             position = _RESTART
-            is_due = True  # even the blocks that are already queued are deleted now
+            ignores_queued_times = True  # even the blocks that are already queued are deleted now
             while position:
-                position = await self._blocks.run(self._scan, position, is_due)
+                position = await self._blocks.run(self._scan, position, ignores_queued_times)
             await self._remove_unneeded()
             incomplete_bundles = await self._blocks.run(self._index.failed, 1)  # at most one
             return not incomplete_bundles
@@ -205,13 +205,15 @@ class BlockSweeper:
         have_members_changed = bool(self._members)  # it is empty at startup
         repairs_before = self._tracker.repairs
         has_more = await self._tracker.check("", SAMPLE)  # checks the first `SAMPLE` bundles
-        if have_members_changed or self._tracker.repairs > repairs_before:
+        has_first_sample_found_damage = self._tracker.repairs > repairs_before
+        if have_members_changed or has_first_sample_found_damage:
             self._bundle_check.position = self._block_scan.position = _RESTART
         elif not has_more:  # the sample covered every bundle
             self._start_block_scan()
         elif self._bundle_check.position:
             await self._tracker.check(self._bundle_check.position, SAMPLE)
-        if have_members_changed or self._tracker.repairs > repairs_before:
+        has_any_sample_found_damage = self._tracker.repairs > repairs_before
+        if have_members_changed or has_any_sample_found_damage:
             self._hurry()
         self._members = members
 
@@ -224,7 +226,7 @@ class BlockSweeper:
             has_more = self._is_comparing()
             pause_factor = await self._pause_factor_of_comparison(is_short=is_short)
         elif self._is_block_scan_next(is_short=is_short):
-            await self._block_scan.advance(lambda after: self._blocks.run(self._scan, after, False))
+            await self._block_scan.advance(lambda after: self._blocks.run(self._scan, after))
             has_more = bool(self._block_scan.position)
             pause_factor = _REST if is_short else 1 / _IDLE_SHARE
         elif self._bundle_check.due_in_s == 0:
@@ -260,14 +262,15 @@ class BlockSweeper:
         """Return whether to advance the block scan. A due bundle check goes first, unless disk space is low."""
         return self._block_scan.due_in_s == 0 and (is_short or self._bundle_check.due_in_s > 0)
 
-    def _scan(self, after: str, is_due: bool) -> str:
+    def _scan(self, after: str, ignores_queued_times: bool = False) -> str:
         """Queue the unneeded blocks of the next directories for immediate deletion, and return the new position.
 
-        Blocks that are already queued keep their time, unless `is_due` is set. This method blocks.
+        Blocks that are already queued keep their time, unless `ignores_queued_times` is set. This method blocks.
         """
         digests, last = self._files.listed(after, PAGE)
         unreferenced, surplus = self._unneeded(digests)
-        self._index.enqueue(BlockQueue.DELETE, dict.fromkeys((*unreferenced, *surplus), _AT_ONCE), replaces=is_due)
+        queue_times = dict.fromkeys((*unreferenced, *surplus), _AT_ONCE)
+        self._index.enqueue(BlockQueue.DELETE, queue_times, replaces=ignores_queued_times)
         return last
 
     # --- deletion ---
@@ -278,10 +281,10 @@ class BlockSweeper:
         Nothing is deleted while the index is incomplete, for `grace_s` after a jump of the clock, or while a restore of
         the cluster is unconfirmed.
         """
-        began_s = time.time() - _COARSE_S
+        began_s = time.time() - _COARSE_S  # a file that is written from now on may get a timestamp this early
         await until_fresh(self._replica)
         # Read this first: an attempt may finish, and reference its blocks, before the blocks are deleted.
-        uploading_s = await self._uploading_s()
+        upload_age_s = await self._oldest_upload_age_s()
         await self._tracker.catch_up()
         with suppress(PistageError):  # a full disk must not prevent deletions, and the scan finds these blocks
             await self._blocks.run(self.queue_written)
@@ -292,35 +295,37 @@ class BlockSweeper:
                 self._has_warned_of_restore = True
                 log.warning("disk space is low, but this cluster was restored: %s", CONFIRM)
         elif self._is_short():
-            await self._remove_due(queued_s=began_s, uploaded_s=began_s - min(uploading_s, self._grace_s))
+            shortened_grace_s = min(upload_age_s, self._grace_s)
+            await self._remove_due(queued_before_s=began_s, uploaded_before_s=began_s - shortened_grace_s)
         else:
-            await self._remove_due(queued_s=began_s - self._grace_s, uploaded_s=began_s - self._grace_s)
+            grace_began_s = began_s - self._grace_s
+            await self._remove_due(queued_before_s=grace_began_s, uploaded_before_s=grace_began_s)
 
-    async def _uploading_s(self) -> float:
+    async def _oldest_upload_age_s(self) -> float:
         """Return how many seconds ago, at most, any unfinished artifact or cache upload has started.
 
         Newer data may belong to such an upload, and must not be garbage collected. The bound is the age of the oldest
-        running attempt that stores artifacts or caches.
+        running attempt that stores artifacts or caches, plus a margin for a clock jump that is too small to detect.
         """
         async with self._replica.reader.single() as snapshot:
             first_ms = await file_queries.storing_since(snapshot)
         return 0.0 if first_ms is None else (self._replica.now_ms() - first_ms) / 1000 + _CLOCK_SET_S
 
-    async def _remove_due(self, queued_s: float, uploaded_s: float) -> None:
-        """Delete the unneeded blocks that were queued before `queued_s` and last uploaded before `uploaded_s`.
+    async def _remove_due(self, queued_before_s: float, uploaded_before_s: float) -> None:
+        """Delete the unneeded blocks that were queued, and last uploaded, before the given Unix times.
 
         A block that belongs on other masters is retained until all of them have it.
         """
         total = 0
-        while due := await self._blocks.run(self._index.due, BlockQueue.DELETE, queued_s, PAGE):
+        while due := await self._blocks.run(self._index.due, BlockQueue.DELETE, queued_before_s, PAGE):
             unreferenced, surplus = await self._blocks.run(self._unneeded, due)
             surplus = await self._blocks.present_here(surplus)
             in_place = await self._blocks.in_place(surplus) if surplus else set()  # safe on the other masters
             # `remaining` maps each block that is kept for now to the time when it was last needed.
-            removed, remaining = await self._blocks.run(self._files.remove, unreferenced | in_place, uploaded_s)
+            removed, remaining = await self._blocks.run(self._files.remove, unreferenced | in_place, uploaded_before_s)
             remaining |= dict.fromkeys(set(surplus) - in_place, time.time())
             # These blocks stay in the queue, with a time that keeps them out of the next page of this loop.
-            postponed = {digest: max(since_s, queued_s) for digest, since_s in remaining.items()}
+            postponed = {digest: max(since_s, queued_before_s) for digest, since_s in remaining.items()}
             await self._blocks.run(self._index.settle, BlockQueue.DELETE, due, postponed)
             total += removed
         if total:

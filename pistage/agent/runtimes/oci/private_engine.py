@@ -1,4 +1,13 @@
-"""The private engine in the oci runtime: its privileged container, and the directories that it shares with steps."""
+"""The private engine in the oci runtime: its privileged container, and the directories that it shares with steps.
+
+The private engine is a `dockerd` that one attempt gets for its steps with `build` or `docker: true`. It runs like a
+service, in the container named `ENGINE`, with two mounts:
+
+- `SHARED` holds the engine's socket. The containers of those steps mount it too, read-only.
+- `DATA` holds the engine's images and layers. It is a layer cache of the agent, or else a scratch directory.
+
+A parameter `wish` holds the options that are requested for a step's container, such as its mounts.
+"""
 
 from __future__ import annotations
 
@@ -60,15 +69,17 @@ class OciEngine(OciService):
         await container.start(image, wish, self._networks, network_of=self._containers.named(ENGINE))
 
     async def launch(self, words: Sequence[str]) -> None:
+        """Start the engine's container, and its main command `words`, unless they have already been started."""
         container = await self._containers.opened(ENGINE, self._make)
+        # Write the runc wrapper into the container before its first command. `is_used` is true from that command on.
         if self._machine.privileges.is_rootless and not self._containers.is_used(ENGINE):
             await container.carry_out(*file_orders("/usr/local/sbin/runc", _ROOTLESS_RUNC, 0o755))
         await super().launch(words)
 
     async def _make(self, container: OciContainer) -> None:
         image = await self._images.ensure(self._context.image, None)
-        cache = await self._machine.layer_caches.acquire(self._assign, self._notes)
-        data = self._machine.layers / cache if cache else self._scratch / "data"
+        cache_name = await self._machine.layer_caches.acquire(self._assign, self._notes)  # "" if the attempt gets none
+        data = (self._machine.layers / cache_name) if cache_name else (self._scratch / "data")
         own = [_mount(self._scratch / "shared", SHARED), _mount(data, DATA)]
         resources = possible_resources(self._context.resources, self._machine)
         with mounts_of(self._machine, self._assign, self._context) as mounts:

@@ -5,6 +5,10 @@ In the YAML dialect, the levels are `DEFINITION` (the file), `GROUP` (a task) an
 
 A "setting" is a key that configures tasks or steps, such as `timeout`. Its declaration has a reader function,
 `KeySpec.read`. `ROOTS`, `TASKS` and `STEPS` are `KeyPlacement` flags that each cover one level in both dialects.
+
+`level_of` builds a level from its name in messages and its keys. If two keys have the same name, the later one wins.
+Its two flags affect how an unknown key is reported. `has_work` marks a level that contains commands, as all levels here
+do. `is_pipeline` marks a level of pipeline JSON.
 """
 
 from __future__ import annotations
@@ -68,7 +72,8 @@ def _home_of(name: str) -> str:
 DEFINITION: Final = level_of("a pipeline file", *_keys_at(KeyPlacement.DEFINITION), has_work=True)
 GROUP: Final = level_of("a task", *_keys_at(KeyPlacement.TASK), has_work=True)
 STEP: Final = level_of("a step", *_keys_at(KeyPlacement.STEP), has_work=True)
-#: A pipeline file that consists of a single step.
+#: A pipeline file that consists of a single step. It has the keys of a step and of a file, and a few keys of a task.
+#: For a name that a step and a file share, the file's declaration applies.
 LEAF: Final = level_of(
     "a pipeline file",
     *_keys_at(KeyPlacement.STEP, but=("from", "may_fail")),
@@ -79,7 +84,8 @@ LEAF: Final = level_of(
     ),
     has_work=True,
 )
-#: A task that consists of a single step.
+#: A task that consists of a single step. It has the keys of a step and of a task. For a name that both have, the task's
+#: declaration applies, except for `cache`.
 SHORT_GROUP: Final = level_of(
     "a task",
     *_keys_at(KeyPlacement.STEP, but=("name", "async", "from")),
@@ -123,6 +129,10 @@ OF_PLAN: Final[Mapping[str, tuple[KeySpec, ...]]] = {
 }
 #: The levels at which each key is valid. The readers get this through `LintReport`, because importing the key table
 #: would be circular.
+#:
+#: - `level` names the first of file, task and step that accepts the key.
+#: - `only` describes all its levels, as in "a task or a step". If it is set, the key is misplaced anywhere else.
+#: - `is_minor` makes a misplaced key a warning instead of an error.
 HOMES: Final[Mapping[str, KeyHome]] = {
     key.name: KeyHome(
         level=next((level.what for level in (DEFINITION, GROUP, STEP) if key.name in level.keys), None),

@@ -1,4 +1,14 @@
-"""Script injection checks: finds untrusted values that would become shell code or select an image in a plan."""
+"""Script injection checks: finds untrusted values that would become shell code or select an image in a plan.
+
+For example, a script has `echo {{ .title }}`, and a webhook supplies the title `a; reboot`.
+
+"Untrusted", "tainted" and "foreign" all describe a string that was supplied as a parameter. Each entry of a `Scope` is
+a parameter, and its `foreign` lists such strings in its value. Each is a `TaintedText`, in which `has_syntax` means
+that it contains a shell metacharacter, and `giver` says who supplied it:
+
+- `STRANGER` is a webhook payload or a user with the runner role. Only such a string can cause an injection error.
+- The other givers are a user with the editor role and the run's own file, which can run any code anyway.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +25,8 @@ from pistage.core.plans.plan import Plan
 from pistage.core.plans.variants import and_variants
 from pistage.core.values.nodes import ListNode, Node, ScalarNode, shortened, walk_nodes
 from pistage.value import Mutable, field, replace
+
+_PRECEDING_WORDS_MAX = 20  # how far back a command is searched for words such as `sh -c`
 
 
 class ScriptChecks(Mutable, kw_only=False):
@@ -156,7 +168,7 @@ def _scripts_in(node: Node, words_before: Sequence[str] | None) -> Iterator[tupl
         literal_start, _, _ = word.text.partition("{{")
         is_script_for_image = not words and " " in literal_start
         # `script_for` judges by the preceding words, and returns None if they do not make this word code.
-        prefix = "" if is_script_for_image else script_for(words[-20:])
+        prefix = "" if is_script_for_image else script_for(words[-_PRECEDING_WORDS_MAX:])
         if prefix is not None:
             yield prefix, [word]
         words.append(word.text)

@@ -12,7 +12,9 @@ three kinds of rows:
     ''          'b2'        the ref was created at commit b2
     ''          ''          the ref's last deletion
 
-A "suspended" branch loses the secrets that are restricted to it, until the branch is "renewed".
+A "suspended" branch loses the secrets that are restricted to it, until the branch is "renewed". An
+"unconfirmed move" is a suspension, not yet renewed, whose cause is not a deletion. One such cause is that the branch
+moved to another commit without a recorded push. The commits that arrived up to its `trusted_until` keep their rights.
 """
 
 from __future__ import annotations
@@ -65,43 +67,53 @@ _IS_NEW_DELETION: Final = f"""
 SELECT 1 FROM head WHERE repository_id = ?1 AND ref = ?2 AND at <= ?3 + {_CLOCKS_DIFFER_MS} AND NOT EXISTS (
   SELECT 1 FROM push WHERE repository_id = ?1 AND ref = ?2 AND commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS})
 """
-# Selects a row if a reported creation of a ref shows that the ref was deleted and created again. For example, the
-# provider reports that `main` was created at 12:00, but `main` is known to have existed at 11:00.
-#
-# ?1 is the repository and ?2 the ref. The creation has the time ?3, commit ?4 and account id ?5 ('' if unknown).
-#
-# 1. `creation` holds the ref's recorded creations, and its last deletion. `is_by_other` is true if both the recorded
-#    and the reported account are known, and differ.
-# 2. The union holds times at which the ref is known to have existed: when its current commit arrived, and the times of
-#    its unconfirmed moves. The arrival counts only if something distinguishes it from the reported creation:
-#    - the current commit differs from ?4, or
-#    - the current commit may have replaced an earlier one (`before` is not ''), or
-#    - `creation` has a row.
-# 3. One of those times must be earlier than ?3 by more than the clock skew. If another account has also created the
-#    ref, the skew counts the other way, so a time just after ?3 is enough.
-# 4. NOT EXISTS skips what is already recorded. The part before OR is a deletion at that time or later, and the part
-#    after it is this same creation.
-_IS_RECREATED: Final = f"""
-WITH creation AS (
+
+# The following fragments make up `_IS_RECREATED`, which examines a reported creation of the ref ?2 in the repository
+# ?1. The report has the time ?3, the commit ?4 and the account id ?5 ('' if unknown).
+
+# The ref's recorded creations, and its last deletion. The other fragments read these rows as the table `creation`.
+# `is_by_other` is true if both the recorded and the reported account are known, and differ.
+_RECORDED_CREATIONS: Final = """
   SELECT commit_id, at,
     ?5 != '' AND COALESCE(json_extract(NULLIF(account, ''), '$.id'), '') NOT IN ('', ?5) AS is_by_other
   FROM push WHERE repository_id = ?1 AND ref = ?2 AND former_id = ''
-)
-SELECT 1 FROM (
+"""
+# The times at which the ref is known to have existed: when its current commit arrived, and the times of its unconfirmed
+# moves. The arrival might be the reported creation itself, so it counts only in one of these cases:
+#
+# - The current commit differs from the reported one.
+# - The current commit may have replaced an earlier one (`before` is not '').
+# - A creation or a deletion is already recorded.
+_TIMES_OF_EXISTENCE: Final = f"""
   SELECT at FROM head
   WHERE repository_id = ?1 AND ref = ?2
     AND (commit_id != ?4 OR json_extract(causes, '$.spans[0].before') IS NOT '' OR EXISTS (SELECT 1 FROM creation))
   UNION ALL
   SELECT trusted_until FROM {suspensions.MOVES}
   WHERE {suspensions.IS_UNCONFIRMED} AND 'refs/heads/' || branch = ?2
+"""
+# Whether the time `at` precedes the reported creation. The limit is normally the reported time minus the clock skew. If
+# another account has also created the ref, that is evidence in itself, and the limit is that time plus the skew.
+_IS_BEFORE_CREATION: Final = (
+    f"at < ?3 + IIF(EXISTS (SELECT 1 FROM creation WHERE is_by_other), 1, -1) * {_CLOCKS_DIFFER_MS}"
 )
-WHERE at < ?3 + IIF(EXISTS (SELECT 1 FROM creation WHERE is_by_other), 1, -1) * {_CLOCKS_DIFFER_MS}
+# Two ways in which a row of `creation` shows that the report is not news: the row is a deletion at about the reported
+# time or later, or it is the reported creation itself.
+_IS_LATER_DELETION: Final = f"commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS}"
+_IS_SAME_CREATION: Final = f"commit_id = ?4 AND NOT is_by_other AND at >= ?3 - {_REPORTS_DIFFER_MS}"
+# Selects a row if the report newly shows that the ref was deleted and created again. For example, the provider reports
+# that `main` was created at 12:00, but `main` is known to have existed at 11:00.
+_IS_RECREATED: Final = f"""
+WITH creation AS ({_RECORDED_CREATIONS})
+SELECT 1 FROM ({_TIMES_OF_EXISTENCE})
+WHERE {_IS_BEFORE_CREATION}
   AND NOT EXISTS (
     SELECT 1 FROM creation
-    WHERE commit_id = '' AND at >= ?3 - {_CLOCKS_DIFFER_MS}
-       OR commit_id = ?4 AND NOT is_by_other AND at >= ?3 - {_REPORTS_DIFFER_MS}
+    WHERE {_IS_LATER_DELETION}
+       OR {_IS_SAME_CREATION}
   )
 """
+
 #: Records that the ref ?2 of the repository ?1 was deleted at the time ?3, unless a later deletion is recorded.
 _DELETED: Final = """
 INSERT INTO push (repository_id, ref, commit_id, former_id, account, is_author, at) VALUES (?1, ?2, '', '', '', 0, ?3)
@@ -118,7 +130,7 @@ def carry_out(tx: Transaction, command: c.IdentityCommand) -> dict[str, object]:
             return {"standing": _identify(tx, repository, command)}
         case c.NotePushes():
             refs = {push.ref for push in command.pushes if _note_push(tx, repository, push)}
-            if command.completes_run:
+            if command.completes_run:  # only version 0.5.0 sets it: a run whose pull request authors are now all known
                 refs |= initiators.note_merges_read(tx, command.completes_run)
             if refs:
                 approval_requests.review_all(tx, repository.project, repository.id, refs)
@@ -177,7 +189,7 @@ def _invalidate_ref(tx: Transaction, repository: StoredRepository, ref: str, at:
     suspensions.suspend(tx, repository.id, ref, f"{ref_text(ref)} was deleted or renamed", trusted_until)
     task_results.forget_reusable(tx, repository.id, ref)
     artifacts_and_caches.remove_caches_of(tx, repository.project, repository.id, ref)
-    note_creation(tx, repository, ref, tx.at)
+    note_creation(tx, repository, ref, tx.at)  # a new creation time makes the old layer caches on agents unreachable
 
 
 def _detect_recreation(tx: Transaction, repository: StoredRepository, push: Push, at: int) -> None:

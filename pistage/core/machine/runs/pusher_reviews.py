@@ -47,17 +47,22 @@ def around(tx: Transaction, command: c.Command) -> Iterator[None]:
 
     The user becomes a starter of the runs that the account has caused. Other users may cease to be starters: the author
     of a pull request counts as one while the account that merged it is unknown.
+
+    `approval_requests.review` adds the current starters to an approval's stored terms, but never removes any. So the
+    starters of each waiting approval are computed before and after the command, and the former ones are removed here.
     """
     account = _account_in(tx, command)
-    is_due = account is not None and command_version(tx.db) >= versions.SELF_LINKS_SINCE
-    rows = tx.db.execute(_CAUSED_BY, account or ()).fetchall() if is_due else []
+    rows = []
+    if account is not None and command_version(tx.db) >= versions.SELF_LINKS_SINCE:
+        rows = tx.db.execute(_CAUSED_BY, account).fetchall()
     states = {TaskKey(run_id, position, task): state for run_id, position, task, state in rows}
     starters_before = {key: _starters_of(tx, key) for key, state in states.items() if state == ApprovalState.WAITING}
     yield
     for key, state in states.items():
         is_waiting = state == ApprovalState.WAITING
         if is_waiting:
-            _clear(tx, key, starters_before[key] - _starters_of(tx, key))
+            former_starters = starters_before[key] - _starters_of(tx, key)
+            _clear(tx, key, former_starters)
         approval_requests.review(tx, key)
         if is_waiting and tx.db.execute(_DROP_FIRST, key.id).rowcount:
             approval_requests.review(tx, key)  # again, because the task's reason still names the dropped approver
@@ -66,7 +71,7 @@ def around(tx: Transaction, command: c.Command) -> Iterator[None]:
 def _account_in(tx: Transaction, command: c.Command) -> tuple[str, str] | None:
     """Return the id and the lowercase login of the account that the command connects to a user, if any.
 
-    A single sign-on `subject` is "ISSUER ID".
+    A single sign-on `subject` is "ISSUER ID". `SyncSsoUser` makes a new connection only if no user has its subject yet.
     """
     match command:
         case c.LinkAccount():

@@ -101,7 +101,8 @@ async def agents_to_retire(snapshot: Snapshot, idle: Collection[str]) -> list[tu
 #
 # - The agent's id is in the parameter, a JSON list.
 # - It is a single-use agent that has had its task (`ONCE` is 'spent').
-# - It is a single-use agent that was lost before it got a task (`ONCE` is 'fresh'). The `IIF` expresses this.
+# - It is a single-use agent that was lost before it got a task (`ONCE` is 'fresh'). For any agent that is not lost, the
+#   `IIF` gives NULL, which matches nothing.
 _UNUSED: Final = f"""
 SELECT id, epoch, state = 'up' FROM agent
 WHERE (id IN (SELECT value FROM json_each(?)) OR {ONCE} IN ('spent', IIF(state = 'lost', 'fresh', NULL)))
@@ -120,18 +121,20 @@ WHERE state = 'up' AND NOT is_draining AND json_valid(info) AND id != (SELECT ag
 #: - `other` is in the same gang as `task`.
 #: - The agent did not hand `earlier` back before it started (`is_returned`).
 #: - `earlier` is not the current attempt of `task` itself.
-#: - If `earlier` is the current attempt of `other`, it must meet the condition `holds`. A past attempt always counts.
+#: - `earlier` is a past attempt of `other`, or else it meets the condition `current_attempt_ties`.
 #: - The agent of `earlier` is up, and has not released its gangs in a drain (`PINS_TASKS`).
 #:
-#: `holds` is a placeholder for `str.format`. `_IS_FREE` and `_NONE_BEGUN` fill it in with different conditions.
+#: `current_attempt_ties` is a placeholder for `str.format`, which `_IS_FREE` and `_NONE_BEGUN` fill in.
 _IS_FREE_UNLESS: Final = f"""(task.gang IS NULL OR NOT EXISTS (
   SELECT 1 FROM attempt AS earlier JOIN task AS other USING (run_id, position)
   WHERE earlier.run_id = task.run_id AND other.gang = task.gang AND earlier.is_returned IS NULL
-  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {{holds}})
+  AND earlier.id != task.attempt_id AND (earlier.id != other.attempt_id OR {{current_attempt_ties}})
   AND EXISTS (SELECT 1 FROM agent WHERE id = earlier.agent_id AND {PINS_TASKS})))
 """
-#: SQL expression: whether `task` may move. The other current attempts of its gang must all be waiting for capacity.
-_IS_FREE: Final = _IS_FREE_UNLESS.format(holds="other.unplaced_at IS NULL")
+#: SQL condition: the task `other` is not waiting for capacity.
+_OTHER_IS_PLACED: Final = "other.unplaced_at IS NULL"
+#: SQL expression: whether `task` may move. A current attempt ties the gang to its agent once it has capacity there.
+_IS_FREE: Final = _IS_FREE_UNLESS.format(current_attempt_ties=_OTHER_IS_PLACED)
 #: SQL expression: whether an unplaced `task` may move. This is a faster form of `_IS_FREE`, which gives the same answer
 #: for all unplaced tasks of a gang and so need only be evaluated once per gang. The innermost query picks one unplaced
 #: attempt of each gang. Its alias is also `task`, because that is the name to which `_IS_FREE` refers.
@@ -162,7 +165,7 @@ WHERE task.unplaced_at IS NOT NULL AND {_MAY_MOVE} GROUP BY 1, 2 ORDER BY 1, 2
 #: assigned do not count, because an agent rejects them one at a time. If one of them starts after all, `task` is sent
 #: to that agent again.
 _NONE_BEGUN: Final = _IS_FREE_UNLESS.format(
-    holds="earlier.state NOT IN ('queued', 'running') "
+    current_attempt_ties="earlier.state NOT IN ('queued', 'running') "
     "OR EXISTS (SELECT 1 FROM step WHERE attempt_id = earlier.id AND started_at IS NOT NULL)"
 )
 # The task of an attempt, with the columns of `WAITING`. There is no row if its gang has begun on an agent.

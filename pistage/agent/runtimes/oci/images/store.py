@@ -11,6 +11,7 @@ Terms used here:
 
 - A "holder" is the id of an attempt. An image that the attempt "holds" is protected from eviction.
 - An image is "given" to an attempt if the attempt holds the image and is also authorized to use it.
+- A "grant" is the record, kept only in memory, that certain credentials have pulled an image.
 - A "packed" image comes from an image archive in the agent's settings, or was built on this agent.
 - A "pinned" reference names an image by its digest, such as `alpine@sha256:…`.
 """
@@ -202,6 +203,7 @@ class ImageStore:
                 raise failed_pull(name, "it took longer than the agent's pull_timeout", auth) from None
             if error.errno in {errno.ENOSPC, errno.EDQUOT}:
                 await self.tidy(bytes_max=0)  # the disk is full, so evict every layer that is not held
+            # An error without `strerror` is taken to be the TimeoutError of `ImageDirectory.locked`.
             why = error.strerror or f"another process keeps {self._root} locked"
             is_shortage = error.errno in SHORTAGE_ERRNOS or isinstance(error, ChildProcessError | TimeoutError)
             raise failed_pull(name, why, auth, is_shortage=is_shortage) from None
@@ -226,7 +228,8 @@ class ImageStore:
     async def look_up(self, name: str, auth: RegistryAuth | None, local: str, on_answer: Callable[[], None]) -> str:
         """Resolve a tag in its registry and return a pinned reference. An image in an archive takes precedence.
 
-        `local` is the result of `find_local` for the same name.
+        `local` is the result of `find_local` for the same name. `on_answer` is called as soon as the registry reports a
+        digest other than that of `local`.
         """
         if local and await self._find_packed(parse_reference(name)) is not None:
             return local
@@ -402,19 +405,19 @@ class ImageStore:
         if packed is not None:
             contents, source = packed
             # An image archive is trusted, so its image gets cached layers without the checks in `_fetch_layer`.
-            if _is_image_archive(source) and (cached := await self._grant_and_hold(holder, reference, contents)):
+            if _is_image_archive(source) and (cached := await self._give(holder, reference, contents)):
                 return cached
             return await self._fetch(holder, reference, contents, source)
         record = self._record_of(reference)
         if record and record.is_public:
-            return await self._grant_and_hold(holder, reference, record.contents)
+            return await self._give(holder, reference, record.contents)
         return None
 
     async def _pulled(self, holder: str, reference: ImageReference, auth: RegistryAuth | None) -> StoredImage:
         """Return the cached image if it is public or `auth` has pulled it before. Otherwise pull it."""
         record = self._record_of(reference)
         if record and self._may_use_cached(reference, record, auth):
-            image = await self._grant_and_hold(holder, reference, record.contents)
+            image = await self._give(holder, reference, record.contents)
             if image is not None:
                 return image
         log.info("image=%s pull", reference)
@@ -435,9 +438,7 @@ class ImageStore:
             oldest = next(iter(self._grants))
             del self._grants[oldest]
 
-    async def _grant_and_hold(
-        self, holder: str, reference: ImageReference, contents: ImageContents
-    ) -> StoredImage | None:
+    async def _give(self, holder: str, reference: ImageReference, contents: ImageContents) -> StoredImage | None:
         """Record that the attempt `holder` may use an image, and return the image.
 
         Return None if one of its layers is missing.
@@ -497,7 +498,7 @@ class ImageStore:
             await run_concurrently(*map(fetch, layers))
         finally:
             self._has_changed.set()
-        if (image := await self._grant_and_hold(holder, reference, contents)) is None:
+        if (image := await self._give(holder, reference, contents)) is None:
             raise RegistryError("a layer was removed while it was pulled")
         return image
 

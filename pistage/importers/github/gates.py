@@ -15,7 +15,7 @@ _PATH_INPUTS: Final = frozenset({"paths", "paths_filter"})  # with these inputs,
 #: The values of `base` that mean the default branch, including the empty one.
 _DEFAULT_BRANCH: Final = r"|main|master|\$\{\{ *github\.event\.repository\.default_branch *\}\}"
 _BRACES_MAX: Final = 3  # pairs of braces in one pattern, each of which multiplies the number of patterns
-_ALTERNATIVES_MAX: Final = 20  # within one pair of braces; further alternatives are ignored
+_ALTERNATIVES_MAX: Final = 20  # within one pair of braces
 
 
 def gate_steps(
@@ -75,19 +75,25 @@ def _path_filter_outputs(
 def _files_in(patterns: Any) -> list[str]:
     """Flatten a filter's patterns, and expand braces: `src/*.{c,h}` gives `src/*.c` and `src/*.h`.
 
-    Raise NotConvertedError for a negation, an extended glob, an expression or too many braces.
+    Raise NotConvertedError for a negation, an extended glob, an expression, or too many braces or alternatives.
     """
     if isinstance(patterns, list):
         return [one for item in patterns for one in _files_in(item)]
     # In this action, `!docs/**` adds all other files, and excludes nothing that another pattern matches.
     if not isinstance(patterns, str) or re.search(r"^!|[(|]|\$\{\{", patterns) or patterns.count("{") > _BRACES_MAX:
-        raise NotConvertedError(f"the filter '{shortened(str(patterns))}' is not converted: write 'changed' on a task")
+        raise _unconverted_filter(patterns)
     if found := re.search(r"\{([^{}]*,[^{}]*)\}", patterns):
         before = patterns[: found.start()]
         after = patterns[found.end() :]
-        alternatives = found[1].split(",")[:_ALTERNATIVES_MAX]
+        alternatives = found[1].split(",")
+        if len(alternatives) > _ALTERNATIVES_MAX:
+            raise _unconverted_filter(patterns)
         return _files_in([before + one + after for one in alternatives])
     return [patterns]
+
+
+def _unconverted_filter(patterns: object) -> NotConvertedError:
+    return NotConvertedError(f"the filter '{shortened(str(patterns))}' is not converted: write 'changed' on a task")
 
 
 def _all_green(step: MapNode, needs: Sequence[str]) -> MapNode:

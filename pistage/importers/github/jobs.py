@@ -519,9 +519,12 @@ def _rules_for(job: JobDraft, keys: MapNode, strategy: MapNode) -> Mapping[str, 
 
 def _add_steps(job: JobDraft, node: Node) -> None:
     """Convert the steps of a job. A step that could not be inlined becomes a `todo`."""
-    for has_problem, steps in groupby(as_items(node), lambda one: PROBLEM in getattr(one, "entries", ())):
+    job.later = tuple(as_items(node))
+    for has_problem, group in groupby(as_items(node), lambda one: PROBLEM in getattr(one, "entries", ())):
+        steps = tuple(group)
+        job.later = job.later[len(steps) :]  # the steps after this group, which can change how its steps are converted
         if not has_problem:
-            add_steps(job, ListNode(items=tuple(steps)))
+            add_steps(job, ListNode(items=steps))
             continue
         for step in steps:
             keys = text_values(step)  # {"step": the original step, PROBLEM: why it could not be inlined}

@@ -176,6 +176,18 @@ def test_path_filter_becomes_a_task_that_decides_for_later_jobs() -> None:
     assert [one.skip_reason is None for one in ends] == [True, False]
 
 
+@pytest.mark.parametrize(("count", "is_converted"), [(20, True), (21, False)])
+def test_path_filter_keeps_all_alternatives_or_becomes_a_todo(count: int, is_converted: bool) -> None:
+    names = [f"p{number}" for number in range(count)]
+    step = f"{{id: f, uses: dorny/paths-filter@v3, with: {{filters: 'api: [\"{{{','.join(names)}}}/**\"]'}}}}"
+    changes = f"outputs: {{api: '${{{{ steps.f.outputs.api }}}}'}}, steps: [{{uses: actions/checkout@v4}}, {step}]"
+    text = jobs(changes=changes, a="needs: changes, if: needs.changes.outputs.api == 'true'")
+    if is_converted:
+        assert written(text)["tasks"]["changed-api"]["changed"]["files"] == [f"{name}/**" for name in names]
+    else:
+        assert "write 'changed' on a task" in said(text)
+
+
 def test_repository_guard_holds_in_a_local_run() -> None:
     text = jobs(a="if: github.repository == 'Shop/prices'", b="if: github.repository_owner != 'shop'")
     assert started(text, event=GitEvent.LOCAL, repository="") == started(text) == "a"
@@ -294,6 +306,12 @@ def test_nested_composite_actions_keep_the_condition_of_their_caller() -> None:
 def test_action_that_cannot_be_inlined_is_a_single_todo(keys: str, runs: str, todo: str) -> None:
     (message,) = said(workflow(f"{{{keys} {USES}}}"), files={ACTION: f"runs: {{using: {runs}}}"}).splitlines()
     assert todo in message
+
+
+@pytest.mark.parametrize("between", ["{run: x}", "{uses: ./missing}"])
+def test_upload_keeps_its_place_before_later_steps(between: str) -> None:
+    upload = "{uses: actions/upload-artifact@v4, with: {name: site, path: out}}"
+    assert "Upload the artifact site" in converted(workflow(f"{{run: make}}, {upload}, {between}, {{run: y}}")).text
 
 
 @pytest.mark.parametrize(

@@ -56,7 +56,7 @@ built=$(sed -n 's/^ *"containerimage.digest": "\(sha256:[0-9a-f]*\)".*/\1/p' "$D
 [ -z "${KEPT_DIGEST:-}" ] || echo "the image is unchanged, so it keeps its earlier digest"
 digest=${KEPT_DIGEST:-$built}
 """
-# Names an unpushed image. Its tag is the owner followed by the digest without "sha256:".
+# Names an unpushed image. Its tag is $IMAGE_OWNER followed by the digest without "sha256:".
 _TAG: Final = f'image={BUILT_REPOSITORY}:$IMAGE_OWNER${{digest#*:}}; docker image tag "$built" "$image"'
 # `put DIRECTORY NAME VALUE` writes one output or exported variable. It does nothing if DIRECTORY is empty.
 _OUTPUTS: Final = """
@@ -74,6 +74,8 @@ def build_script(
 
     If the build pushes, the step's output `image` is "REPOSITORY@DIGEST", or empty if `repository` is empty. `note` is
     printed at the end. `is_open` tells that the checkout is world-writable, which the files in the image must not be.
+
+    The caller sets $IMAGE_OWNER, which identifies the project and the run's trust in the name of an unpushed image.
 
     The caller may set two more variables. $LAYER_FLAGS holds further flags for Buildx. If $KEPT_DIGEST is set, the
     script builds nothing, and writes the outputs of its last build again with that digest.

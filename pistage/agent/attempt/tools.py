@@ -4,6 +4,9 @@ A "set" is the list of tools that a step asks for. Steps that ask for the same p
 (`step.context`) share one set, which is installed once. A set is identified by the id of its "first step", the earliest
 step in the task that asks for it.
 
+A set is installed as one or more conda environments. Each environment is cached as one "bundle" of files, under a cache
+key that is called its `files_hash`.
+
 Each set has a "note", such as "tools: cached, 0.4 s". The note appears once, in the log of the first step that really
 runs with the set. For example, if steps A and B share a set and A's `when` condition skips it, A's id still identifies
 the set, but B logs the note.
@@ -39,7 +42,7 @@ class _ReadyTools(NamedTuple):
     """The journal's record of a set that was provided."""
 
     bundles: Mapping[str, str]  # each tool environment's cached bundle, by `files_hash`; "" if it is in no cache
-    paths: list[str]
+    paths: list[str]  # where each tool and its programs are in the container
     note: str
 
     @classmethod
@@ -60,7 +63,7 @@ def tools_note(entry: JournalEntry, step: Step) -> str:
 
 
 def tools_paths(entry: JournalEntry, step: Step) -> list[str]:
-    """Return where the step's tools are, for `with_tools`."""
+    """Return where the step's tools and their programs are in its container."""
     if not step.tools:
         return []
     # The paths are recorded under the id of the set's first step, so search the task for that step.
@@ -85,7 +88,10 @@ def used_tools(entry: JournalEntry) -> dict[str, str]:
 
 
 class AttemptTools:
-    """Puts tools into the containers of one attempt. The program that installs tools is stored in `directory`."""
+    """Puts tools into the containers of one attempt. The program that installs tools is stored in `directory`.
+
+    `has_containers` is false if the agent's runtime runs steps without images. No tools are provided then.
+    """
 
     def __init__(
         self,
@@ -107,7 +113,7 @@ class AttemptTools:
         self._first_steps: defaultdict[str, dict[ToolSet, Step]] = defaultdict(dict)  # by container, then by set
         self._steps: defaultdict[str, list[Step]] = defaultdict(list)  # by container
         for step in entry.assign.task.steps():
-            if step.tools and step.skip_reason is None and has_containers:  # `ignore_images` also ignores tools
+            if step.tools and step.skip_reason is None and has_containers:
                 self._first_steps[step.context].setdefault(packages_in(step.tools), step)
                 self._steps[step.context].append(step)
 

@@ -74,6 +74,8 @@ async def _add_repository(
     copied = await run_in_thread(_add_files, files, tree.top, place.prefix, listed)
     scratch = Path(tempfile.mkdtemp(dir=files.scratch))
     history = await tree.history(commit, checkout.depth, (BRANCHES, TAGS, "refs/remotes/"))
+    # Stage the copied files in a private index. From here on, `tree.git` writes its index and new objects to `scratch`
+    # instead of the user's repository. `write-tree` gives the id of the staged tree.
     await tree.stage(scratch, listed, copied)
     history = replace(history, staged=(await tree.git("write-tree")).decode().strip())
     await write_history(tree.git, history, scratch)
@@ -82,6 +84,7 @@ async def _add_repository(
     urls = {one.name: submodule_url(one.url, origin) or one.url for one in submodules.declared}
     place = replace(place, url=origin, autocrlf=await tree.setting("core.autocrlf"))
     await run_in_thread(add_history, files, history, scratch, place, urls)
+    # The result lists the Git LFS files that hold only a pointer instead of their content.
     pointers = await run_in_thread(files.add_lfs_objects, place.prefix, await tree.paths_with("filter=lfs"))
     files.remarks += describe_gaps(
         place.prefix,
@@ -107,7 +110,7 @@ def _add_files(files: CheckoutFiles, top: Path, prefix: str, listed: TreeListing
             files.add_link(prefix + path, target)
         elif mode == SUBMODULE:
             files.add_directory(prefix + path)
-        else:
+        else:  # the user may edit the file in place, so `may_change` has it copied instead of hard-linked
             files.add_file(prefix + path, top / path, is_executable=mode == EXECUTABLE, may_change=True)
         added.add(path)
     return added

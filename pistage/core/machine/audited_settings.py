@@ -27,7 +27,8 @@ Settings = dict[str, Any]
 BEFORE = "before."
 AFTER = "after."
 
-#: The audited settings of each table: column names, or `column.field` for a field of a JSON column.
+#: The audited settings of each table: column names, or `column.field` for a field of a JSON column. Each value is one
+#: list of names, separated by whitespace. Where it is joined from several strings, the division has no meaning.
 SHOWN: Final = {
     "user": "name kind is_operator is_operator_by_group subject groups",
     "linked_account": "account_id login",
@@ -113,7 +114,8 @@ _ROWS: Final[dict[tuple[type, ...], tuple[str, ...]]] = {
     (c.InviteAgents, c.RevokeInvitation): ("agent_invitation WHERE digest = {digest}",),
     (c.AdmitAgent, c.RevokeAgent): ("agent_credential WHERE agent_id = {agent_id} ORDER BY at DESC, digest LIMIT 1",),
 }
-#: The rows that each kind of command may change: a table and a condition, with fields of the command in braces.
+#: The rows that each kind of command may change: a table and a condition, with fields of the command in braces. If
+#: several rows have the same label, the last one is recorded, so an ORDER BY decides which one that is.
 ROWS_OF: Final = {kind: rows for kinds, rows in _ROWS.items() for kind in kinds}
 _FIELD: Final = re.compile(r"\{([\w.]+)\}")
 #: The prefixes of boolean columns, which SQLite stores as 0 or 1.

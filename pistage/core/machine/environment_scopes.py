@@ -5,6 +5,7 @@ environment, `SHARED` if the whole project shares it, or `SUBMITTED` if no repos
 shared, or used by any number of repositories for their own environments.
 
 An "orphan" is an environment whose scope names no existing repository, for example after the repository was renamed.
+Environments in the scopes `SHARED` and `SUBMITTED` count as orphans too.
 An environment's "rule" restricts which repositories and branches may deploy to it.
 """
 
@@ -42,7 +43,8 @@ JOIN environment ON {OF_DEPLOYMENT} WHERE task.run_id = ? AND task.position = ?
 #: Selects the scopes in which a project has an environment with a given name.
 SCOPES: Final = "SELECT scope FROM environment WHERE project = ? AND name = ? ORDER BY scope"
 # Selects the most recently changed orphan with the name ?2 in the project ?1. `fence` is the log index of its last
-# change. `home_id` is the repository of its last protected deployment, such as one from a default branch.
+# change. `home_id` is the repository of its last "protected" deployment, or NULL if it has had none. In an environment
+# without a rule, a deployment is protected if it comes from a default branch.
 _ORPHAN: Final = """
 SELECT scope, rule, home_id FROM environment WHERE project = ?1 AND name = ?2
 AND NOT EXISTS (SELECT 1 FROM repository WHERE repository.project = ?1 AND repository.name = scope)

@@ -26,7 +26,9 @@ OWN: Final = {
 }
 #: Fields that an untrusted run may set although they refer to a resource of the project or the cluster. The code uses
 #: only the field names. Each text is a note for maintainers on what protects the resource: "`confined`" is the function
-#: below, and "`allow_untrusted` of agents" means that each agent's setting of that name decides.
+#: below, and "`allow_untrusted` of agents" means that each agent's setting of that name decides. The "rule" of a secret
+#: or a registry login says which runs may use it. An action is "open" if it allows untrusted runs. What a run "leaves"
+#: is what it stores for later runs, such as a reusable result, or the durations and the division of a `split`'s files.
 GUARDED: Final = {
     Plan: {
         "queue": "`confined`",

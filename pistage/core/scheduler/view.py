@@ -12,6 +12,8 @@ The module uses these terms:
 - A *gang* is a group of tasks that must share an agent. Once that agent is chosen, it is the *pin* of their shape.
 - A *run slot* is a run's share of the limits on concurrent runs. A *parked* run only waits, for example for an
   approval. It keeps its slot in its concurrency group, but not in its queue or project.
+- A *task slot* (`task.slot`) is a task's share of the limit of its own concurrency group, the *task group*.
+- A *starving* task has waited so long that an agent, or a part of its project's quota, is *kept* (reserved) for it.
 - *Hints* are facts from earlier runs, such as durations, that help to order and place tasks.
 
 A scheduling pass looks only at the shapes in `due`. Every change that could make a queued task placeable must therefore
@@ -82,11 +84,11 @@ class View:
         self.shapes = Shapes()
         self.queues: dict[str, QueueSettings] = {}
         self.bands: dict[BandKey, Band] = {}
-        self.gates = RunLimits()
+        self.gates = RunLimits()  # tracks the run slots and task slots in use, and so tells whether a gate is open
         self.held = QuotaBlockedShapes()  # the shapes that their project's quota holds back
         self.due: dict[Shape, None] = {}  # groups of similar tasks in which a task may be placeable
         self.joined: list[WaitingLine] = []  # waiting lines that gained tasks since the last pass
-        self.keeping_due = 0  # when to check for starving tasks again
+        self.keeping_due = 0  # when to check again for starving tasks that need something kept for them
         self.wants_history: dict[str, None] = {}  # runs in which hints could matter; answer with `remember`
         self._history: dict[str, Sequence[RunHints]] = {}  # by unfinished run
         self._waiting: dict[str, dict[int, QueuedTask]] = {}  # by run id, then by position
@@ -271,12 +273,12 @@ class View:
         """
         task = entry.task
         shape = self.shape_of(task)
-        held = reservation_for(shape.demand, agent.info.id, task.owner, task.id, task.project)
+        reservation = reservation_for(shape.demand, agent.info.id, task.owner, task.id, task.project)
         gang = None if task.gang is None else (task.run_id, task.gang)
         self._band(task).served_at = now
         self._remove(task.id)
-        self._tentative[task.id] = TentativePlacement(task, held, gang)
-        self.fleet.reserve(held)
+        self._tentative[task.id] = TentativePlacement(task, reservation, gang)
+        self.fleet.reserve(reservation)
         self.held.note_placed(shape)
         self.gates.slots.take(task.id, task.slot)
         self._hold_run_slot(task.run_id, task.queue, task.group, task.project)
@@ -370,7 +372,7 @@ class View:
             del self._waiting[run_id]
         self._count -= 1
         self._leave_line(entry)
-        self.fleet.unkeep(task)
+        self.fleet.unkeep(task)  # frees the agent that was kept for the task, if it was starving
 
     def _reprioritise(self, run_id: str, priority: int) -> None:
         for entry in list(self._waiting.get(run_id, {}).values()):
@@ -409,7 +411,7 @@ class View:
             self._lines_of_task_group.setdefault(gate.task_group, {})[line] = None
         if gate.group is not None:
             self._lines_of_group.setdefault(gate.group, {})[line] = None
-            if not band.is_backfill:
+            if not band.is_backfill:  # the group's backfill runs cannot start while `awaited` has a line for it
                 self.gates.awaited.setdefault(gate.group, set()).add(line)
         return line
 
@@ -521,11 +523,11 @@ class View:
             self._requeue(self._waiting.get(run_id, {}).values())
 
     def _release_run_slot(self, run_id: str) -> None:
-        held = self.gates.release(run_id)
-        if held is None:
+        run_slot = self.gates.release(run_id)
+        if run_slot is None:
             return
         self._requeue(self._waiting.get(run_id, {}).values())
-        queue, group, project = held
+        queue, group, project = run_slot
         self._note_free_run_slot(queue, group, project)
 
     def _note_free_run_slot(self, queue: str, group: str | None, project_name: str) -> None:
@@ -554,7 +556,7 @@ class View:
     def _commit_placement(self, change: ch.AttemptPlaced) -> None:
         task = (change.run_id, change.position)
         self._remove(task)
-        held = Reservation(
+        reservation = Reservation(
             agent_id=change.agent_id,
             owner=change.owner,
             task=task,
@@ -565,11 +567,11 @@ class View:
         )
         tentative = self._tentative.pop(task, None)
         # If this view decided the placement itself, it has already reserved the resources.
-        if tentative is None or tentative.held != held:
+        if tentative is None or tentative.held != reservation:
             if tentative is not None:
                 self._free(tentative.held)
-            self.fleet.reserve(held)
-        self._attempts[change.attempt_id] = held
+            self.fleet.reserve(reservation)
+        self._attempts[change.attempt_id] = reservation
         self.gates.slots.take(task, change.slot)
         if (agent := self.fleet.agents.get(change.agent_id)) is not None and agent.once is not None:
             agent.once = "spent"  # a single-task agent has now had its task
@@ -581,10 +583,11 @@ class View:
             self._gangs_to_be.pop(gang, None)
             self._move_gang(gang)
 
-    def _free(self, held: Reservation) -> None:
-        self.fleet.free(held)
-        self.held.note_growth(self.fleet.project_of(held.project))
-        if (group := self.gates.slots.release(held.task)) is not None:
+    def _free(self, reservation: Reservation) -> None:
+        """Release a task's resources and its task slot, and retry the tasks that may have waited for them."""
+        self.fleet.free(reservation)
+        self.held.note_growth(self.fleet.project_of(reservation.project))  # the project's free quota has grown
+        if (group := self.gates.slots.release(reservation.task)) is not None:
             self._note_due_if_open(self._lines_of_task_group.get(group, ()))
 
     def _move_gang(self, gang: tuple[str, str]) -> None:

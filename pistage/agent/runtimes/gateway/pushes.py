@@ -1,7 +1,7 @@
 """Answers the pushes of one private engine.
 
 A private engine is a container engine that serves a single attempt. It sends its pushes to the gateway, an HTTP server
-in the agent that acts as a registry.
+in the agent that acts as a registry. A tunnel connects the gateway to ports on the engine's loopback.
 
 The agent receives what a `build` step pushes, and uploads it with its own registry client once the build has ended. Any
 other push that arrives is redirected to its registry, where the engine uses its own network and login.
@@ -71,8 +71,9 @@ class RegistryPushes:
     async def expect(self, options: BuildOptions, direct: Container[str] = ()) -> None:
         """Prepare to receive the images that a build will push. Raises ExecutionError on failure.
 
-        The engine pushes by itself to a registry inside the attempt, and to a `direct` registry that is not on the
-        agent's loopback. It also does so in an untrusted run, which must stay within its containers' network rules.
+        `direct` holds the insecure registries, which the engine contacts without the gateway. The engine pushes by
+        itself to those, unless they are on the agent's loopback, and to a registry inside the attempt. It also does so
+        in an untrusted run, which must stay within its containers' network rules.
         """
         for reference in map(parse_reference, options.pushed_names):
             registry = reference.registry
@@ -195,7 +196,7 @@ class RegistryPushes:
         try:
             async with asyncio.timeout(_ANSWER_S):
                 await repository.fetch_size(digest_of(b""))  # any HTTP status counts as an answer
-        except TimeoutError:
+        except TimeoutError:  # any `pause_s`, the delay before a retry, marks the error as a temporary outage
             self._unreachable[registry] = RegistryError(f"{registry} did not answer in time", pause_s=0)
         except RegistryError as error:
             if not error.status:

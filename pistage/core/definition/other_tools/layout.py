@@ -15,6 +15,9 @@ from pistage.core.definition.other_tools.documents import OtherTool, tool_of, wo
 from pistage.core.values.nodes import ListNode, MapNode, Node, ScalarNode, shortened
 from pistage.value import replace
 
+# `DEFINITION` describes the top level of a pipeline file, `LEAF` a file that consists of a single step, and
+# `SHORT_GROUP` a task that consists of a single step. The `keys` of each are the keys that are valid there.
+
 #: Top-level keys that are never taken for a misplaced task. `build` and `publish` are keys too, but also common names.
 _NO_TASK_NAMES: Final = LEAF.keys - {"build", "publish"}
 _TASK_KEYS: Final = SHORT_GROUP.keys | {"steps"}
@@ -28,7 +31,7 @@ def with_tasks_key(root: MapNode, report: DocumentReport, *, is_of_commit: bool)
 
     `is_of_commit` is true for a file in a repository's pipeline directory.
     """
-    if report.forgives_slips:
+    if report.forgives_slips:  # a file that was already accepted, or a called action, must not get these errors
         return root
     jobs = root.get("jobs")
     if isinstance(jobs, MapNode) and _has_tasks_as_jobs(root, jobs, is_of_commit=is_of_commit):
@@ -54,7 +57,7 @@ def _has_tasks_as_jobs(root: MapNode, jobs: MapNode, *, is_of_commit: bool) -> b
     """
     tool = tool_of(root)
     keys = {key for job in jobs.entries.values() if isinstance(job, MapNode) for key in job.entries}
-    if tool is OtherTool.UNKNOWN:
+    if tool is OtherTool.UNKNOWN:  # the file looks like another tool's, but not like that of a specific one
         has_only_task_keys = keys <= _TASK_KEYS - {"docker"}  # CircleCI's jobs have `docker` too
         has_only_pipeline_keys = root.entries.keys() <= {*DEFINITION.keys, "jobs"}
         return is_of_commit or (has_only_task_keys and has_only_pipeline_keys)
@@ -74,7 +77,7 @@ def _tasks_at_the_top(root: MapNode) -> list[str]:
     """
     if work_key_of(root) is not None:
         return []
-    # After the check above, `tool_of` can only find GitLab. But a file with the key `on` is not really GitLab's.
+    # After the check above, `tool_of` returns either GitLab or None. A file with the key `on` is not really GitLab's.
     if tool_of(root) is not None and "on" not in root.entries:
         return []
     # Skip keys that start with a dot, as GitLab's job templates do, and the keys that Pistage ignores.

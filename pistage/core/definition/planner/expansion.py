@@ -12,6 +12,8 @@ Terms in this module:
 - A "context" is a container of the plan. The "exit" of a step or group is the container that the next step inherits.
 - A "verdict" is an evaluated `when`. It is "late" if it can only be decided during the run.
 - "Reactions" are the failure hooks in a step's `on` key.
+- A "todo" is a key that marks what `pistage import` could not convert. It makes its task fail.
+- `use.call` describes the `call` that added the file's tasks to the run. Its `depth` counts the nested calls.
 - `use.chain` has the names in the `call` and `dep` keys that lead to the file, outermost first.
 - `use.asking(settings)` labels the secrets in `settings` with the action that asks for them.
 - Settings apply in this order of precedence, where `a.over(b)` lets `a` win: `use.beside` (on the calling `dep` step),
@@ -203,6 +205,7 @@ class Expander(Mutable, kw_only=False):
         """
         names = RuntimeNames(needs={}, matrix=names_in_matrix(group.matrix))
         task.matrix = matrix_of(group, use.scope, use.definition.report, self.renderer)
+        # If the task is being planned for specific matrix values, `bound` adds those as the parameter `matrix`.
         scope = self.renderer.matrix.bound(replace(use.scope, late=names))
         return replace(use, scope=scope), replace(group, matrix=None)
 
@@ -224,6 +227,7 @@ class Expander(Mutable, kw_only=False):
             if node is not None:
                 children.append(node)
         # Without a container, either all steps are `build` or `publish` steps, or no step could be expanded.
+        # `UNKNOWN` stands for a container after an error, in a plan that is never used.
         exit_ = previous or (NO_CONTAINER if children else PreviousContainer(context=UNKNOWN))
         return ExpandedTask(tuple(children), exit_, settings, verdict, first_images.fallback)
 
@@ -309,6 +313,7 @@ class Expander(Mutable, kw_only=False):
             task.add_constraints(own.constraints, _with_condition(use.conditions, verdict))
         reactions = use.reactions.over(self._reactions(step, scope, use))
         # `exported` has all parameters of the step. `inherited` has those of the file, without the step's `with`.
+        # If the task has `reuse.parameters`, `task.exported` drops the file's parameters that are not named there.
         exported = task.exported(scope, use.scope) if use.is_root else scope
         inherited = task.exported(use.scope, use.scope) if use.is_root else use.scope
         planned = Step(
@@ -327,7 +332,7 @@ class Expander(Mutable, kw_only=False):
             skip_reason=use.skip_reason or verdict.skip_reason,
             is_async=step.is_async or (use.is_root and use.definition.is_async),
             retries=(settings.tries or 0) if reactions.retries is None else reactions.retries,  # `on` overrides `retry`
-            # Without `may_share`, the plan must stay readable by old masters, so it keeps the default failure classes.
+            # `may_share` is false while the cluster has old masters. Those know only the default failure classes.
             retried=settings.retried if reactions.retries is None and self.budget.may_share else RETRIED_DEFAULT,
             reentry=reactions.reentry or (),
             failed=reactions.failed or (),
@@ -339,7 +344,7 @@ class Expander(Mutable, kw_only=False):
             publish=publish,
             shell=step.shell.shell,
             compat=step.shell.compat,
-            **settings.fields_of(Step),
+            **settings.fields_of(Step),  # the settings that are copied to the step unchanged, such as `tools`
         )
         planned = self._finish_step(planned, use, step, task, verdict, exported=exported, inherited=inherited)
         return planned, NO_CONTAINER if build or publish else PreviousContainer(context=context)
@@ -359,7 +364,9 @@ class Expander(Mutable, kw_only=False):
         report = use.definition.report
         check_requirements(planned, report, step.node)
         planned = planned if planned.name else replace(planned, name=default_name(planned))
-        planned = task.sharing(planned, self.renderer.parameters(inherited, report, step.node), report, step.node)
+        # The parameters that all steps share move from the step to its task, so that the plan holds them only once.
+        file_parameters = self.renderer.parameters(inherited, report, step.node)
+        planned = task.sharing(planned, file_parameters, report, step.node)
         planned = self.renderer.hide_secrets(planned, exported)
         planned = task.add_late_values(planned, _with_condition(use.conditions, verdict))
         self.budget.spend_step(planned, report, step.node)
@@ -567,8 +574,10 @@ class Expander(Mutable, kw_only=False):
         if evaluate_effects(effects, inner_scope, self.renderer, definition.report):
             surroundings.task.actions_with_effects.append(definition.name)
         surroundings.task.add_constraints(None if skip_reason else beside.constraints, conditions)
-        # An action that brings its own images does not inherit the `tools` of the caller's task.
-        far = surroundings.base.without_step_fields("tools") if has_own_images(definition, ()) else surroundings.base
+        # An action that names its own images does not inherit the `tools` of the caller's task. The images of the
+        # actions that it calls in turn do not count here.
+        names_own_images = has_own_images(definition, actions_with_images=())
+        far = surroundings.base.without_step_fields("tools") if names_own_images else surroundings.base
         return CallSite(
             definition=definition,
             scope=replace(inner_scope, is_skipped=skip_reason is not None),
@@ -587,7 +596,7 @@ class Expander(Mutable, kw_only=False):
         )
 
     def arguments(self, use: CallSite, step: StepSource, scope: Scope, origin: str) -> dict[str, ScopedParameter]:
-        """Render the `with` beside `dep` or `call`."""
+        """Render the `with` beside `dep` or `call`. Its values are binding: no `with` in the callee overrides them."""
         binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
         # The step is in the submitted file (`chain` is empty), or in a repository's file that `call` added to the run.
         is_in_own_file = use.is_root and (use.is_file or not use.chain)
@@ -619,7 +628,7 @@ class Expander(Mutable, kw_only=False):
         pin = self.library.pins.get(name)
         if step.with_ is not None and pin is not None and pin.is_predefined:
             self._reject_untrusted_inputs(name, step.with_, given, scope, report)
-        given = self.renderer.with_time(definition.node, definition.with_, given)
+        given = self.renderer.with_time(definition.node, definition.with_, given)  # adds `.schedule`, if it is read
         origin = f"with of action {definition.name}"
         inputs = definition.node.get("inputs")
         return self.renderer.defaults(definition.with_, given, definition.report, origin, inputs)
@@ -663,7 +672,8 @@ class Expander(Mutable, kw_only=False):
         for name, near in used.unused(with_.entries):  # `near` is a used name that resembles `name`, if there is one
             if near is not None or action:
                 whose = f" in the action '{shortened(action, 40)}'" if action else " in the step"
-                # A "slip" is a probable mistake, which is an error in a newly submitted file.
+                # A "slip" is a probable mistake, which is an error in a newly submitted file. A "guard" is a key that
+                # restricts when something runs, such as `when` or `approve`. It has no such effect inside `with`.
                 is_slip = near or is_guard(report, name, with_.entries[name])
                 report_unused(with_.keys[name], name, near, report.slip if is_slip else report.warn, whose)
 

@@ -2,6 +2,8 @@
 
 `task.late` lists the runtime expressions as `LateValue`s. The field `at` of each is the id of the step or container
 that it belongs to, or "" for the whole task. A leg is a matrix job.
+
+`Fuel` is a budget that limits the work of evaluating templates.
 """
 
 from __future__ import annotations
@@ -178,19 +180,27 @@ def _with_legs(task: Task, matrix: Matrix, evaluation: RuntimeEvaluator, needed:
     reasons = [leg.task.skip_reason for leg in resolved_legs]
     if all(reason is not None for reason in reasons):  # every job is skipped
         return ResolvedTask(skip_reason=reasons[0])
-    return ResolvedTask(legs=tuple(resolved_legs), notes=tuple(merged_items(matrix, lists)))
+    notes_on_duplicates = tuple(merged_items(matrix, lists))  # they tell users that equal list items became one job
+    return ResolvedTask(legs=tuple(resolved_legs), notes=notes_on_duplicates)
 
 
 def _resolved_legs(
     task: Task, legs: Sequence[LegValues], evaluation: RuntimeEvaluator, needed: Sequence[NeededTask]
 ) -> list[ResolvedLeg]:
-    """Evaluate the expressions of each matrix job, with that job's values as `.matrix`."""
+    """Evaluate the expressions of each matrix job, with that job's values as `.matrix`.
+
+    The jobs may have different plans, which are the task's "variants". These were made before the run, so a job fails
+    the task if its combination of values was not foreseen and has no variant.
+
+    `task.unchanged_jobs` says which jobs the task's `paths` skip. Its `paths` have placeholders for matrix values. Its
+    `patterns` are the filled-in forms that have not changed since the matrix last passed, in the run `passed_in`.
+    """
     made = []
     size = 0
     unchanged = set(task.unchanged_jobs.patterns if task.unchanged_jobs else ())
     variant_of = variant_finder(task)
     for leg in legs:
-        variant = variant_of(leg.values)  # the jobs may have different plans, which are the task's "variants"
+        variant = variant_of(leg.values)
         if variant is None and task.variants:
             raise ResolutionError(f"the job {leg.label!r} merges items of 'include' by an output: write them as one")
         job = task_of_job(task, variant)

@@ -7,6 +7,9 @@ In this module, a `group` is a task as its file writes it (`TaskSource`), and a 
 with `call` yields several tasks: first the call itself, and then the tasks of the called file. `use` is the context in
 which a file is planned (`CallSite`), and `needed` holds the groups that a group lists in `needs`.
 
+A `todo` is a key that marks what `pistage import` could not convert. It makes its task fail. "Free text" is an input or
+output that can hold any string, and so could inject code. `has_given_text` says that the run received such an input.
+
 `is_strict` is true when a run is planned, and false in lint. Lint tolerates what it cannot know: parameters without a
 value (`renderer.needed`) and actions that were not found (`library.missing`). `renderer.matrix.is_needed` is unrelated:
 it means that the task still has placeholders for matrix values, and will be planned again for each variant.
@@ -86,8 +89,8 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     check_indentation(definition)
     admitted = validate_run_inputs(definition.inputs, given, report, renderer)
     given = _with_free_text_marked(definition, admitted, library, renderer)
-    given = renderer.with_upstream(definition.node, definition.with_, given)
-    given = renderer.with_time(definition.node, definition.with_, given)
+    given = renderer.with_upstream(definition.node, definition.with_, given)  # adds `.after`, if the file reads it
+    given = renderer.with_time(definition.node, definition.with_, given)  # adds `.schedule`, if the file reads it
     scope = renderer.defaults(definition.with_, given, report, "with of the definition", definition.node.get("inputs"))
     scope = replace(scope, late=RuntimeNames())
     _warn_of_hidden_names(definition, scope)
@@ -97,8 +100,11 @@ def plan_groups(definition: Definition, given: Scope, library: Library, renderer
     use = CallSite(definition=definition, scope=scope, when=verdict.when).skipped(verdict.skip_reason)
     graph = JoinedPipelines()
     calls = CallPlanner(expander, sizes, graph, _plan_file)
+    # A task of a called file also needs the caller's tasks whose outputs or artifacts it receives.
     planned = map(with_sources_needed, _plan_file(calls, use))
-    tasks = tuple(sorted(planned, key=lambda task: task.is_template))  # templates go last; the sort is stable
+    # A task with `is_template` does not run itself: the run copies it for each item of a call's matrix. Such tasks go
+    # last, and the order is otherwise kept.
+    tasks = tuple(sorted(planned, key=lambda task: task.is_template))
     _refuse_repeated_names(definition, tasks)
     needs = {task.name: task.needs for task in tasks}
     tasks = _blocked_by_todos(tasks, needs)
@@ -269,6 +275,9 @@ def _check_effects(definition: Definition, tasks: Sequence[Task], scope: Scope, 
 
     With `reuse`, a run can take a task's stored result instead of running the task, so the side effects might never
     happen.
+
+    This is a "slip": an error in a newly submitted file, and a warning in a stored one. The empty `effect` keeps
+    "it is ignored" out of that warning.
     """
     node = definition.node.get("effects")
     report = definition.report
@@ -364,7 +373,7 @@ def _task_if_changed(
     verdict = evaluate_when(group.when, _in_group(use, group, needed).scope, expander.renderer, use.definition.report)
     other_reason = use.skip_reason or verdict.skip_reason
     if not other_reason:
-        expander.renderer.skips_unchanged = True
+        expander.renderer.skips_unchanged = True  # the planner reports this as `has_unchanged_tasks`
     task = _task(expander, use.skipped(other_reason or matcher.reason_to_skip(files)), group, needed, when)
     return task if other_reason or task.refusal else matcher.guarded(task, files)
 
@@ -413,8 +422,9 @@ def _in_group(use: CallSite, group: TaskSource, needed: Sequence[TaskSource]) ->
         calls=frozenset(one.name for one in needed if one.call is not None),
         unknown_calls=frozenset(name for name, artifacts in _artifacts_of(needed).items() if artifacts is None),
     )
-    if use.scope.has_given_text:
+    if use.scope.has_given_text:  # an output could pass that text on, unless it is one of the `closed` ones
         names = replace(names, closed=_outputs_without_free_text(needed))
+    # `versions` has the matrix values that are misleading as numbers in a condition, such as the version 3.10.
     names = replace(names, versions=versions_in_matrix(group.matrix))
     return replace(use, scope=replace(use.scope, late=names))
 
@@ -488,7 +498,7 @@ def _one_task(
         late=() if skip_reason else (*late_lists, *_late_values(builder, expanded.verdict), *kept.late),
         matrix=_with_limits(matrix, group, use.definition.report),
         may_fail=group.may_fail,
-        names_env=names_env(body.steps()),
+        names_env=names_env(body.steps()),  # whether a step may use $PISTAGE_ENV
         names_mask_or_summary=names_mask_or_summary(body.steps()),
         **builder.task_fields(expanded.settings, body),
     )
@@ -596,6 +606,8 @@ def _with_limits(matrix: Matrix | None, group: TaskSource, report: DocumentRepor
 
 
 def _late_values(builder: TaskBuilder, verdict: ConditionResult) -> tuple[LateValue, ...]:
-    if verdict.late is not None:
-        return (LateValue(kind=LateKind.WHEN, text=verdict.late.late), *builder.late)
+    """Return a task's runtime expressions, starting with its `when` if that can only be decided during the run."""
+    condition = verdict.late
+    if condition is not None:  # it is the template's text, and its attribute `late` has the form to evaluate
+        return (LateValue(kind=LateKind.WHEN, text=condition.late), *builder.late)
     return tuple(builder.late)

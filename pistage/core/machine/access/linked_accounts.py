@@ -74,6 +74,7 @@ _UNLINK: Final = """
 DELETE FROM linked_account WHERE user = ? AND provider = ? AND ? IN ('', account_id) AND ? IN ('', login)
 RETURNING account_id, is_self
 """
+#: `is_own_subject` records that the user chose the subject themselves. Such a user gets no roles from its groups.
 _SET_OWN_SUBJECT: Final = "UPDATE user SET subject = ?, is_own_subject = 1 WHERE name = ? AND subject IS NULL"
 _UNLINK_SELF: Final = "DELETE FROM linked_account WHERE user = ? AND provider = ? AND account_id = ? AND is_self"
 
@@ -180,7 +181,8 @@ def unlink(tx: Transaction, command: c.UnlinkAccount) -> None:
         return
     removed = tx.db.execute(_UNLINK, (name, provider, command.account_id, command.login.lower())).fetchall()
     # An account has one row for each login that it has had. For a self link, remove all these rows, and also end the
-    # ability to log in with the account. Otherwise the next sign-on would store the account again, as a trusted link.
+    # ability to log in with the account. Otherwise the next sign-on would link the account again without `is_self`, and
+    # so with more trust than before.
     own_ids = sorted({account_id for account_id, is_self in removed if is_self})
     tx.db.executemany(_UNLINK_SELF, [(name, provider, account_id) for account_id in own_ids])
     selects_all_accounts = not command.account_id and not command.login

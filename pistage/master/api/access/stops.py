@@ -75,6 +75,7 @@ class StopHandlers(ClientHandlers, kw_only=False):
         project = self.callers.project_of(request)
         name = request.match_info["name"]
         owner = self.callers.owner_of(request)
+        # The other users who have seen the request's API token, such as its creator. They count as owners too.
         known_by = self.callers.known_by_of(request, self.replica.command_version)
         taken: Takeover = {"kind": sent.kind, "name": name, "owner": owner}
         if sent.kind == "webhook":
@@ -94,6 +95,7 @@ class StopHandlers(ClientHandlers, kw_only=False):
         """
         if FORWARDED in request.headers:  # the request comes from another master, so do not pass it on again
             return []
+        # If this master was given no TLS certificate and no Vault token, assume that the others have none either.
         if self.expiries is None or not self.expiries.has_supplied_files:
             return []
         others = set(self.replica.membership.members) - {self.replica.node_id}

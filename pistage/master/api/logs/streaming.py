@@ -86,6 +86,11 @@ class SlicedResponse:
             await self._request.writer.drain()
 
     async def _write_in_turn(self, data: bytes, *, encoding_s: float = 0.0) -> None:
+        """Wait for this response's turn, and write `data`.
+
+        The scheduler limits the time that log readers use on the event loop, but can measure only the turn itself.
+        `encoding_s` is the estimated time that was spent before the turn to encode buffered data.
+        """
         if self._turns is None:
             return await self.write(data)
         await self._turns.take()

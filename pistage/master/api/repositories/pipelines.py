@@ -73,6 +73,8 @@ async def fetch_commit(
     """Find the commit for a manual run of the repository `name`, and return (repository id, commit).
 
     `at` specifies the branch, tag or commit that the user asked for. Call this only on the leader.
+
+    Set `is_viewer` if the commit is only displayed. A recent poll of the repository is then reused, if there is one.
     """
     if at.branch and at.tag:
         raise PistageError(Code.INVALID, "expected a branch or a tag, got both")
@@ -93,6 +95,10 @@ async def fetch_commit(
 
 
 def _pipelines_of(commit: Commit) -> Iterator[RepositoryPipeline]:
+    """Describe each pipeline file of a commit from `fetch_commit`.
+
+    Such a commit has the event `manual`, so a file allows manual runs if that event would trigger it.
+    """
     for file, name in pipeline_names(commit).items():
         of_file = replace(commit, git=replace(commit.git, file=file))
         try:

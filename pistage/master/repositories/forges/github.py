@@ -45,7 +45,7 @@ _STATES: Final = {
     StatusState.FAILURE: "failure",
     StatusState.CANCELLED: "error",
 }
-#: Version 2026-03-10 lacks `merge_commit_sha`, and most releases of GitHub Enterprise Server have only this version.
+#: Most releases of GitHub Enterprise Server have only 2022-11-28, and the newer 2026-03-10 lacks `merge_commit_sha`.
 API_VERSION: Final = {"X-GitHub-Api-Version": "2022-11-28"}
 _EVENTS: Final = ("push", "pull_request")  # `push` also covers tags and deletions
 
@@ -87,7 +87,7 @@ class _Activity(Model):
         before = commit_in(self.before)
         after = commit_in(self.after)
         account = (self.actor or ForgeUser()).account
-        is_created_or_deleted = not before or not after
+        is_created_or_deleted = not before or not after  # `Push.at` records only when a ref was created or deleted
         at = round(1000 * self.timestamp.timestamp()) if is_created_or_deleted else None
         return Push(ref=self.ref, before=before, after=after, account=account, at=at)
 
@@ -102,6 +102,7 @@ class GitHubApi:
     """The `ForgeApi` implementation for GitHub."""
 
     def __init__(self, session: aiohttp.ClientSession, forge: Forge, credentials: ForgeCredentials) -> None:
+        # `is_unchanged_free`: GitHub does not count "304 Not Modified" responses against the rate limit.
         self._http = ForgeHttp(
             session, api_url_of(forge.url), forge.authority, headers=API_VERSION, is_unchanged_free=True
         )
@@ -257,6 +258,7 @@ class _Repository(RestRepository):
         return await (super()._fetch_login() if self._app is None else self._app.fetch_login(self._http))
 
     def _opened(self, pull: _Pull) -> list[OpenPullRequest]:
+        """Convert a pull request, and return it as a list of one item. The list is empty if it has no commit yet."""
         about = PullRequest(
             number=pull.number,
             branch=pull.head.ref,

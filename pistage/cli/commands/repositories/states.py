@@ -95,15 +95,17 @@ def _problem_lines(repository: Mapping[str, Any]) -> Iterator[str]:
     yield from (terminal.styled(f"  warning  {line(one)}", fg="yellow") for one in repository.get("warnings", ()))
     stop = repository.get("stop")
     if stop and stop["stops_at"]:  # it will stop at that time
-        yield terminal.styled(line(f"  warning  it {stop_text(stop)}; {stop['hint']}"), fg="yellow")
+        text = f"it {stop_text(stop)}; {stop['hint']}"
+        yield terminal.styled(f"  warning  {line(text)}", fg="yellow")
     for label, text, is_given_up in _unposted(repository):
         yield terminal.styled(f"  {label:<9}{line(text)}", fg="red" if is_given_up else "yellow")
     for branch in repository.get("suspended_branches", ()):
-        text = f"  renew    {branch['branch'] or 'the repository'} is suspended: {branch['reason']}"
-        yield terminal.styled(line(f"{text} (see pistage repo renew --help)"), fg="red")
+        text = f"{branch['branch'] or 'the repository'} is suspended: {branch['reason']}"
+        yield terminal.styled(f"  renew    {line(text)} (see pistage repo renew --help)", fg="red")
     suspended_secrets = repository.get("suspended", ())
     for one in suspended_secrets:
-        yield terminal.styled(line(f"  secret   {one['secret']} is suspended: {one['reason']}"), fg="red")
+        text = f"{one['secret']} is suspended: {one['reason']}"
+        yield terminal.styled(f"  secret   {line(text)}", fg="red")
 
 
 def _setting_lines(repository: Mapping[str, Any], server: str) -> Iterator[str]:

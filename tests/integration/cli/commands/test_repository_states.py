@@ -11,8 +11,10 @@ from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 
+import click
 import pytest
 
+from pistage.cli.commands.repositories import states
 from pistage.cli.root import execute
 from pistage.cli.screen import terminal
 from tests.support.master.fakes import HELLO_YAML, TOKEN, Api, a_master
@@ -81,3 +83,18 @@ def test_a_repository_is_listed_and_shown(verb: Verb) -> None:
     assert "/badges/shop/prices.svg?branch=main&key=" in shown
     assert "#7 (fork) Mine" in shown
     assert len(json.loads(verb("repo show shop/prices -o json"))["deliveries"]) == 2
+
+
+def test_problems_of_a_repository_are_aligned_and_sanitized() -> None:
+    repository = {
+        "problem": "",
+        "was_read": True,
+        "stop": {"stops_at": "2030-01-02T03:04:05Z", "message": "a role\nlapses", "hint": "renew it"},
+        "suspended_branches": [{"branch": "main", "reason": f"it was\ndeleted{TITLE}"}],
+        "suspended": [{"secret": "key", "reason": "its\trepository was replaced"}],
+    }
+    assert [click.unstyle(line) for line in states._problem_lines(repository)] == [
+        "  warning  it will stop at 2030-01-02 03:04 UTC: a role lapses; renew it",
+        "  renew    main is suspended: it was deleted (see pistage repo renew --help)",
+        "  secret   key is suspended: its repository was replaced",
+    ]

@@ -1,7 +1,7 @@
 """Request bodies for adding Git providers and repositories.
 
-A branch is "suspended" when it is deleted, is renamed or loses its protection. It then has no access to restricted
-secrets, environments and tokens, so that nobody gains that access by reusing its name. To "renew" it ends this state.
+A branch is "suspended" if its name may have been reused, or if it has lost its protection. It then does not satisfy the
+rules of secrets, environments and tokens that name it. To "renew" it ends this state. See `core.machine.suspensions`.
 """
 
 from __future__ import annotations

@@ -232,9 +232,8 @@ class DocumentReport:
     def _add(
         self, severity: Literal["error", "warning"], at: SourcePosition, code: str, message: str, hint: str | None
     ) -> None:
-        if (
-            isinstance(at, ScalarNode) and at.is_skipped
-        ):  # the values of a step or task that does not run are not checked
+        # The values of a step or task that does not run are not checked.
+        if isinstance(at, ScalarNode) and at.is_skipped:
             return
         self.lint_report.add(
             Finding(

@@ -596,7 +596,10 @@ class Expander(Mutable, kw_only=False):
         )
 
     def arguments(self, use: CallSite, step: StepSource, scope: Scope, origin: str) -> dict[str, ScopedParameter]:
-        """Render the `with` beside `dep` or `call`. Its values are binding: no `with` in the callee overrides them."""
+        """Render the `with` beside `dep` or `call`.
+
+        The values are binding: no `with` in the callee overrides them. For a `call`, `CallPlanner` lifts that again.
+        """
         binding = self.renderer.entries(step.with_, scope, use.definition.report, origin, is_binding=True)
         # The step is in the submitted file (`chain` is empty), or in a repository's file that `call` added to the run.
         is_in_own_file = use.is_root and (use.is_file or not use.chain)

@@ -273,7 +273,7 @@ class FileTransfers:
 
         - `mtime_ns` replaces the stored modification times, unless the artifact has `touch: false`. `offsets_ns` has
           an amount to add to that time for some paths.
-        - `before_s`, a Unix time, moves later modification times to just before that second, keeping their order. A
+        - `before_s`, a Unix time, moves modification times in or after that second to just before it, in order. A
           restored cache uses this to be older than the checkout.
         - `is_open` makes the world-readable files and directories world-writable too.
         - `opens_parents` does the same for the parent directories that have to be created.

@@ -136,5 +136,5 @@ class DockerEngineContainer:
             return await self._service.check(key, words, said)
 
     async def complaint(self) -> str | None:
-        """Return a message with the end of the engine's log if the engine has exited, or None."""
+        """Return a message with the end of the engine's log if the engine has exited with an error, or None."""
         return None if self._service is None else await self._service.complaint()

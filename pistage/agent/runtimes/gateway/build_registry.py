@@ -25,7 +25,7 @@ _ROUTE: Final = re.compile(
 class ServedBlobs(Protocol):
     """What the registry uses of `pistage.agent.files.image_blobs.ImageBlobs`.
 
-    - `local` is the store on the agent's disk, which all attempts share.
+    - `local` is the store on the agent's disk, which the attempts with the same image owner share.
     - `sizes` lists, by digest, the blobs that this attempt may read.
     - `has` also checks that such a blob still exists, on the agent's disk or on the masters.
     - `download` copies a blob from the masters into `local`, unless it is there already.

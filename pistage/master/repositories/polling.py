@@ -324,7 +324,8 @@ class RepositoryPoller:
         if is_confirmed and may_lack_pushes:
             await self._record_history(repository, polled, moved, moved_branches)
         # A branch that moved without a recorded push may have been deleted and created again by someone else.
-        # `note_moves` marks it as unconfirmed, unless the pushes recorded by now explain the move.
+        # In a cluster with masters of 0.5.0, which cannot record protection, `note_moves` marks it as unconfirmed,
+        # unless the pushes recorded by now explain the move.
         unexplained = [
             RefSpan(ref=ref, before=known[ref], after=head.commit)
             for (ref, head), pusher in zip(moved.items(), recorded_pushers, strict=True)

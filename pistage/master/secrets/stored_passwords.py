@@ -8,7 +8,7 @@ next search, even on a new leader, reads only the newer runs.
 
 To "take" a password is to move it out of a text, into the `SecretInputStore`. That store is called `given` because it
 also holds the secret values that users give to runs. `TextOf` is the kind of record that has the text: a run, a task,
-an action, a schedule or a webhook.
+an action, a schedule, a webhook or an `after` rule.
 """
 
 from __future__ import annotations

@@ -71,7 +71,7 @@ async def unpassed_tasks(snapshot: Snapshot, repository_id: str, git: GitFacts, 
     results = await results_of_ref(snapshot, repository_id, git.ref, git)
     details = await snapshot.of_runs([last_id])
     waiting = await details.rows(_STILL_WAITING, (last_id,))
-    # `was_not_needed` means that the task was skipped because its condition was false at run time.
+    # `was_not_needed` means that the task was skipped at run time, or was skipped and only runs after a failure.
     unpassed = {task: last.commit for task, last in results.items() if not (last.has_passed or last.was_not_needed)}
     inferred = {task: since for task, since in waiting if task not in results}
     return inferred | unpassed

@@ -47,7 +47,8 @@ class OpenStatus(Frozen):
     """A commit status that is yet to be posted to the Git provider, with the state of the run behind it.
 
     Each instance covers one ref. If several refs point to the same commit, their instances are combined into one
-    status. A ref is left out of it if it is "abandoned": it has moved on, and its run was cancelled or never started.
+    status. A ref is left out of it if it is "abandoned": it has moved on, and its run was cancelled or failed before it
+    started.
 
     `posted` has a line for each status that was last posted: the run's own, then those of its deployments. `problem` is
     the error of the last attempt to post, or "".

@@ -19,7 +19,8 @@ The table `suspension` has the suspensions of single secrets, which earlier comm
 
 The queries use these fragments from `core.machine.suspensions`:
 
-- `NAMES_BRANCH`: a secret's `rule` lists the suspension's repository and the exact name of its branch.
+- `NAMES_BRANCH`: a secret's `rule` lists the suspension's repository and, if the suspension is of a branch, that
+  branch's exact name.
 - `LACKS_PROTECTION`: the cause is 'unprotected' or 'unanswered'.
 - `MOVES`: the table `branch_suspension`, with an index for `IS_UNCONFIRMED`.
 - `IS_UNCONFIRMED`: the suspension is open, is of the repository ?1, and its cause is not a deletion.

@@ -43,7 +43,8 @@ class Obstacles(Frozen):
     agent: str
     reasons: tuple[str, ...]
     is_own: bool = False  # the agent is dedicated to the task's project
-    # The settings, such as `allow_docker`, that would let the agent run the task. Empty if they would not be enough.
+    # The settings, such as `allow_docker`, that would let the agent run the task. Empty if they would not be enough,
+    # and for an untrusted run.
     settings_to_enable: tuple[str, ...] = ()
 
 

@@ -18,8 +18,8 @@ from pistage.value import Frozen
 
 #: A single-line key, including its colon, which a blank or the end of the line must follow.
 #: - The pattern's first line matches a quoted key: `"a \" b":` or `'it''s':`.
-#: - Its second line matches a plain key, which cannot start with a character of `_NOT_PLAIN`. The key may contain a
-#:   colon before a non-blank, and `#` after a non-blank: `a:b:` and `c#:` are keys.
+#: - Its second line matches a plain key, which cannot start with a character of `_NOT_PLAIN`, except `-`, `?` or `:`
+#:   before a non-blank. It may contain a colon before a non-blank, and `#` after one: `-a:`, `a:b:` and `c#:` are keys.
 #: `(?>...)`, `++` and `*+` match like `(?:...)`, `+` and `*`, but never backtrack.
 _KEY: Final = re.compile(
     r"""(?:"(?>(?:[^"\\]|\\.)*)"|'(?>(?:[^']|'')*)'"""

@@ -291,7 +291,7 @@ def record_ref_moved(tx: Transaction, repository_id: str, ref: str, commit: str)
 
     Several refs can contribute a run to one commit's status. If the run from `ref` was deleted or cancelled, or failed
     before it started, only the runs from other refs count from now on. This function marks the status for posting
-    whenever that run did not succeed, and leaves the exact decision to the code that posts it.
+    if that run did not succeed and another run contributes, and leaves the exact decision to the code that posts it.
     """
     if _is_by_ref(tx):
         tx.db.execute(f"DELETE FROM commit_status WHERE {_LEFT} AND NOT {_HAS_RUN}", (repository_id, commit, ref))

@@ -356,6 +356,7 @@ def _opened(sums: PageChecksums) -> ChecksummedConnection:
     db.execute("PRAGMA journal_mode = WAL")
     db.execute("PRAGMA synchronous = FULL")
     db.execute("PRAGMA wal_autocheckpoint = 0")
+    db.execute("PRAGMA temp_store = MEMORY")  # a statement journal in the temporary directory would hold erased entries
     return db
 
 

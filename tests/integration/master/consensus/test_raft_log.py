@@ -212,6 +212,24 @@ def test_small_erased_entries_leave_no_trace_in_pages_that_stay_in_use(
     assert list(reopened(tmp_path).entries) == kept
 
 
+def test_erased_entries_reach_no_temporary_file(tmp_path: Path) -> None:
+    def deleted_files_with_it() -> set[str]:
+        links = [link for link in Path("/proc/self/fd").iterdir() if link.is_file()]
+        deleted = [link for link in links if link.stat().st_nlink == 0 and "etilqs" in os.readlink(link)]
+        return {os.readlink(link) for link in deleted if SECRET in link.read_bytes()}
+
+    before = deleted_files_with_it()
+    store = a_log(tmp_path)
+    store._db.execute("PRAGMA secure_delete = OFF")
+    write(store, secret_entries(1, 300))
+    write(store, [raft.Entry(index=n, term=1, payload=b"x" * 14_000) for n in range(301, 341)])
+    write(store, [], base=base(200))
+    store.forgotten_to = 300
+    write(store, [], base=base(300))
+    assert deleted_files_with_it() <= before
+    store.close()
+
+
 def test_snapshot_install_leaves_no_trace_of_earlier_entries(tmp_path: Path, with_traces: RaftLog) -> None:
     write(with_traces, [], install=base(50))
     assert files_with_it(tmp_path) == []

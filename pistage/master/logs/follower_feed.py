@@ -182,8 +182,9 @@ class FollowerFeed:
         self._on_match = on_match
         self._timing = timing
         self._has_due = asyncio.Event()
-        self._sends_singly = False  # each request has only one run, to find the run that the follower rejects
-        self._sent_alone = ""  # the id of the run in the last such request
+        # After the follower has rejected a batch, these runs are sent one by one, to find the run that it rejects.
+        self._suspects: set[str] = set()
+        self._sent_alone: str | None = None  # the suspect in the last request, or None if that was an ordinary batch
 
     def offer(self, run: ReplicatedRun) -> None:
         """Queue a run for replication, so that this follower is sent the missing part of the run's log."""
@@ -214,7 +215,6 @@ class FollowerFeed:
                     if self.last_error:
                         log.info("master=%s accepts logs again", self.node_id)
                     self.last_error = ""
-            self._sends_singly = False  # the queue is empty, so the rejected run is no longer in it
 
     def _on_refusal(self, refusal: PistageError) -> None:
         if not self.last_error:
@@ -224,16 +224,17 @@ class FollowerFeed:
         if refusal.code is not Code.INVALID:
             return
         # One bad run must not stop the others: send the runs one by one to find it, then skip it.
-        if self._sends_singly:
-            self.forget(self._sent_alone)
-            self._sends_singly = False
+        if self._sent_alone is None:
+            self._suspects = set(self.due)
         else:
-            self._sends_singly = True
+            self.forget(self._sent_alone)
+            self._suspects.clear()
 
     def _next_runs(self) -> list[ReplicatedRun]:
-        if self._sends_singly:
-            self._sent_alone = next(iter(self.due))  # `due` may change before the response arrives
+        self._sent_alone = next((run_id for run_id in self.due if run_id in self._suspects), None)
+        if self._sent_alone is not None:
             return [self.due[self._sent_alone]]
+        self._suspects.clear()  # any that remain have left the queue
         # Runs with frames that await an acknowledgement go first. Other runs fill the rest of the batch.
         live = [run for run in self.due.values() if run.unreplicated][:RUNS_AT_ONCE]
         rest = (run for run in self.due.values() if not run.unreplicated)
@@ -278,6 +279,7 @@ class FollowerFeed:
         """
         position = run.position_of(self.node_id)
         self.due.pop(run.run_id, None)
+        self._suspects.discard(run.run_id)
         if fit.is_taken:
             position.match = max(position.match, fit.count)
             position.next = fit.count

@@ -418,13 +418,18 @@ async def test_runs_are_batched_again_after_a_rejection_that_does_not_repeat() -
             asked.append([batch.run_id for batch in question.batches])
             if len(asked) == 1:
                 raise PistageError(Code.INVALID, "a record does not follow the one before it")
+            if len(asked) == 3:  # the queue never becomes empty
+                offer("c", "d")
             return Copied(tuple(Fit(is_taken=True, count=1) for _ in question.batches))
 
     asked: list[list[str]] = []
     feed = FollowerFeed("m2", 1, Store(), Transport(), timing=SHORT_WAITS, on_match=lambda run: None)  # type: ignore[arg-type]
+
+    def offer(*run_ids: str) -> None:
+        for run_id in run_ids:
+            feed.offer(ReplicatedRun(run_id, count=1, positions={"m2": FollowerPosition(0)}))
+
+    offer("a", "b")
     async with running(feed.serve()):
-        for run_ids in (["a", "b"], ["c", "d"]):
-            for run_id in run_ids:
-                feed.offer(ReplicatedRun(run_id, count=1, positions={"m2": FollowerPosition(0)}))
-            await until(lambda: not feed.due)
+        await until(lambda: not feed.due)
     assert asked == [["a", "b"], ["a"], ["b"], ["c", "d"]]
